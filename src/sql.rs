@@ -6,5 +6,5 @@ pub use corriere_sql::UsePgPool;
 pub use corriere_sql::saga::{Deadline, Saga, SagaError, SagaSnapshot, SagaState, SagaTimeout, Sagas};
 pub use corriere_sql::{
     BeginWrite, Dialect, Driver, Inbox, InboxError, MESSAGE_KEY, Outbox, OutboxStatus, SendInTransaction,
-    SqlError, sqlx,
+    SendStatement, SqlConnection, SqlError, sqlx,
 };

@@ -188,8 +188,11 @@ impl Drop for Database {
 }
 
 /// Returns the path of a PostgreSQL program. Debian installs these programs in a separate directory for each
-/// major version.
+/// major version. The variable `CORRIERE_POSTGRES` names another installation, which the user `nobody` must be able to read.
 fn postgres_program(name: &str) -> PathBuf {
+    if let Some(installation) = std::env::var_os("CORRIERE_POSTGRES") {
+        return PathBuf::from(installation).join("bin").join(name);
+    }
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let programs = versions.map(|version| version.path().join("bin").join(name));
     programs.filter(|program| program.exists()).max().unwrap_or_else(|| name.into())

@@ -211,7 +211,7 @@ async fn three_instances_commit_each_effect_once_and_in_order_despite_faults() {
     let sent: u64 = run.sql("SELECT count(*) FROM sent").parse().unwrap();
     println!("{sent} messages");
     assert!(sent >= KEYS as u64);
-    assert_eq!(run.sql("SELECT queue, messages FROM corriere_queues.queue_backlog"), "", "dead letters");
+    assert_eq!(run.sql("SELECT queue, last_error FROM corriere_queues.messages"), "", "dead letters");
     let misplaced = "SELECT * FROM (SELECT stage, key, number, row_number() OVER (PARTITION BY stage, key ORDER BY id) \
                      FROM effects) AS effect WHERE number <> row_number LIMIT 10";
     assert_eq!(run.sql(misplaced), "", "effects are missing, repeated or out of order");

@@ -27,7 +27,15 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("container", &["core", "core/config", "templates"]),
     (
         "container/sql",
-        &["core", "core/config", "core/database", "templates", "container", "providers/postgres"],
+        &[
+            "core",
+            "core/config",
+            "core/database",
+            "templates",
+            "container",
+            "providers/kit",
+            "providers/postgres",
+        ],
     ),
     (
         "container/testing",

@@ -43,6 +43,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("postgresql", "ls /usr/lib/postgresql/*/bin/initdb"),
     ("rabbitmq-server", "test -e /usr/lib/rabbitmq/bin/rabbitmq-server"),
     ("python3-venv", "python3 -c 'import ensurepip'"),
+    ("python3-psycopg2", "/usr/bin/python3 -c 'import psycopg2'"),
     ("python3-pika", "/usr/bin/python3 -c 'import pika'"),
     ("python3-aiosmtpd", "/usr/bin/python3 -c 'import aiosmtpd' || python3 -c 'import aiosmtpd'"),
     ("mosquitto", "test -x /usr/sbin/mosquitto"),
@@ -81,6 +82,7 @@ const SLOW_PACKAGES: &[(&str, &str)] = &[
     ("mono-mcs", "command -v mcs && command -v mono"),
     ("php-cli", "command -v php"),
     ("php-stomp", "php --ri stomp"),
+    ("libpq-dev", "test -e /usr/include/postgresql/libpq-fe.h"),
     ("python3-slixmpp", "/usr/bin/python3 -c 'import slixmpp'"),
     ("python3-zeep", "/usr/bin/python3 -c 'import zeep'"),
     ("ruby", "command -v ruby"),
@@ -178,6 +180,24 @@ pub(crate) fn run_on_rabbitmq4(workspace: &Workspace) -> Result<()> {
     let provider_suite = workspace.cargo_test().args(["--test=providers", "--", "--ignored", "rabbitmq"]);
     run_tests(provider_suite.env(RABBITMQ4_VARIABLE, rabbitmq4))
         .context("the provider suite failed on RabbitMQ 4")
+}
+
+/// Runs the tests that depend most on the server with the oldest and the newest PostgreSQL that the guide names.
+pub(crate) fn run_on_other_postgres_versions(workspace: &Workspace) -> Result<()> {
+    for version in [13, 18] {
+        let (name, package) = (format!("postgresql{version}"), format!("postgresql={version}"));
+        let installation = install_from_conda_forge(workspace, &name, &package)?;
+        let tests = workspace.cargo_test().args(["--test=providers", "--test=optional", "--", "--ignored"]);
+        let tests = tests.args([
+            "postgres_conforms",
+            "claims_read_as_few_pages",
+            "outbox::schemas::",
+            "outbox::sql_sends::",
+        ]);
+        run_tests(tests.env("CORRIERE_POSTGRES", installation))
+            .with_context(|| format!("the tests failed on PostgreSQL {version}"))?;
+    }
+    Ok(())
 }
 
 /// Installs the JDK, ActiveMQ, Spring, Kafka, Mosquitto, PostgreSQL and RabbitMQ if they are missing.

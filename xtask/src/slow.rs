@@ -114,6 +114,8 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     interop::install_apicurio(workspace)?;
     interop::install_slow_peers(workspace)?;
     workspace.cargo("test --manifest-path tests/loom/Cargo.toml --target-dir target/loom").run()?;
+    workspace.cargo("test --manifest-path tests/drivers/Cargo.toml --target-dir target/drivers").run()?;
+    interop::run_on_other_postgres_versions(workspace)?;
     run_tests(workspace.cargo_test().args(["--tests", "--", "--ignored"]).args(SLOW_TESTS))?;
     book::run(workspace, &book::Options { check_diagrams: true })?;
     dist::test(workspace)

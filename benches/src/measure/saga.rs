@@ -90,12 +90,15 @@ pub(super) async fn measure(steps: &Steps, directory: &Path) -> Result<Value> {
         template.convert_and_send_to(OPENINGS, &Deposit { account: 0 }).await?;
         wait_until_handled(&app, Account::OPENED.id, 1).await?;
         let fill = format!(
-            "INSERT INTO corriere_saga SELECT saga, id, status, status_since, state_name, version, state, record \
-             FROM corriere_saga, generate_series(1, {instances} - 1) id; \
-             INSERT INTO corriere_saga_held SELECT saga, id, name, due_at + id, destination, message_group, message \
-             FROM corriere_saga_held, generate_series(1, {instances} - 1) id"
+            "INSERT INTO corriere_queues.corriere_saga SELECT saga, id, status, status_since, state_name, version, state, record \
+             FROM corriere_queues.corriere_saga, generate_series(1, {instances} - 1) id; \
+             INSERT INTO corriere_queues.corriere_saga_held SELECT saga, id, name, due_at + id, destination, message_group, headers, body \
+             FROM corriere_queues.corriere_saga_held, generate_series(1, {instances} - 1) id"
         );
-        (fill, "SELECT SUM((convert_from(state, 'UTF8')::JSON->>'deposits')::INT) FROM corriere_saga")
+        (
+            fill,
+            "SELECT SUM((convert_from(state, 'UTF8')::JSON->>'deposits')::INT) FROM corriere_queues.corriere_saga",
+        )
     };
     pool.execute(AssertSqlSafe(fill)).await?;
     database.execute("corriere", "VACUUM ANALYZE");

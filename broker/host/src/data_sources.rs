@@ -10,7 +10,7 @@ use crate::config::EmbeddedBrokerConfig;
 pub(crate) fn add_store(table: &mut EmbeddedBrokerConfig, configuration: &Configuration) {
     let [data_source] = configuration.data_sources.values().collect::<Vec<_>>()[..] else { return };
     let (url, location) = (&data_source.url.value.0, data_source.url.location.clone());
-    let Ok(source) = DataSource::from_url(url) else { return };
+    let Ok(source) = DataSource::of_application(url) else { return };
     match source.dialect() {
         Dialect::Sqlite => {
             let mut directory = source.sqlite_file().into_os_string();
@@ -33,7 +33,7 @@ pub(crate) fn check(table: &EmbeddedBrokerConfig, plan: &Planned<'_>, problems: 
             plan.factories.iter().filter(|it| selected.is_none_or(|named| named.value == it.name));
         let is_local = |url: &String| vm_name(url) == Some(table.name.as_str());
         if factories.any(|named| named.factory.broker_urls().iter().any(is_local))
-            && DataSource::from_url(&data_source.url.value.0).is_ok()
+            && DataSource::of_application(&data_source.url.value.0).is_ok()
         {
             let reason = format!(
                 "data source `{name}` would send its committed messages to a broker that keeps them in memory, and loses \

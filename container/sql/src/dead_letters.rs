@@ -8,25 +8,27 @@ use async_trait::async_trait;
 use corriere_container::beans::Bean;
 use corriere_container::dead_letters::{CauseGroup, Census, LetterQuery, LetterTable, MAX_PAGE_BYTES};
 use corriere_container::job::{JobStore, JobStores};
-use corriere_core::codec::message::decode_message;
 use corriere_core::{ConnectionId, Destination, Message, NativeRecord, Timestamp, dead_letter, identity};
-use corriere_database::{DataSource, Dialect, Schema, SqlError, column};
+use corriere_database::{DataSource, Dialect, Namespace, Schema, SqlError, column};
+use corriere_provider_kit::plain::row::Stored;
 use futures_util::TryStreamExt;
 use sha2::{Digest, Sha256};
-use sqlx::{Any, AnyPool};
+use sqlx::{Any, AnyPool, Row};
 
 use crate::outbox::{BeginWrite, Outbox, keys, row};
 
-const SCHEMA: Schema = Schema {
+pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "dead_letters",
     versions: &[&[
         // `cause` is UTF-8, whatever the database's encoding is. `raw_headers` is empty unless the broker has such.
         "CREATE TABLE IF NOT EXISTS corriere_dead_letters (id {serial}, listener {key} NOT NULL, \
          letter_key {key} NOT NULL UNIQUE, cause_hash BIGINT NOT NULL, failed_at BIGINT NOT NULL, \
-         cause {blob} NOT NULL, raw_headers {blob} NOT NULL, message {blob} NOT NULL)",
+         cause {blob} NOT NULL, raw_headers {blob} NOT NULL, headers {text} NOT NULL, body {blob} NOT NULL)",
         "CREATE INDEX corriere_dead_letters_listener ON corriere_dead_letters (listener, id)",
         "CREATE INDEX corriere_dead_letters_cause ON corriere_dead_letters (listener, cause_hash, id, failed_at)",
     ]],
+    routines: &[],
+    oldest_compatible: 1,
 };
 
 const MAX_COUNTED_LETTERS: u64 = 200_000;
@@ -36,7 +38,7 @@ type RawHeaders = Vec<(String, Option<Vec<u8>>)>;
 #[derive(Debug)]
 pub(crate) struct DeadLetterTable {
     pool: AnyPool,
-    dialect: Dialect,
+    namespace: Namespace,
     outbox: Bean<Outbox>,
 }
 
@@ -48,7 +50,7 @@ impl DeadLetterTable {
         outbox: Bean<Outbox>,
     ) -> Result<Self, SqlError> {
         SCHEMA.migrate(source).await?;
-        Ok(Self { pool, dialect: source.dialect(), outbox })
+        Ok(Self { pool, namespace: source.namespace().clone(), outbox })
     }
 }
 
@@ -56,15 +58,15 @@ impl DeadLetterTable {
 impl LetterTable for DeadLetterTable {
     async fn add(&self, owner: &str, letters: Vec<&Message>) -> Result<()> {
         let insert = format!(
-            "INSERT INTO corriere_dead_letters (listener, letter_key, cause_hash, failed_at, cause, raw_headers, message) \
-             VALUES (?, ?, ?, ?, ?, ?, ?) {}",
-            if self.dialect == Dialect::MySql {
+            "INSERT INTO corriere_dead_letters (listener, letter_key, cause_hash, failed_at, cause, raw_headers, headers, body) \
+             VALUES (?, ?, ?, ?, ?, ?, ?, ?) {}",
+            if self.namespace.dialect() == Dialect::MySql {
                 "ON DUPLICATE KEY UPDATE id = id"
             } else {
                 "ON CONFLICT DO NOTHING"
             }
         );
-        let (insert, mut copies) = (self.dialect.sql(&insert), HashMap::<String, u32>::new());
+        let (insert, mut copies) = (self.namespace.sql(&insert), HashMap::<String, u32>::new());
         let mut transaction = self.pool.begin_write().await?;
         for letter in letters {
             let Columns { cause_hash, failed_at, cause, raw_headers, message } = Columns::of(letter)?;
@@ -79,7 +81,8 @@ impl LetterTable for DeadLetterTable {
                 .bind(failed_at)
                 .bind(cause)
                 .bind(raw_headers)
-                .bind(message)
+                .bind(message.headers)
+                .bind(&*message.body)
                 .execute(&mut *transaction)
                 .await?;
         }
@@ -97,7 +100,7 @@ impl LetterTable for DeadLetterTable {
             CauseGroup::LIMIT
         );
         let select =
-            sqlx::query_as::<Any, (Vec<u8>, i64, i64)>(self.dialect.sql(&select)).bind(listener(owner));
+            sqlx::query_as::<Any, (Vec<u8>, i64, i64)>(self.namespace.sql(&select)).bind(listener(owner));
         let mut groups = Vec::new();
         for (cause, count, latest) in select.fetch_all(&self.pool).await? {
             let latest = (latest > 0).then_some(Timestamp(latest.unsigned_abs()));
@@ -109,7 +112,7 @@ impl LetterTable for DeadLetterTable {
         }
         let mut count = groups.iter().map(|group| group.count).sum();
         if groups.len() == CauseGroup::LIMIT {
-            let select = self.dialect.sql(&format!("SELECT COUNT(*) FROM (SELECT id {rows}) counted"));
+            let select = self.namespace.sql(&format!("SELECT COUNT(*) FROM (SELECT id {rows}) counted"));
             let total: i64 = sqlx::query_scalar(select).bind(listener(owner)).fetch_one(&self.pool).await?;
             count = total.unsigned_abs();
         }
@@ -118,7 +121,7 @@ impl LetterTable for DeadLetterTable {
 
     async fn last_id(&self, owner: &str) -> Result<u64> {
         let select = self
-            .dialect
+            .namespace
             .sql("SELECT id FROM corriere_dead_letters WHERE listener = ? ORDER BY id DESC LIMIT 1");
         let id: Option<i64> =
             sqlx::query_scalar(select).bind(listener(owner)).fetch_optional(&self.pool).await?;
@@ -128,11 +131,11 @@ impl LetterTable for DeadLetterTable {
     async fn read(&self, owner: &str, query: LetterQuery<'_>) -> Result<Vec<(u64, Message)>> {
         let LetterQuery { cause, after, up_to, limit } = query;
         let select = format!(
-            "SELECT id, raw_headers, message FROM corriere_dead_letters WHERE listener = ? AND id > ? AND id <= ? {} \
+            "SELECT id, raw_headers, headers, body FROM corriere_dead_letters WHERE listener = ? AND id > ? AND id <= ? {} \
              ORDER BY id LIMIT {limit}",
             if cause.is_some() { "AND cause_hash = ?" } else { "" }
         );
-        let mut select = sqlx::query_as::<Any, (i64, Vec<u8>, Vec<u8>)>(self.dialect.sql(&select))
+        let mut select = sqlx::query(self.namespace.sql(&select))
             .bind(listener(owner))
             .bind(id_column(after))
             .bind(id_column(up_to));
@@ -141,24 +144,26 @@ impl LetterTable for DeadLetterTable {
         }
         let (mut rows, mut letters, mut bytes) = (select.fetch(&self.pool), Vec::new(), 0);
         while bytes < MAX_PAGE_BYTES
-            && let Some((id, raw_headers, message)) = rows.try_next().await?
+            && let Some(row) = rows.try_next().await?
         {
-            bytes += message.len();
-            letters.push((id.unsigned_abs(), decode(&raw_headers, message)));
+            let (id, message) = (row.try_get::<i64, _>(0)?, row::stored(&row, 2)?);
+            bytes += message.size();
+            letters.push((id.unsigned_abs(), decode(&keys::blob(&row, 1)?, message)));
         }
         Ok(letters)
     }
 
     async fn replace(&self, id: u64, letter: &Message) -> Result<()> {
         let Columns { cause_hash, failed_at, cause, message, .. } = Columns::of(letter)?;
-        let update = "UPDATE corriere_dead_letters SET cause_hash = ?, failed_at = ?, cause = ?, message = ? WHERE id = ?";
-        let update = sqlx::query(self.dialect.sql(update)).bind(cause_hash).bind(failed_at).bind(cause);
-        update.bind(message).bind(id_column(id)).execute(&self.pool).await?;
+        let update = "UPDATE corriere_dead_letters SET cause_hash = ?, failed_at = ?, cause = ?, headers = ?, body = ? \
+                      WHERE id = ?";
+        let update = sqlx::query(self.namespace.sql(update)).bind(cause_hash).bind(failed_at).bind(cause);
+        update.bind(message.headers).bind(&*message.body).bind(id_column(id)).execute(&self.pool).await?;
         Ok(())
     }
 
     async fn remove(&self, id: u64) -> Result<()> {
-        let delete = sqlx::query(self.dialect.sql("DELETE FROM corriere_dead_letters WHERE id = ?"));
+        let delete = sqlx::query(self.namespace.sql("DELETE FROM corriere_dead_letters WHERE id = ?"));
         delete.bind(id_column(id)).execute(&self.pool).await?;
         Ok(())
     }
@@ -174,7 +179,7 @@ struct Columns {
     failed_at: i64,
     cause: Vec<u8>,
     raw_headers: Vec<u8>,
-    message: Vec<u8>,
+    message: Stored,
 }
 
 impl Columns {
@@ -186,15 +191,14 @@ impl Columns {
             failed_at: column(dead_letter::failed_at(letter).unwrap_or_default()),
             cause: cause.into_bytes(),
             raw_headers: if headers.is_empty() { Vec::new() } else { serde_json::to_vec(&headers)? },
-            message: row::encode(letter)?,
+            message: Stored::of(letter),
         })
     }
 }
 
 /// Returns a damaged row as its bytes, so that it can still be seen and discarded.
-fn decode(raw_headers: &[u8], message: Vec<u8>) -> Message {
-    let bytes = message.into();
-    let Some(mut letter) = decode_message(&bytes) else { return Message::from_bytes(bytes) };
+fn decode(raw_headers: &[u8], message: Stored) -> Message {
+    let Some(mut letter) = message.decode() else { return Message::from_bytes(message.body) };
     if let Ok(headers) = serde_json::from_slice::<RawHeaders>(raw_headers) {
         // The letter's properties have the position of its original.
         let mut record = NativeRecord::new(Arc::default(), None, 0, None, letter.key().as_deref());

@@ -5,16 +5,23 @@
 mod dead_letters;
 mod extension;
 mod inbox;
+#[cfg(feature = "postgres")]
+mod migrations;
 mod outbox;
 pub mod saga;
 
-pub use corriere_database::{DataSource, Dialect, SqlError};
+pub use corriere_database::{DEFAULT_SCHEMA, DataSource, Dialect, SqlError};
 #[cfg(feature = "postgres")]
 pub use extension::UsePgPool;
 #[doc(hidden)]
 pub use extension::harness;
 pub use inbox::{Inbox, InboxError};
-pub use outbox::{BeginWrite, Driver, FailingRow, MESSAGE_KEY, Outbox, OutboxStatus, SendInTransaction};
+#[cfg(feature = "postgres")]
+pub use migrations::migrations;
+pub use outbox::{
+    BeginWrite, Driver, FailingRow, MESSAGE_KEY, Outbox, OutboxStatus, SendInTransaction, SendStatement,
+    SqlConnection,
+};
 pub use sqlx;
 
 /// Support for macro-generated code. Not public API.

@@ -120,7 +120,7 @@ impl TestApp {
     /// The URL of each `[data_sources.NAME]` table is replaced by an empty SQLite database, which survives
     /// simulated crashes and is deleted after the test. To use another database, name it with
     /// `.set("data_sources.NAME.url", url)`. In a PostgreSQL database, the test gets a schema of its own, which is dropped
-    /// afterwards, unless the URL sets the `search_path`.
+    /// afterwards, unless the URL sets `postgres.schema`.
     ///
     /// # Panics
     /// Panics if `text` is not valid TOML.

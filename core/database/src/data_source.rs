@@ -4,6 +4,7 @@ use std::fmt;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
@@ -13,6 +14,8 @@ use sqlx::{AnyConnection, ConnectOptions, Database, Executor, Pool};
 
 use crate::dialect::Dialect;
 use crate::error::SqlError;
+use crate::namespace::Namespace;
+use crate::url_options::adapt;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const SQLITE_BUSY: &str = "5";
@@ -21,17 +24,15 @@ const SQLITE_BUSY: &str = "5";
 const SQLITE_SETUP: &str =
     "PRAGMA busy_timeout = 30000; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL";
 
-const POSTGRES_OPTIONS: &str = "sslmode, ssl-mode, sslrootcert, ssl-root-cert, ssl-ca, sslcert, ssl-cert, sslkey, \
-    ssl-key, statement-cache-capacity, host, hostaddr, port, dbname, user, password, application_name, options";
-const MYSQL_OPTIONS: &str = "sslmode, ssl-mode, sslca, ssl-ca, sslcert, ssl-cert, sslkey, ssl-key, \
-    tls-sni-servername, statement-cache-capacity, charset, collation, socket, timezone, time-zone";
-
 /// A validated database URL, from which connections and pools are created. The `Display` and `Debug` output
 /// omits the credentials and the URL options.
 #[derive(Clone)]
 pub struct DataSource {
     options: AnyConnectOptions,
     dialect: Dialect,
+    namespace: Namespace,
+    /// How the options differ from those of the given URL.
+    changes: String,
 }
 
 impl DataSource {
@@ -49,7 +50,7 @@ impl DataSource {
         }
         let mut options: AnyConnectOptions =
             url.parse().map_err(|error| SqlError::InvalidUrl(format!("{error}; {HINT}")))?;
-        let parsed = &mut options.database_url;
+        let (parsed, mut changes) = (&mut options.database_url, String::new());
         if dialect == Dialect::Sqlite {
             if url.contains(":memory:") || url.contains("mode=memory") || sqlite_path(url).is_empty() {
                 return Err(SqlError::InvalidUrl("SQLite needs a file, such as `sqlite:shop.db`".to_owned()));
@@ -65,11 +66,56 @@ impl DataSource {
             // A part of the password was parsed as the host or the path, which appear in error messages.
             return Err(SqlError::InvalidUrl(format!("unexpected `@` after the host; {HINT}")));
         } else {
-            check_options(dialect, parsed.query_pairs().map(|(name, _)| name.into_owned()))?;
+            let adapted = adapt(dialect, &Vec::from_iter(parsed.query_pairs().into_owned()))?;
+            parsed.query_pairs_mut().clear().extend_pairs(adapted.options);
+            changes = adapted.changes.join("; ");
         }
         sqlx::any::install_default_drivers();
         // The statements of the message store are too long to log.
-        Ok(Self { options: options.disable_statement_logging(), dialect })
+        let options = options.disable_statement_logging();
+        Ok(Self { options, dialect, namespace: Namespace::of_connection(dialect), changes })
+    }
+
+    /// Like [`Self::from_url`], for an application's database. On PostgreSQL, our tables then have a schema of their own,
+    /// and the URL can have the options `postgres.*`, which the provider checks.
+    #[doc(hidden)]
+    pub fn of_application(url: &str) -> Result<Self, SqlError> {
+        if Dialect::from_url(url)? != Dialect::Postgres {
+            return Self::from_url(url);
+        }
+        let (location, query) = url.split_once('?').unwrap_or((url, ""));
+        let (own, others): (Vec<_>, Vec<_>) = query.split('&').partition(|it| it.starts_with("postgres."));
+        let namespace = match own.iter().rev().find_map(|option| option.strip_prefix("postgres.schema=")) {
+            Some(schema) => Namespace::postgres(schema)?,
+            None => Namespace::default_for(Dialect::Postgres),
+        };
+        Ok(Self { namespace, ..Self::from_url(&format!("{location}?{}", others.join("&")))? })
+    }
+
+    /// Returns where our tables are.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn namespace(&self) -> &Namespace {
+        &self.namespace
+    }
+
+    /// Returns the URL for the driver, with its password.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn driver_url(&self) -> &str {
+        self.options.database_url.as_str()
+    }
+
+    /// Logs the options that the driver does not get, once for each database.
+    #[doc(hidden)]
+    pub fn warn_about_options(&self) {
+        static WARNED: Mutex<Vec<String>> = Mutex::new(Vec::new());
+        let (mut warned, database) =
+            (WARNED.lock().unwrap_or_else(PoisonError::into_inner), self.to_string());
+        if !self.changes.is_empty() && !warned.contains(&database) {
+            tracing::warn!(database, "the driver lacks options of the database URL: {}", self.changes);
+            warned.push(database);
+        }
     }
 
     /// Returns the kind of database.
@@ -81,6 +127,7 @@ impl DataSource {
     /// Opens a connection that belongs to no pool. Creates a missing SQLite file and its directory.
     #[doc(hidden)]
     pub async fn connect(&self) -> Result<AnyConnection, SqlError> {
+        self.warn_about_options();
         let connect = async {
             if self.dialect != Dialect::Sqlite {
                 return self.options.connect().await;
@@ -171,21 +218,6 @@ impl DataSource {
     }
 }
 
-/// Rejects URL options that the database driver does not support, such as JDBC's `useSSL` and
-/// `currentSchema`. The driver would otherwise ignore them, and the PostgreSQL driver would log their values,
-/// which could be secret.
-fn check_options(dialect: Dialect, mut names: impl Iterator<Item = String>) -> Result<(), SqlError> {
-    let supported = if dialect == Dialect::Postgres { POSTGRES_OPTIONS } else { MYSQL_OPTIONS };
-    let unknown = names.position(|name| {
-        let name =
-            if name.starts_with("options[") && name.ends_with(']') { "options" } else { name.as_str() };
-        !supported.split(", ").any(|option| option == name)
-    });
-    let Some(index) = unknown else { return Ok(()) };
-    // The error omits the option's name, which could be the rest of a password that contains `&`.
-    Err(SqlError::InvalidUrl(format!("option number {} is unknown; expected one of: {supported}", index + 1)))
-}
-
 fn sqlite_path(url: &str) -> &str {
     let path = url.trim_start_matches("sqlite://").trim_start_matches("sqlite:");
     path.split_once('?').map_or(path, |(path, _)| path)
@@ -222,8 +254,27 @@ mod tests {
     fn unknown_option_is_rejected() {
         let url = "postgres://db/shop?sslmode=require&options[search_path]=orders";
         DataSource::from_url(url).unwrap();
-        let error = DataSource::from_url(&format!("{url}&currentSchema=orders")).unwrap_err();
-        assert!(error.to_string().contains("option number 3 is unknown"), "{error}");
+        for (option, expected) in [
+            ("useSSL=true", "option `useSSL` is unknown"),
+            ("password=a&b=c", "option number 4 is unknown"),
+            ("sslcrl=revoked.pem", "`sslcrl` cannot be honoured; use `sslmode=verify-full`"),
+            ("gssencmode=require", "`gssencmode` cannot be honoured"),
+        ] {
+            let error = DataSource::from_url(&format!("{url}&{option}")).unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn url_of_a_hosted_service_keeps_its_protection() {
+        for (given, expected) in [
+            ("channel_binding=require&sslmode=require", "sslmode=verify-full"),
+            ("sslrootcert=system", "sslmode=verify-full"),
+            ("sslmode=require&connect_timeout=10&pgbouncer=true&postgres.listen=false", "sslmode=require"),
+        ] {
+            let source = DataSource::of_application(&format!("postgres://db/shop?{given}")).unwrap();
+            assert_eq!(source.driver_url(), format!("postgres://db/shop?{expected}"));
+        }
     }
 
     #[cfg(feature = "sqlite")]

@@ -44,30 +44,11 @@ impl Dialect {
     /// | `?` | A bind parameter |
     /// | `{now}` | The database's time, in milliseconds since the Unix epoch |
     /// | `{blob}` | The type of a binary column |
+    /// | `{text}` | The type of a long text |
     /// | `{key}` | The type of a case-sensitive, indexable string of up to 255 bytes |
     /// | `{serial}` | The type of an increasing primary key whose values are not reused |
     #[doc(hidden)]
     pub fn sql(self, statement: &str) -> SqlStr {
-        let replacements = match self {
-            Self::Postgres => [
-                "CAST(EXTRACT(EPOCH FROM statement_timestamp()) * 1000 AS BIGINT)",
-                "BYTEA",
-                "TEXT",
-                "BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY",
-            ],
-            Self::MySql => [
-                "(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) DIV 1000)",
-                "LONGBLOB",
-                "VARBINARY(255)",
-                "BIGINT AUTO_INCREMENT PRIMARY KEY",
-            ],
-            Self::Sqlite => [
-                "CAST(unixepoch('subsec') * 1000 AS INTEGER)",
-                "BLOB",
-                "TEXT",
-                "INTEGER PRIMARY KEY AUTOINCREMENT",
-            ],
-        };
         let mut sql = String::with_capacity(statement.len());
         for (index, part) in statement.split('?').enumerate() {
             match (index, self) {
@@ -77,10 +58,39 @@ impl Dialect {
             }
             sql.push_str(part);
         }
-        for (token, replacement) in ["{now}", "{blob}", "{key}", "{serial}"].into_iter().zip(replacements) {
+        AssertSqlSafe(self.replace_tokens(sql)).into_sql_str()
+    }
+
+    pub(crate) fn replace_tokens(self, mut sql: String) -> String {
+        let replacements = match self {
+            Self::Postgres => [
+                "CAST(EXTRACT(EPOCH FROM statement_timestamp()) * 1000 AS BIGINT)",
+                "BYTEA",
+                "TEXT",
+                "TEXT",
+                "BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY",
+            ],
+            Self::MySql => [
+                "(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) DIV 1000)",
+                "LONGBLOB",
+                "LONGTEXT",
+                "VARBINARY(255)",
+                "BIGINT AUTO_INCREMENT PRIMARY KEY",
+            ],
+            Self::Sqlite => [
+                "CAST(unixepoch('subsec') * 1000 AS INTEGER)",
+                "BLOB",
+                "TEXT",
+                "TEXT",
+                "INTEGER PRIMARY KEY AUTOINCREMENT",
+            ],
+        };
+        for (token, replacement) in
+            ["{now}", "{blob}", "{text}", "{key}", "{serial}"].into_iter().zip(replacements)
+        {
             sql = sql.replace(token, replacement);
         }
-        AssertSqlSafe(sql).into_sql_str()
+        sql
     }
 }
 

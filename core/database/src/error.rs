@@ -10,6 +10,11 @@ pub enum SqlError {
     /// The database URL is invalid.
     #[error("invalid database URL: {0}")]
     InvalidUrl(String),
+    /// The name of a PostgreSQL schema is invalid.
+    #[error(
+        "invalid schema name: expected 1 to 63 lower-case letters, digits and `_`, starting with no digit"
+    )]
+    InvalidSchema,
     /// The driver for the database is not compiled in.
     #[error("this database URL {}", cargo_feature::required(.0))]
     FeatureDisabled(&'static str),
@@ -33,10 +38,10 @@ pub enum SqlError {
         /// The database URL without credentials and options.
         database: String,
     },
-    /// A later release of Corriere has migrated the tables.
+    /// A later release of Corriere has changed the tables in a way that this one cannot follow.
     #[error(
-        "the {component} tables in database `{database}` have schema version {found}, but this program \
-         supports only version {supported}; upgrade Corriere"
+        "the {component} tables in database `{database}` have schema version {found}, which a program \
+         of schema version {supported} can no longer use; upgrade Corriere"
     )]
     NewerSchema {
         /// The owner of the tables, such as `outbox`.

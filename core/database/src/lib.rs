@@ -5,12 +5,17 @@
 mod data_source;
 mod dialect;
 mod error;
+mod namespace;
 mod schema;
+mod url_options;
 
 pub use data_source::DataSource;
 pub use dialect::Dialect;
 #[doc(hidden)]
 pub use dialect::column;
 pub use error::SqlError;
+pub use namespace::DEFAULT_SCHEMA;
 #[doc(hidden)]
-pub use schema::Schema;
+pub use namespace::Namespace;
+#[doc(hidden)]
+pub use schema::{Installed, Schema};

@@ -1,103 +1,200 @@
-//! Versioned schema migrations. The `corriere_schema` table holds the current version of each component.
+//! Versioned schema migrations.
+//!
+//! The table `corriere_schema` has two rows for each component: its version, and the oldest version whose programs can
+//! still use it. A program accepts any newer schema that has not left it behind, so a release can run beside its
+//! predecessor and be rolled back.
 
-use sqlx::{AnyConnection, Connection, Executor};
+use sqlx::{AnyConnection, AssertSqlSafe, Connection, Executor, SqlSafeStr, SqlStr};
 
 use crate::data_source::DataSource;
 use crate::dialect::Dialect;
 use crate::error::SqlError;
+use crate::namespace::Namespace;
+
+const CREATE_VERSIONS: &str =
+    "CREATE TABLE IF NOT EXISTS corriere_schema (component {key} PRIMARY KEY, version BIGINT NOT NULL)";
+const POSTGRES_LOCK: &str = "pg_advisory_xact_lock(hashtext('corriere_schema'))";
+/// `IF NOT EXISTS` would need the privilege to create a schema even if it exists.
+const CREATE_POSTGRES_SCHEMA: &str =
+    "IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'corriere') THEN
+    EXECUTE format('CREATE SCHEMA %I', 'corriere');
+END IF;";
 
 /// The schema migrations of one component, such as the outbox.
-#[derive(Debug)]
-pub struct Schema {
+///
+/// The previous release must keep working. So a migration only adds, a new column has a default, and a routine whose
+/// signature changes gets a new name. What a release no longer uses is removed by the next one.
+#[derive(Clone, Copy, Debug)]
+pub struct Schema<'a> {
     /// The key of the component's row in `corriere_schema`.
     pub component: &'static str,
-    /// The statements of each version, in the syntax of [`Dialect::sql`]. They must be idempotent, because
-    /// MySQL cannot roll back an interrupted migration. For `CREATE INDEX` and `ADD COLUMN`, `upgrade` ignores the
+    /// The statements of each version, in the syntax of [`Namespace::sql`]. On MySQL they must be idempotent, because
+    /// it cannot roll back an interrupted migration. For `CREATE INDEX` and `ADD COLUMN`, `upgrade` ignores the
     /// duplicate-name error.
     ///
     /// A released version never changes. Append another one, also if only the encoding of a column changes.
     /// The first versions can be empty. Tables of such a version are refused, and the next version creates new ones.
-    pub versions: &'static [&'static [&'static str]],
+    pub versions: &'a [&'a [&'a str]],
+    /// The current functions and views on PostgreSQL, which each upgrade installs again. Edit them in place, and append
+    /// a version, which may be empty. An older program therefore never replaces them.
+    pub routines: &'a [&'a str],
+    /// The oldest version whose programs can use the latest one. Only a removal raises it.
+    pub oldest_compatible: usize,
 }
 
-impl Schema {
+/// The row of [`Schema::select_installed`]: the version in a database, and the oldest that is compatible with it.
+pub type Installed = (Option<i64>, Option<i64>);
+
+impl Schema<'_> {
     /// Creates or upgrades the tables. Several processes can call this method concurrently. If the schema is
-    /// current, no DDL privileges are required.
+    /// current or newer, no DDL privileges are required.
     pub async fn migrate(&self, source: &DataSource) -> Result<(), SqlError> {
-        let (dialect, supported) = (source.dialect(), self.versions.len());
         let mut connection = source.connect().await?;
-        let found = match self.version(&mut connection, dialect).await {
-            Ok(version) if version >= supported || self.is_retired(version) => Ok(version),
-            _ => self.upgrade(&mut connection, dialect).await,
+        let installed = match self.installed(&mut connection, source.namespace()).await {
+            Ok(installed) if !self.needs_upgrade(installed) => Ok(installed),
+            _ => self.upgrade(&mut connection, source.namespace()).await,
         };
         // Closing the connection releases the migration lock.
         _ = connection.close().await;
-        let found = found.map_err(source.error("create or upgrade the tables in"))?;
-        if found > supported {
-            let database = source.to_string();
+        self.check(installed.map_err(source.error("create or upgrade the tables in"))?, &source.to_string())
+    }
+
+    /// Returns the query for what is [`Installed`]. It fails in a new database.
+    pub fn select_installed(&self, namespace: &Namespace) -> SqlStr {
+        namespace.sql(&format!("SELECT {}, {}", version_of(self.component), version_of(&self.oldest_key())))
+    }
+
+    /// Returns whether the database lacks a version that can be applied.
+    #[must_use]
+    pub fn needs_upgrade(&self, (version, _): Installed) -> bool {
+        let version = version.unwrap_or(0) as usize;
+        version < self.versions.len() && !self.is_retired(version)
+    }
+
+    /// Fails if this program cannot use the tables of `database`.
+    pub fn check(&self, (version, oldest): Installed, database: &str) -> Result<(), SqlError> {
+        let (found, supported, database) =
+            (version.unwrap_or(0) as usize, self.versions.len(), database.to_owned());
+        if oldest.map_or(found, |oldest| oldest as usize) > supported {
             return Err(SqlError::NewerSchema { component: self.component, database, found, supported });
         }
         if self.is_retired(found) {
-            return Err(SqlError::OlderSchema { database: source.to_string() });
+            return Err(SqlError::OlderSchema { database });
         }
         Ok(())
     }
 
-    fn is_retired(&self, version: usize) -> bool {
-        version > 0 && self.versions.get(version - 1).is_some_and(|statements| statements.is_empty())
-    }
-
-    async fn version(&self, connection: &mut AnyConnection, dialect: Dialect) -> sqlx::Result<usize> {
-        let query =
-            sqlx::query_scalar(dialect.sql("SELECT version FROM corriere_schema WHERE component = ?"));
-        let version: Option<i64> = query.bind(self.component).fetch_optional(connection).await?;
-        Ok(version.unwrap_or(0) as usize)
-    }
-
-    /// Applies the pending migrations under a database-wide lock. Returns the previous schema version.
-    async fn upgrade(&self, connection: &mut AnyConnection, dialect: Dialect) -> sqlx::Result<usize> {
-        let lock = match dialect {
-            Dialect::Postgres => {
-                "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL client_min_messages = warning; \
-                 SELECT 1 FROM pg_advisory_xact_lock(hashtext('corriere_schema'))"
-            }
-            Dialect::MySql => "DO GET_LOCK('corriere_schema', 3600)",
-            Dialect::Sqlite => "BEGIN IMMEDIATE",
-        };
-        connection.execute(lock).await?;
-        let create = "CREATE TABLE IF NOT EXISTS corriere_schema (component {key} PRIMARY KEY, version BIGINT NOT NULL)";
-        connection.execute(dialect.sql(create)).await?;
-        let found = self.version(connection, dialect).await?;
-        if self.is_retired(found) {
-            return Ok(found);
+    /// Returns one statement for PostgreSQL that applies whatever a database lacks of `components`.
+    #[must_use]
+    pub fn postgres_script(components: &[Self], namespace: &Namespace) -> String {
+        let mut parts = vec![format!("DO $migration$ BEGIN\nPERFORM {POSTGRES_LOCK};")];
+        if namespace.schema().is_some() {
+            parts.push(CREATE_POSTGRES_SCHEMA.to_owned());
         }
-        let mut has_row = found > 0;
-        for (version, statements) in (1_i64..).zip(self.versions).skip(found) {
-            if statements.is_empty() {
-                continue;
-            }
-            for statement in *statements {
-                match connection.execute(dialect.sql(statement)).await {
-                    // MySQL has no `IF NOT EXISTS` for these.
-                    Err(sqlx::Error::Database(error))
-                        if error.message().starts_with("Duplicate key name")
-                            || error.message().starts_with("Duplicate column name") => {}
-                    result => _ = result?,
+        parts.push(format!("{CREATE_VERSIONS};"));
+        for schema in components {
+            for (version, statements) in (1..).zip(schema.versions) {
+                parts.push(format!("\nIF coalesce({}, 0) < {version} THEN", version_of(schema.component)));
+                parts.extend(statements.iter().copied().map(terminated));
+                if version == schema.versions.len() {
+                    parts.extend(schema.routines.iter().copied().map(terminated));
+                    parts.push(terminated(&schema.record_version(Dialect::Postgres)));
                 }
+                parts.push("END IF;".to_owned());
             }
-            let set_version = if has_row {
-                "UPDATE corriere_schema SET version = ? WHERE component = ?"
-            } else {
-                "INSERT INTO corriere_schema (version, component) VALUES (?, ?)"
-            };
-            has_row = true;
-            sqlx::query(dialect.sql(set_version))
-                .bind(version)
-                .bind(self.component)
-                .execute(&mut *connection)
-                .await?;
         }
-        connection.execute("COMMIT").await?;
-        Ok(found)
+        parts.push("END $migration$;\n".to_owned());
+        namespace.script(&parts.join("\n"))
     }
+
+    /// Returns the transaction in which a starting program runs its [script](Self::postgres_script).
+    pub fn postgres_upgrade(&self, namespace: &Namespace) -> SqlStr {
+        // While a migration waits for a table, the running instances wait behind it.
+        let transaction = format!(
+            "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL client_min_messages = warning; \
+             SELECT 1 FROM {POSTGRES_LOCK}; SET LOCAL lock_timeout = '3s'; {} COMMIT",
+            Self::postgres_script(&[*self], namespace)
+        );
+        AssertSqlSafe(transaction).into_sql_str()
+    }
+
+    fn is_retired(&self, version: usize) -> bool {
+        (1..=self.versions.iter().take_while(|statements| statements.is_empty()).count()).contains(&version)
+    }
+
+    fn oldest_key(&self) -> String {
+        format!("{}, oldest compatible", self.component)
+    }
+
+    fn record_version(&self, dialect: Dialect) -> String {
+        let Self { component, versions, oldest_compatible, .. } = self;
+        let rows = format!(
+            "INTO corriere_schema (component, version) VALUES ('{component}', {}), ('{}', {oldest_compatible})",
+            versions.len(),
+            self.oldest_key()
+        );
+        match dialect {
+            Dialect::Postgres => {
+                format!("INSERT {rows} ON CONFLICT (component) DO UPDATE SET version = excluded.version")
+            }
+            Dialect::MySql | Dialect::Sqlite => format!("REPLACE {rows}"),
+        }
+    }
+
+    async fn installed(
+        &self,
+        connection: &mut AnyConnection,
+        namespace: &Namespace,
+    ) -> sqlx::Result<Installed> {
+        sqlx::query_as(self.select_installed(namespace)).fetch_one(connection).await
+    }
+
+    /// Applies the pending migrations under a database-wide lock. Another program may have had that lock first.
+    async fn upgrade(
+        &self,
+        connection: &mut AnyConnection,
+        namespace: &Namespace,
+    ) -> sqlx::Result<Installed> {
+        match namespace.dialect() {
+            Dialect::Postgres => _ = connection.execute(self.postgres_upgrade(namespace)).await?,
+            Dialect::MySql => {
+                self.apply_each(connection, namespace, "DO GET_LOCK('corriere_schema', 3600)").await?
+            }
+            Dialect::Sqlite => self.apply_each(connection, namespace, "BEGIN IMMEDIATE").await?,
+        }
+        self.installed(connection, namespace).await
+    }
+
+    async fn apply_each(
+        &self,
+        connection: &mut AnyConnection,
+        namespace: &Namespace,
+        lock: &'static str,
+    ) -> sqlx::Result<()> {
+        connection.execute(lock).await?;
+        connection.execute(namespace.sql(CREATE_VERSIONS)).await?;
+        let installed @ (version, _) = self.installed(connection, namespace).await?;
+        if !self.needs_upgrade(installed) {
+            return Ok(());
+        }
+        for statement in self.versions[version.unwrap_or(0) as usize..].concat() {
+            match connection.execute(namespace.sql(statement)).await {
+                // MySQL has no `IF NOT EXISTS` for these.
+                Err(sqlx::Error::Database(error))
+                    if error.message().starts_with("Duplicate key name")
+                        || error.message().starts_with("Duplicate column name") => {}
+                result => _ = result?,
+            }
+        }
+        connection.execute(namespace.sql(&self.record_version(namespace.dialect()))).await?;
+        connection.execute("COMMIT").await.map(drop)
+    }
+}
+
+fn version_of(key: &str) -> String {
+    format!("(SELECT version FROM corriere_schema WHERE component = '{key}')")
+}
+
+fn terminated(sql: &str) -> String {
+    format!("{};", sql.trim_end().trim_end_matches(';'))
 }

@@ -3,6 +3,9 @@
 //! Each property is a header of the same name. The headers that start with `jms-` hold the JMS headers and the types,
 //! and other clients can ignore and omit them.
 
+#[doc(hidden)]
+pub mod row;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -161,7 +164,10 @@ pub fn decode<'a>(
     headers: impl IntoIterator<Item = (&'a str, &'a [u8])>,
     payload: &[u8],
 ) -> Message {
-    let headers = Vec::from_iter(headers);
+    decode_at(Some(destination), &Vec::from_iter(headers), payload)
+}
+
+fn decode_at(destination: Option<Destination>, headers: &[(&str, &[u8])], payload: &[u8]) -> Message {
     let find = |wanted: &str| {
         let (_, value) = *headers.iter().rfind(|(name, _)| *name == wanted)?;
         str::from_utf8(value).ok()
@@ -169,9 +175,9 @@ pub fn decode<'a>(
     let types: BTreeMap<_, _> =
         find(HEADER_TYPES).unwrap_or_default().split(',').filter_map(|entry| entry.split_once('=')).collect();
 
-    let mut jms_headers = Headers { destination: Some(destination), ..Headers::default() };
+    let mut jms_headers = Headers { destination, ..Headers::default() };
     let mut properties = Properties::default();
-    for &(name, bytes) in &headers {
+    for &(name, bytes) in headers {
         if name == BODY_TYPE || name == HEADER_TYPES {
             continue;
         }

@@ -12,7 +12,7 @@ use sqlx::Row;
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::instance::Instance;
-use crate::record::{IS_REDELIVERED, decode};
+use crate::record::{IS_REDELIVERED, decode, stored};
 
 const PAGE_MESSAGES: usize = 32;
 
@@ -41,14 +41,14 @@ impl Snapshot {
     async fn read(&self, ids: Vec<i64>) -> Result<Vec<Message>, Failure> {
         let database = &self.instance.database;
         let statement = database
-            .statement("SELECT id, queue, failures, flags, body FROM corriere.queue_read($1)")
+            .statement("SELECT id, queue, failures, flags, headers, body FROM corriere.queue_read($1)")
             .bind(ids);
         let mut messages = Vec::new();
         for row in database.fetch_all(statement).await? {
             let (failures, flags): (i32, i16) = (row.try_get("failures")?, row.try_get("flags")?);
             let delivery_count = failures.unsigned_abs().max((flags & IS_REDELIVERED != 0).into()) + 1;
             // A consumer dead-letters a damaged message.
-            if let Some(mut message) = decode(&row.try_get::<Vec<u8>, _>("body")?.into()) {
+            if let Some(mut message) = decode(&stored(&row)?) {
                 let (id, queue): (i64, &str) = (row.try_get("id")?, row.try_get("queue")?);
                 message.set_native_record(NativeRecord::new(
                     queue.into(),

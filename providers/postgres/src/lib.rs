@@ -3,7 +3,7 @@
 //! Applications enable the `postgres` feature of `corriere` instead of calling this crate. The chapter "Operating queues
 //! in PostgreSQL" of the user guide describes the behaviour.
 //!
-//! All queues share one table, and the rules are the SQL functions in `migrations`. Start reading there. The Rust side
+//! All queues share one table, and the rules are the SQL functions in `sql/routines`. Start reading there. The Rust side
 //! decides when to call them:
 //!
 //! - A `link` is one provider connection. It is a row with a lease, not a database connection.
@@ -35,10 +35,10 @@ use corriere_provider_kit::{Context, Driver, register_driver};
 
 use self::instance::Instance;
 use self::link::PostgresLink;
-pub use self::migrations::migrations;
+pub use self::migrations::SCHEMA;
 pub use self::queues::{Connection, QueueError, Queues, Settled};
 use self::record::Outgoing;
-pub use self::settings::DEFAULT_SCHEMA;
+pub use self::record::Placement;
 use self::settings::{SCHEMES, Settings};
 
 register_driver!(SCHEMES[0], |address| Settings::of(address).map(PostgresDriver));

@@ -13,11 +13,11 @@ use thiserror::Error;
 use crate::claim::Claim;
 use crate::failure::rejected;
 use crate::instance::Instance;
-use crate::record::{Outgoing, report};
+use crate::record::{Outgoing, Placement, report};
 use crate::settings::{SCHEMES, Settings};
 
-const SEND: &str = "SELECT corriere.queue_send($1, $2, $3, $4, $5, $6, $7, $8), pg_current_xact_id()::text::bigint, \
-                    CASE WHEN $9 <> '' THEN pg_notify('corriere', $9)::text ELSE '' END";
+const SEND: &str = "SELECT corriere.queue_send($1, $2, $3, $4, $5, $6, $7, $8, $9), pg_current_xact_id()::text::bigint, \
+                    CASE WHEN $10 <> '' THEN pg_notify('corriere', $10)::text ELSE '' END";
 
 /// A connection of the application that has an open transaction.
 #[derive(Debug)]
@@ -134,8 +134,8 @@ impl Queues {
             .as_ref()
             .ok_or_else(|| rejected("the message has no destination"))?;
         self.0.provider.check_send(message)?;
-        let Outgoing { body, priority, group_key, replace_key, duplicate_id, delay_ms, job_id, .. } =
-            Outgoing::encode(to, message)?;
+        let Outgoing { stored, placement, job_id, .. } = Outgoing::encode(to, message)?;
+        let Placement { priority, group_key, replace_key, duplicate_id, delay_ms } = placement;
         let instance = self.instance();
         let notification = instance.notification_to_carry(to);
         let is_announced = notification.is_some();
@@ -146,7 +146,8 @@ impl Queues {
             sql,
             [
                 to.to_string(),
-                body,
+                stored.headers,
+                &*stored.body,
                 priority,
                 group_key,
                 replace_key,

@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{DiscardReason, Message};
+use corriere_provider_kit::plain::row::Stored;
 use corriere_provider_kit::{Incoming, Receiver, Subscription, Window};
 use sqlx::Row;
 use sqlx::postgres::PgRow;
@@ -22,7 +23,7 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::instance::{Instance, Watch};
 use crate::record::{
-    HAS_FAILED_CONVERSION, IS_REDELIVERED, IS_RUNNING, WAS_IN_CRASH, decode, duration, millis,
+    HAS_FAILED_CONVERSION, IS_REDELIVERED, IS_RUNNING, WAS_IN_CRASH, decode, duration, error_text, millis,
     report_discarded,
 };
 
@@ -75,6 +76,7 @@ struct Change {
     failures: u32,
     flags: i16,
     retry_at: Option<Instant>,
+    error: Option<String>,
 }
 
 /// How many messages an exchange may claim.
@@ -133,7 +135,8 @@ impl PostgresReceiver {
                 flags |= flag;
             }
         }
-        let change = Change { state, failures: message.failures, flags, retry_at: message.retry_at };
+        let error = message.last_error.as_deref().map(error_text);
+        let change = Change { state, failures: message.failures, flags, retry_at: message.retry_at, error };
         self.pending.changes.insert(message.tag.claim.id, change);
     }
 
@@ -204,7 +207,7 @@ impl PostgresReceiver {
         let database = &self.instance.database;
         let statement = database
             .statement(
-                "CALL corriere.queue_exchange($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)",
+                "CALL corriere.queue_exchange($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15)",
             )
             .bind(&self.watch.queue)
             .bind(self.consumer)
@@ -216,6 +219,7 @@ impl PostgresReceiver {
             ))
             .bind(Vec::from_iter(changes.iter().map(|change| change.flags)))
             .bind(Vec::from_iter(changes.iter().map(delay)))
+.bind(Vec::from_iter(changes.iter().map(|change| change.error.as_deref())))
             .bind(Vec::from_iter(freed_groups))
             .bind(Vec::from_iter(self.busy_groups.iter().copied()))
             .bind(demand.messages as i32)
@@ -241,7 +245,7 @@ impl PostgresReceiver {
         }
         let database = &self.instance.database;
         let statement =
-            database.statement("SELECT corriere.queue_settle($1, $2, '{}', '{}', '{}', '{}', '{}')");
+            database.statement("SELECT corriere.queue_settle($1, $2, '{}', '{}', '{}', '{}', '{}', '{}')");
         database.fetch_one(statement.bind(self.consumer).bind(consumed)).await.map(drop)
     }
 
@@ -256,11 +260,12 @@ impl PostgresReceiver {
         let flags: Vec<i16> = row.try_get("flag_sets")?;
         let delays: Vec<Option<i64>> = row.try_get("delays_ms")?;
         let bodies: Vec<Vec<u8>> = row.try_get("bodies")?;
-        for (index, body) in bodies.into_iter().enumerate() {
-            let body = Bytes::from(body);
-            let decoded = decode(&body);
+        let headers: Vec<String> = row.try_get("header_sets")?;
+        for (index, (headers, body)) in headers.into_iter().zip(bodies).enumerate() {
+            let stored = Stored { headers, body: Bytes::from(body) };
+            let decoded = decode(&stored);
             let is_damaged = decoded.is_none();
-            let message = decoded.unwrap_or_else(|| Message::from_bytes(body));
+            let message = decoded.unwrap_or_else(|| Message::from_bytes(stored.body));
             let message_id = message.headers().message_id.clone();
             let tag = self.client.claims.add(ids[index], self.consumer, groups[index], message_id);
             let mut incoming = Incoming::new(tag, message);

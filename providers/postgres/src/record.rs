@@ -2,20 +2,22 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use corriere_core::codec::message::{decode_message, encode_message};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{CRON, DELAY, JOB_ID, NEXT_TIME, ORIGINAL_JOB_ID, PERIOD, REPEAT};
 use corriere_core::{Clock, Destination, DiscardReason, Message, MessageError, Schedule, Value};
 use corriere_provider_kit::invalid_destination;
+use corriere_provider_kit::plain::row::Stored;
 use sha2::{Digest, Sha256};
+use sqlx::Row;
+use sqlx::postgres::PgRow;
 
 use crate::failure::rejected;
 
 /// A quarter of what PostgreSQL allows for a value, because a statement has several.
 const MAX_MESSAGE_BYTES: usize = 256 * 1024 * 1024;
 const MAX_DUPLICATE_ID_BYTES: usize = 512;
+const MAX_ERROR_CHARS: usize = 1_000;
 /// A thousand years, which keeps a time within the database's range.
 const MAX_DELAY: Duration = Duration::from_hours(1_000 * 365 * 24);
 
@@ -25,16 +27,44 @@ pub(crate) const HAS_FAILED_CONVERSION: i16 = 2;
 pub(crate) const WAS_IN_CRASH: i16 = 4;
 pub(crate) const IS_RUNNING: i16 = 8;
 
-/// The arguments of `queue_send`, in which 0 or an empty value stands for none.
+/// What decides when a message gets its turn. 0 or an empty value stands for none.
+#[derive(Debug, Default)]
+pub struct Placement {
+    /// From 0 to 9.
+    pub priority: i64,
+    /// The hash of the group.
+    pub group_key: i64,
+    /// The hash of the destination and the replace key.
+    pub replace_key: Vec<u8>,
+    /// The hash of the destination and the duplicate id.
+    pub duplicate_id: Vec<u8>,
+    /// The milliseconds from now until the first delivery.
+    pub delay_ms: i64,
+}
+
+impl Placement {
+    /// Reads the instructions of a message for `to`. The SQL function `send` computes the same hashes.
+    ///
+    /// # Errors
+    /// Fails if the queues would not accept one of them.
+    pub fn of(to: &Destination, message: &Message) -> Result<Self, ProviderError> {
+        Ok(Self {
+            priority: message.headers().priority.level().into(),
+            group_key: message.group_id().map_or(0, group_key),
+            replace_key: message.replace_key()?.map(|key| digest(to, key)).unwrap_or_default(),
+            duplicate_id: duplicate_id(message)?.map(|id| digest(to, &id)).unwrap_or_default(),
+            delay_ms: millis(delay(message)?),
+        })
+    }
+}
+
+/// The arguments of `queue_send`.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     pub(crate) destination: Destination,
-    pub(crate) body: Vec<u8>,
-    pub(crate) priority: i64,
-    pub(crate) group_key: i64,
-    pub(crate) replace_key: Vec<u8>,
-    pub(crate) duplicate_id: Vec<u8>,
-    pub(crate) delay_ms: i64,
+    pub(crate) stored: Stored,
+    pub(crate) placement: Placement,
+    /// Empty unless the message is delayed.
     pub(crate) job_id: String,
 }
 
@@ -54,38 +84,37 @@ impl Outgoing {
 
     pub(crate) fn encode(to: &Destination, message: &Message) -> Result<Self, ProviderError> {
         Self::check(to, message)?;
-        let mut body = Vec::with_capacity(message.size());
-        encode_message(&mut body, message).ok_or_else(|| rejected("the message is too large"))?;
-        let delay = delay(message)?;
-        Ok(Self {
-            destination: to.clone(),
-            body,
-            priority: message.headers().priority.level().into(),
-            group_key: message.group_id().map_or(0, group_key),
-            replace_key: message.replace_key()?.map(|key| digest(to, key)).unwrap_or_default(),
-            duplicate_id: duplicate_id(message)?.map(|id| digest(to, &id)).unwrap_or_default(),
-            delay_ms: millis(delay),
-            job_id: if delay.is_zero() { String::new() } else { job_id(message).unwrap_or_default() },
-        })
+        let placement = Placement::of(to, message)?;
+        let job_id =
+            if placement.delay_ms == 0 { String::new() } else { job_id(message).unwrap_or_default() };
+        Ok(Self { destination: to.clone(), stored: Stored::of(message), placement, job_id })
     }
 
     /// Encodes the copy of a scheduled message for a list. Its properties describe it, and instruct nobody.
-    pub(crate) fn listing(to: &Destination, message: &Message) -> Option<Self> {
-        let mut body = Vec::new();
-        encode_message(&mut body, message)?;
-        let priority = message.headers().priority.level().into();
-        let (replace_key, duplicate_id, job_id) = Default::default();
-        Some(Self {
-            destination: to.clone(),
-            body,
-            priority,
-            group_key: 0,
-            replace_key,
-            duplicate_id,
-            delay_ms: 0,
-            job_id,
-        })
+    pub(crate) fn listing(to: &Destination, message: &Message) -> Self {
+        let placement =
+            Placement { priority: message.headers().priority.level().into(), ..Placement::default() };
+        Self { destination: to.clone(), stored: Stored::of(message), placement, job_id: String::new() }
     }
+}
+
+/// Reads the columns `headers` and `body`.
+pub(crate) fn stored(row: &PgRow) -> sqlx::Result<Stored> {
+    Ok(Stored { headers: row.try_get("headers")?, body: row.try_get::<Vec<u8>, _>("body")?.into() })
+}
+
+/// Returns the start of an error for the column `last_error`. It is escaped to ASCII without NUL, because a character
+/// that the database cannot hold would fail the whole exchange.
+pub(crate) fn error_text(error: &str) -> String {
+    let mut text = String::new();
+    for character in error.chars().take(MAX_ERROR_CHARS) {
+        if character.is_ascii() && character != '\0' {
+            text.push(character);
+        } else {
+            text.extend(character.escape_unicode());
+        }
+    }
+    text
 }
 
 /// Counts what `queue_send` has discarded. Fails if its `outcome` says that a temporary destination does not exist.
@@ -110,9 +139,9 @@ pub(crate) fn report_discarded(reason: DiscardReason, from: impl std::fmt::Displ
     }
 }
 
-/// Decodes a message for a consumer or a browser. Returns `None` if the bytes are damaged.
-pub(crate) fn decode(body: &Bytes) -> Option<Message> {
-    let mut message = decode_message(body)?;
+/// Decodes a message for a consumer or a browser. Returns `None` if its headers are damaged.
+pub(crate) fn decode(stored: &Stored) -> Option<Message> {
+    let mut message = stored.decode().filter(|message| message.headers().destination.is_some())?;
     let Ok(Some(schedule)) = Schedule::of(&message) else { return Some(message) };
     // A copy in a list of scheduled messages keeps its schedule.
     if message.properties().get(NEXT_TIME).is_some()

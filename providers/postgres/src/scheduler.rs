@@ -1,13 +1,12 @@
 //! Lists and cancels delayed messages.
 
-use corriere_core::codec::message::decode_message;
 use corriere_core::schedule::{NEXT_TIME, SchedulerAction, SchedulerRequest};
 use corriere_core::{Destination, DiscardReason, Message, Value};
 use sqlx::Row;
 
 use crate::database::{Database, Statement};
 use crate::failure::Failure;
-use crate::record::{report_discarded, set_job_id};
+use crate::record::{report_discarded, set_job_id, stored};
 
 /// Returns the messages that `request` selects, addressed to `reply_to`.
 pub(crate) async fn list(
@@ -15,10 +14,11 @@ pub(crate) async fn list(
     request: &SchedulerRequest,
     reply_to: &Destination,
 ) -> Result<Vec<Message>, Failure> {
-    let statement = database.statement("SELECT due_ms, body FROM corriere.queue_scheduled($1, $2, $3, $4)");
+    let statement =
+        database.statement("SELECT due_ms, headers, body FROM corriere.queue_scheduled($1, $2, $3, $4)");
     let mut messages = Vec::new();
     for row in database.fetch_all(bind_selection(statement, request)).await? {
-        let Some(mut message) = decode_message(&row.try_get::<Vec<u8>, _>("body")?.into()) else { continue };
+        let Some(mut message) = stored(&row)?.decode() else { continue };
         set_job_id(&mut message);
         message.properties_mut_unchecked().set_unchecked(NEXT_TIME, Value::Long(row.try_get("due_ms")?));
         let headers = message.headers_mut();

@@ -5,20 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::ProviderError;
-use corriere_database::DataSource;
+use corriere_database::{DEFAULT_SCHEMA, DataSource, Namespace};
 use parking_lot::Mutex;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{AssertSqlSafe, ConnectOptions, SqlSafeStr, SqlStr};
-
-/// The schema that has the queues, unless the URL's option `postgres.schema` names another.
-// Not `corriere`, a likely name of a user. The default `search_path` would put that schema before `public`.
-pub const DEFAULT_SCHEMA: &str = "corriere_queues";
 
 pub(crate) const SCHEMES: [&str; 2] = ["postgres", "postgresql"];
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
-const MAX_SCHEMA_BYTES: usize = 63;
 
 /// The parsed addresses. A factory opens its provider for each consumer, and parsing reads the password file of `libpq`.
 static PARSED: Mutex<Vec<(String, Arc<Settings>)>> = Mutex::new(Vec::new());
@@ -27,6 +22,8 @@ pub(crate) struct Settings {
     /// The URL without its login and options.
     pub(crate) url: String,
     pub(crate) options: PgConnectOptions,
+    source: DataSource,
+    /// Also the name of the channel for notifications.
     pub(crate) schema: String,
     /// How long a connection keeps its messages without a sign of life.
     pub(crate) lease: Duration,
@@ -49,12 +46,21 @@ impl Settings {
     fn parse(address: &str) -> Result<Self, ProviderError> {
         let (location, query) = address.split_once('?').unwrap_or((address, ""));
         let url = format!("postgres://{location}");
-        let (own, others): (Vec<_>, Vec<_>) = query.split('&').partition(|it| it.starts_with("postgres."));
-        let options = connect_options(&format!("{url}?{}", others.join("&")))
-            .map_err(|reason| ProviderError::Unreachable { url: url.clone(), reason })?;
-        let mut settings =
-            Self { url, options, schema: DEFAULT_SCHEMA.to_owned(), lease: DEFAULT_LEASE, listens: true };
-        for option in own {
+        let unusable = |reason| ProviderError::Unreachable { url: url.clone(), reason };
+        let source = DataSource::of_application(&format!("{url}?{query}"))
+            .map_err(|error| unusable(error.to_string()))?;
+        source.warn_about_options();
+        let options =
+            source.driver_url().parse().map_err(|error: sqlx::Error| unusable(error.to_string()))?;
+        let mut settings = Self {
+            url,
+            options,
+            source,
+            schema: DEFAULT_SCHEMA.to_owned(),
+            lease: DEFAULT_LEASE,
+            listens: true,
+        };
+        for option in query.split('&').filter(|it| it.starts_with("postgres.")) {
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
             settings.set(name, value).map_err(|reason| ProviderError::InvalidOption {
                 url: settings.url.clone(),
@@ -69,10 +75,8 @@ impl Settings {
 
     fn set(&mut self, name: &str, value: &str) -> Result<(), &'static str> {
         match name {
-            "postgres.schema" => {
-                check_schema(value)?;
-                value.clone_into(&mut self.schema);
-            }
+            "postgres.schema" if value.is_empty() => return Err("expected the name of a schema"),
+            "postgres.schema" => value.clone_into(&mut self.schema),
             "postgres.lease" => match value.parse() {
                 Ok(millis @ 1_000..=3_600_000) => self.lease = Duration::from_millis(millis),
                 _ => return Err("expected milliseconds from 1000 to 3600000"),
@@ -88,9 +92,13 @@ impl Settings {
         (self.lease / 5).min(MAX_POLL_INTERVAL)
     }
 
+    pub(crate) fn namespace(&self) -> &Namespace {
+        self.source.namespace()
+    }
+
     /// Returns `statement` for the chosen schema.
     pub(crate) fn sql(&self, statement: &'static str) -> SqlStr {
-        AssertSqlSafe(in_schema(statement, &self.schema)).into_sql_str()
+        AssertSqlSafe(self.namespace().name_schema(statement)).into_sql_str()
     }
 }
 
@@ -102,29 +110,6 @@ impl fmt::Debug for Settings {
             .field("schema", &self.schema)
             .finish_non_exhaustive()
     }
-}
-
-fn connect_options(url: &str) -> Result<PgConnectOptions, String> {
-    // The driver would ignore an unknown option, and log its value.
-    DataSource::from_url(url).map_err(|error| error.to_string())?;
-    url.parse().map_err(|error: sqlx::Error| error.to_string())
-}
-
-/// Accepts only the names that are safe to insert into SQL.
-pub(crate) fn check_schema(name: &str) -> Result<(), &'static str> {
-    let is_valid = name.len() <= MAX_SCHEMA_BYTES
-        && name.starts_with(|first: char| !first.is_ascii_digit())
-        && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_');
-    if is_valid {
-        Ok(())
-    } else {
-        Err("expected up to 63 lower-case letters, digits and `_`, starting with no digit")
-    }
-}
-
-/// Rewrites SQL in which `corriere` stands for the schema. The schema's name is also that of the channel for notifications.
-pub(crate) fn in_schema(sql: &str, schema: &str) -> String {
-    sql.replace("corriere.", &format!("\"{schema}\".")).replace("'corriere'", &format!("'{schema}'"))
 }
 
 #[cfg(test)]

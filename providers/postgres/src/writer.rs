@@ -64,7 +64,7 @@ impl Writer {
         for record in records {
             match record {
                 Record::Send(message, original) => {
-                    changes.bytes += message.body.len();
+                    changes.bytes += message.stored.size();
                     changes.sends.push(message);
                     changes.acks.extend(original);
                 }
@@ -141,16 +141,17 @@ impl Task {
         }
         let database = &self.instance.database;
         let statement = database
-            .statement("SELECT corriere.queue_commit($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)")
+            .statement("SELECT corriere.queue_commit($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)")
             .bind(column(&acks, |claim| claim.id))
             .bind(column(&acks, |claim| claim.consumer))
             .bind(column(&sends, |message| message.destination.to_string()))
-            .bind(column(&sends, |message| message.body.as_slice()))
-            .bind(column(&sends, |message| message.priority))
-            .bind(column(&sends, |message| message.group_key))
-            .bind(column(&sends, |message| message.replace_key.as_slice()))
-            .bind(column(&sends, |message| message.duplicate_id.as_slice()))
-            .bind(column(&sends, |message| message.delay_ms))
+            .bind(column(&sends, |message| message.stored.headers.as_str()))
+            .bind(column(&sends, |message| &*message.stored.body))
+            .bind(column(&sends, |message| message.placement.priority))
+            .bind(column(&sends, |message| message.placement.group_key))
+            .bind(column(&sends, |message| message.placement.replace_key.as_slice()))
+            .bind(column(&sends, |message| message.placement.duplicate_id.as_slice()))
+            .bind(column(&sends, |message| message.placement.delay_ms))
             .bind(column(&sends, |message| message.job_id.as_str()));
         let outcomes = database.fetch_one(statement).await?.try_get(0)?;
         for claim in acks {
@@ -213,7 +214,7 @@ impl Task {
         };
         let messages = scheduler::list(database, request, reply_to).await?;
         for page in messages.chunks(MAX_GROUP_MESSAGES) {
-            let sends = page.iter().filter_map(|message| Outgoing::listing(reply_to, message)).collect();
+            let sends = page.iter().map(|message| Outgoing::listing(reply_to, message)).collect();
             self.commit(&[&Changes { sends, ..Changes::default() }]).await?;
         }
         Ok(true)

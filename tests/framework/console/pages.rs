@@ -207,7 +207,8 @@ async fn failing_outbox_rows_can_be_retried_and_discarded() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL and MariaDB; run `cargo xtask interop`"]
 async fn failing_outbox_rows_can_be_retried_and_discarded_on_database_servers() {
-    for database in [Database::postgres(), Database::mariadb()] {
-        outbox_rows_are_listed_retried_and_discarded(&database.create("console")).await;
+    for (database, options) in [(Database::postgres(), "?postgres.schema=public"), (Database::mariadb(), "")]
+    {
+        outbox_rows_are_listed_retried_and_discarded(&(database.create("console") + options)).await;
     }
 }

@@ -65,7 +65,7 @@ fn outbox_feeds_a_broker_in_memory_only_on_request() {
         ("data_sources.b.url = 'sqlite:other'", Some("`broker.persistent = false`")),
         ("broker.persistent = true", Some("requires `broker.data_directory`")),
         ("broker = { persistent = false, data_directory = 'unused' }", Some("a broker without")),
-        ("data_sources.a.queue_schema = 'jobs'", Some("the queues are in a data source only if")),
+        ("data_sources.a.schema = 'jobs'", Some("needs a PostgreSQL URL")),
         ("broker.persistent = false", None),
         ("broker.name = 'unused'\nconnection_factories.default.url = 'tcp://127.0.0.1:1'", None),
     ] {
@@ -108,10 +108,9 @@ fn postgres_data_source_alone_has_the_queues() {
     assert_eq!(report.connection_factories[0].url, "postgres://db/shop");
     assert!(report.notices.is_empty() && !report.to_string().contains("secret"), "{report}");
 
-    let invalid =
-        application_builder("data_sources.db = { url = 'postgres://db/shop', queue_schema = 'A b' }");
+    let invalid = application_builder("data_sources.db = { url = 'postgres://db/shop', schema = 'A b' }");
     let error = invalid.check().unwrap_err().to_string();
-    assert!(error.contains("queue_schema") && !error.contains("in memory"), "{error}");
+    assert!(error.contains("data_sources.db.schema") && !error.contains("in memory"), "{error}");
 }
 
 pub(crate) async fn database_feeds_one_broker(url: &str) {

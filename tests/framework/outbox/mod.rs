@@ -7,6 +7,9 @@ mod delays;
 mod inbox;
 mod postgres;
 mod relay;
+mod schemas;
+mod sql_sends;
+mod statements;
 mod subscriptions;
 mod support;
 mod test_kit;
@@ -30,6 +33,8 @@ async fn run_scenarios<DB: Driver>(create: impl Fn(&str) -> String) {
     relay::undeliverable_row_blocks_only_its_group(&create("blocked")).await;
     relay::rejecting_destination_does_not_starve_the_others(&create("starved")).await;
     relay::message_that_the_broker_would_always_reject_is_refused(&create("refused")).await;
+    statements::statement_sends_its_messages_in_order_if_it_commits(&create("statement")).await;
+    schemas::newer_tables_are_used_and_unreleased_ones_refused(&create("newer")).await;
     brokers::database_feeds_one_broker(&create("brokers")).await;
     delays::outbox_delays_and_cancels_for_a_broker_without_a_scheduler(&create("delays")).await;
     delays::failed_commit_keeps_its_delayed_message_only_if_it_is_in_doubt(&create("doubt")).await;
@@ -64,17 +69,19 @@ async fn outbox_and_inbox_scenarios_pass_on_mariadb() {
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn outbox_and_inbox_scenarios_pass_on_postgres() {
     let mut database = Database::postgres();
-    run_scenarios::<Postgres>(|name| database.create(&format!("db_{name}"))).await;
-    inbox::commit_does_not_scan_an_inbox_that_was_analysed_while_empty(&database.create("db_scans")).await;
-    relay::open_transaction_does_not_block_the_relay(&database.create("db_open")).await;
+    // The scenarios name our tables without a schema, as on the other databases.
+    let create = |name: &str| database.create(&format!("db_{name}")) + "?postgres.schema=public";
+    run_scenarios::<Postgres>(create).await;
+    inbox::commit_does_not_scan_an_inbox_that_was_analysed_while_empty(&create("scans")).await;
+    relay::open_transaction_does_not_block_the_relay(&create("open")).await;
     outage_dead_letters_nothing(&mut database).await;
 
     let url = database.url();
     assert_startup_fails(&url.replace(PASSWORD, &format!("{PASSWORD}x")), "password authentication failed")
         .await;
-    database.execute("corriere", "REVOKE DELETE ON corriere_outbox FROM corriere");
+    database.execute("corriere", "REVOKE DELETE ON corriere_queues.corriere_outbox FROM corriere");
     assert_startup_fails(&url, "permission denied for table corriere_outbox").await;
-    database.execute("corriere", "UPDATE corriere_schema SET version = 99");
+    database.execute("corriere", "UPDATE corriere_queues.corriere_schema SET version = 99");
     assert_startup_fails(&url, "schema version 99").await;
 }
 

@@ -13,7 +13,7 @@ use super::brokers::{committed_messages_survive_a_restart, wait_for_readiness, w
 use super::support::add_effect;
 
 #[derive(Serialize, Deserialize)]
-struct Meter {
+pub(super) struct Meter {
     coins: u32,
 }
 
@@ -43,18 +43,18 @@ async fn book(id: i64, mut inbox: Inbox) -> sqlx::Result<i64> {
     Ok(id)
 }
 
-fn booking() -> ListenerDef {
+pub(super) fn booking() -> ListenerDef {
     ListenerDef::new("book", book).queue("orders").set("send_to", "booked")
 }
 
-struct Shop {
-    app: Application,
-    pool: PgPool,
-    template: JmsTemplate,
+pub(super) struct Shop {
+    pub(super) app: Application,
+    pub(super) pool: PgPool,
+    pub(super) template: JmsTemplate,
 }
 
 impl Shop {
-    async fn start(builder: corriere::ApplicationBuilder) -> Self {
+    pub(super) async fn start(builder: corriere::ApplicationBuilder) -> Self {
         let builder = builder.before_listeners(async |beans| {
             beans.get::<AnyPool>()?.execute("CREATE TABLE IF NOT EXISTS effects (id BIGINT)").await?;
             Ok(())
@@ -65,22 +65,22 @@ impl Shop {
         Self { pool: app.bean("database").unwrap(), template, app }
     }
 
-    async fn order(&self, id: i64) -> anyhow::Result<()> {
+    pub(super) async fn order(&self, id: i64) -> anyhow::Result<()> {
         let mut transaction = self.pool.begin().await?;
         self.template.to("orders").convert_and_send_in(&mut transaction, &id).await?;
         Ok(transaction.commit().await?)
     }
 
-    async fn receive(&self, queue: &str) -> i64 {
+    pub(super) async fn receive(&self, queue: &str) -> i64 {
         self.template.receive_and_convert_from(queue).await.unwrap().unwrap()
     }
 
-    async fn number(&self, select: &str) -> i64 {
+    pub(super) async fn number(&self, select: &str) -> i64 {
         sqlx::query_scalar(AssertSqlSafe(select)).fetch_one(&self.pool).await.unwrap()
     }
 
-    async fn stop(self) {
-        let rows = "SELECT COALESCE(pg_sequence_last_value(pg_get_serial_sequence('corriere_outbox', 'id')::regclass), 0)";
+    pub(super) async fn stop(self) {
+        let rows = "SELECT COALESCE(pg_sequence_last_value(pg_get_serial_sequence('corriere_queues.corriere_outbox', 'id')::regclass), 0)";
         assert_eq!(self.number(rows).await, 0, "a message has passed through the outbox");
         self.app.stop().await;
     }
@@ -100,7 +100,7 @@ async fn queues_take_part_in_transactions() {
     let url = database.url();
     let hiding = with_database_url(&url)
         .set("data_sources.database.url", url.as_str())
-        .set("data_sources.database.queue_schema", "corriere");
+        .set("data_sources.database.schema", "corriere");
     assert!(hiding.start().await.unwrap_err().to_string().contains("would hide the tables"));
 
     with_database_url(&url).start().await.unwrap().stop().await;
@@ -188,7 +188,8 @@ async fn event_does_not_overtake_one_that_waits_in_the_outbox(url: &str) {
     for group in ["a", "b"] {
         template.to("topic://news").group(group).convert_and_send_in(&mut transaction, &2).await.unwrap();
     }
-    let rows = sqlx::query_scalar("SELECT COUNT(*) FROM corriere_outbox").fetch_one(&mut *transaction);
+    let rows = sqlx::query_scalar("SELECT COUNT(*) FROM corriere_queues.corriere_outbox")
+        .fetch_one(&mut *transaction);
     let rows: i64 = rows.await.unwrap();
     assert_eq!(rows, 2, "only the events of the first group wait");
     transaction.rollback().await.unwrap();
@@ -205,7 +206,7 @@ async fn existing_pool_is_a_data_source(url: &str) {
     assert_eq!(shop.pool.options().get_max_connections(), 3);
     shop.order(1).await.unwrap();
     assert_eq!(shop.receive("booked").await, 1);
-    assert_eq!(shop.number("SELECT COUNT(*) FROM shop.corriere_inbox").await, 1);
+    assert_eq!(shop.number("SELECT COUNT(*) FROM corriere_queues.corriere_inbox").await, 1);
     shop.stop().await;
 }
 
@@ -225,7 +226,12 @@ async fn inbox_handler_and_saga_step_cost_one_commit() {
         CREATE FUNCTION record() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
         INSERT INTO public.commits VALUES (pg_current_xact_id()) ON CONFLICT DO NOTHING; RETURN NULL; END $$";
     shop.pool.execute(record_commits).await.unwrap();
-    for table in ["corriere_queues.queue_messages", "corriere_inbox", "corriere_saga", "effects"] {
+    for table in [
+        "corriere_queues.queue_messages",
+        "corriere_queues.corriere_inbox",
+        "corriere_queues.corriere_saga",
+        "effects",
+    ] {
         let trigger = format!(
             "CREATE TRIGGER record AFTER INSERT OR UPDATE OR DELETE ON {table} FOR EACH ROW EXECUTE FUNCTION record()"
         );
@@ -339,6 +345,6 @@ async fn each_test_has_a_schema_of_its_own(app: TestApp) {
 
     drop((first, second));
     let left = "SELECT (SELECT COUNT(*) FROM pg_namespace WHERE nspname LIKE 'corriere_test%'), \
-                (SELECT COUNT(*) FROM corriere_inbox)";
+                (SELECT COUNT(*) FROM corriere_queues.corriere_inbox)";
     assert_eq!(database.execute("corriere", left), "0|0");
 }

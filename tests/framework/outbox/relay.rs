@@ -144,7 +144,7 @@ pub(crate) async fn undeliverable_row_blocks_only_its_group(url: &str) {
     let mut transaction = fixture.pool.begin().await.unwrap();
     let send = |group: &str| fixture.template.to("orders").group(group);
     send("a").convert_and_send_in(&mut transaction, &0).await.unwrap();
-    let corrupt = "UPDATE corriere_outbox SET message = SUBSTR(message, 1, 3)";
+    let corrupt = "UPDATE corriere_outbox SET headers = SUBSTR(headers, 1, 3)";
     transaction.execute(corrupt).await.unwrap();
     // The blocked group is larger than one batch.
     for number in 1..=1_001 {

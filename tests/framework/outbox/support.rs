@@ -28,6 +28,19 @@ pub(crate) async fn add_effect(connection: &mut AnyConnection, id: i64) -> sqlx:
     connection.execute(AssertSqlSafe(format!("INSERT INTO effects VALUES ({id})"))).await.map(drop)
 }
 
+/// Returns the block of SQL in the chapters on PostgreSQL that contains `part`.
+pub(crate) fn sql_of_the_guide(part: &str) -> &'static str {
+    let chapters = concat!(
+        include_str!("../../../docs/guide/postgresql.md"),
+        include_str!("../../../docs/guide/postgresql-operations.md")
+    );
+    chapters
+        .split("```")
+        .filter_map(|block| block.strip_prefix("sql"))
+        .find(|sql| sql.contains(part))
+        .unwrap()
+}
+
 pub(crate) struct Fixture {
     pub(crate) app: Application,
     pub(crate) pool: AnyPool,

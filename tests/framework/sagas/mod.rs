@@ -92,7 +92,7 @@ on_each_database! {
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn saga_scenarios_pass_on_postgres() {
     // Some scenarios open the database twice, so the test kit must not choose a schema.
-    run_scenarios(&Database::postgres(), "?options[search_path]=public").await;
+    run_scenarios(&Database::postgres(), "?postgres.schema=public").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

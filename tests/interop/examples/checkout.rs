@@ -225,8 +225,8 @@ async fn check_out_despite_kills_and_disorder(broker_name: &str, data: DataSet) 
         // Work passes between the broker and the outbox, so the broker must not change while the database is read.
         let (before, is_scheduled) =
             (counts(), broker_handle.schedules().iter().any(|(_, count)| *count > 0));
-        let select = "SELECT (SELECT COUNT(*) FROM corriere_saga WHERE status = 'completed'), \
-                      (SELECT COUNT(*) FROM corriere_outbox) + (SELECT COUNT(*) FROM corriere_saga_held)";
+        let select = "SELECT (SELECT COUNT(*) FROM corriere_queues.corriere_saga WHERE status = 'completed'), \
+                      (SELECT COUNT(*) FROM corriere_queues.corriere_outbox) + (SELECT COUNT(*) FROM corriere_queues.corriere_saga_held)";
         let progress: (i64, i64) = sqlx::query_as(select).fetch_one(&pool).await.unwrap();
         let is_empty = shuffler.held.is_empty() && before.iter().all(|counts| counts.pending == 0);
         let is_scheduled = is_scheduled || broker_handle.schedules().iter().any(|(_, count)| *count > 0);
@@ -284,7 +284,7 @@ async fn check_out_with(url: &str, database: &Database) {
 
 async fn check_books(pool: &PgPool, orders: &[Order]) {
     let select = "SELECT order_id, string_agg(action, ' ' ORDER BY action), SUM(cents)::BIGINT, state_name \
-                  FROM ledger JOIN corriere_saga ON instance_key = order_id::TEXT GROUP BY order_id, state_name";
+                  FROM ledger JOIN corriere_queues.corriere_saga ON instance_key = order_id::TEXT GROUP BY order_id, state_name";
     let ledger: Vec<(i64, String, i64, String)> = sqlx::query_as(select).fetch_all(pool).await.unwrap();
     assert_eq!(ledger.len(), orders.len());
     let compensated = BTreeSet::from(["mail", "mail release reserve", "charge mail refund release reserve"]);

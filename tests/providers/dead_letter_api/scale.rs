@@ -48,9 +48,9 @@ async fn in_a_table(setup: Setup, place: &str) {
     let pool = app.bean::<sqlx::AnyPool>("db").unwrap();
     for _ in 0..10 {
         let double = "INSERT INTO corriere_dead_letters \
-            (letter_key, listener, cause_hash, failed_at, cause, raw_headers, message) \
+            (letter_key, listener, cause_hash, failed_at, cause, raw_headers, headers, body) \
             SELECT id || '-' || (SELECT MAX(id) FROM corriere_dead_letters), \
-            listener, cause_hash, failed_at, cause, raw_headers, message FROM corriere_dead_letters";
+            listener, cause_hash, failed_at, cause, raw_headers, headers, body FROM corriere_dead_letters";
         sqlx::query(double).execute(&pool).await.unwrap();
     }
     let summary = first_page(&app, place).await;
@@ -61,7 +61,7 @@ async fn in_a_table(setup: Setup, place: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL; run `cargo xtask soak`"]
 async fn first_page_of_100k_dead_letters_is_quick() {
-    let database = shared_postgres().create("many_dead_letters");
+    let database = shared_postgres().create("many_dead_letters") + "?postgres.schema=public";
     Box::pin(in_a_table(Setup::embedded().in_memory().collecting(), "SQLite's table")).await;
     Box::pin(in_a_table(Setup::embedded().in_memory().collecting_in(&database), "PostgreSQL's table")).await;
     Box::pin(in_a_queue(Setup::embedded(), "the embedded broker")).await;

@@ -155,8 +155,8 @@ async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) ->
     let peer = Peer::on_postgres(format!("{}?postgres.schema={name}", database.url()));
     let fill = |count: usize, group: u32, delay_ms: u32| {
         sql(&format!(
-            "SELECT count(queue_send('queue://jobs', body, 4, {group}, '', '', {delay_ms}, number::text)) \
-             FROM (SELECT body FROM queue_messages WHERE id = 1) AS sample, generate_series(1, {count}) AS number"
+            "SELECT count(queue_send('queue://jobs', headers, body, 4, {group}, '', '', {delay_ms}, number::text)) \
+             FROM (SELECT headers, body FROM queue_messages WHERE id = 1) AS sample, generate_series(1, {count}) AS number"
         ))
     };
     let session = peer.session(AcknowledgeMode::Auto).await;

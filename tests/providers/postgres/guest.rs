@@ -11,13 +11,13 @@ use super::*;
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
-async fn processes_that_start_together_migrate_once_and_refuse_a_newer_schema() {
+async fn processes_that_start_together_migrate_once_and_refuse_an_incompatible_schema() {
     let schema = Schema("together");
     let processes = [(); 4].map(|()| schema.process(""));
     join_all(processes.iter().map(|process| process.connect(""))).await;
-    assert_eq!(schema.sql("SELECT version FROM queue_versions"), "1");
+    assert_eq!(schema.sql("SELECT version FROM corriere_schema WHERE component = 'queue'"), "1");
 
-    schema.sql("INSERT INTO queue_versions VALUES (99)");
+    schema.sql("UPDATE corriere_schema SET version = 99");
     let error = schema.process("").factory("").create_connection().await.unwrap_err().to_string();
     assert!(error.contains("version 99") && !error.contains(PASSWORD), "{error}");
 }
@@ -116,10 +116,10 @@ async fn damaged_row_is_dead_lettered_with_its_bytes() {
     let schema = Schema("damaged");
     let peer = schema.process("");
     send(&peer, ["damaged", "intact"]).await;
-    schema.sql("UPDATE queue_messages SET body = 'junk' WHERE id = 1");
+    schema.sql("UPDATE queue_messages SET headers = 'junk' WHERE id = 1");
     let consumer = consumer(&peer, 10).await;
     assert_eq!(text(next(&consumer).await.message()), "intact");
     let letters =
         peer.session(AcknowledgeMode::Auto).await.create_consumer(&peer.dlq_for(&jobs())).await.unwrap();
-    assert_eq!(next(&letters).await.body(), Message::from_bytes(&b"junk"[..]).body());
+    assert_eq!(next(&letters).await.body(), Message::from_bytes(&b"damaged"[..]).body());
 }

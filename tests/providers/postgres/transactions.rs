@@ -20,6 +20,12 @@ async fn queues(peer: &Peer) -> Queues {
     queues
 }
 
+fn keyed(text: &str) -> Message {
+    let mut message = message(text);
+    message.set_property(REPLACE_KEY, "reindex").unwrap();
+    message
+}
+
 async fn insert(queues: &Queues, connection: &mut PgConnection, mut message: Message) {
     message.headers_mut().destination = Some(jobs());
     message.headers_mut().message_id = Some(MessageId { producer: text(&message).into(), sequence: 1 });
@@ -132,11 +138,6 @@ async fn running_job_neither_replaces_nor_aborts_a_transaction_that_commits_late
     let peer = Schema("late_key").process("");
     let (queues, mut late, mut early, mut repeatable) =
         (queues(&peer).await, begin().await, begin().await, begin().await);
-    let keyed = |text| {
-        let mut message = message(text);
-        message.set_property(REPLACE_KEY, "reindex").unwrap();
-        message
-    };
     insert(&queues, &mut late, keyed("late")).await;
     insert(&queues, &mut early, keyed("early")).await;
     early.execute("COMMIT").await.unwrap();
@@ -148,6 +149,64 @@ async fn running_job_neither_replaces_nor_aborts_a_transaction_that_commits_late
     repeatable.execute("ROLLBACK").await.unwrap();
     late.execute("COMMIT").await.unwrap();
     assert_eq!(DeliverySummary::of(&next(&consumer).await), first("late"));
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn job_that_fails_after_its_replacement_has_run_is_dropped() {
+    let schema = Schema("outdated_retry");
+    let peer = schema.process("");
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    for delay in [Duration::from_millis(200), Duration::ZERO] {
+        let (calls, may_fail) = (Calls::default(), Arc::new(tokio::sync::Notify::new()));
+        let shared = (calls.clone(), Arc::clone(&may_fail));
+        let listener = ListenerDef::new("jobs", move |delivery: Delivery| {
+            let (calls, may_fail) = shared.clone();
+            async move {
+                calls.0.lock().unwrap().push(DeliverySummary::of(&delivery));
+                if DeliverySummary::of(&delivery) == first("old") {
+                    may_fail.notified().await;
+                    return Err(ListenerError::redeliver("failed"));
+                }
+                Ok(())
+            }
+        });
+        let factory =
+            peer.factory(&format!("jms.redeliveryPolicy.initialRedeliveryDelay={}", delay.as_millis()));
+        let mut settings = ContainerSettings::new(factory, jobs(), Arc::new(JsonConverter::new()));
+        settings.concurrency = "2-2".parse().unwrap();
+        let container = ListenerContainer::start(listener, settings).unwrap();
+        for (count, text) in [(1, "old"), (2, "new")] {
+            session.send(&jobs(), &keyed(text), &SendOptions::default()).await.unwrap();
+            calls.wait_for(count).await;
+        }
+        schema.wait_for("SELECT count(*) FROM queue_messages", "1").await;
+        may_fail.notify_one();
+        schema.wait_for("SELECT count(*) FROM queue_messages", "0").await;
+        assert_eq!(calls.all(), [first("old"), first("new")], "{delay:?}");
+        or_timeout(container.stop()).await;
+    }
+    schema.sql("SELECT queue_sweep()");
+    assert_eq!(schema.sql("SELECT count(*) FROM queue_replacements"), "0");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn replacement_keeps_the_place_at_any_isolation_level_but_never_overtakes_its_group() {
+    let peer = Schema("replaced_place").process("");
+    let queues = queues(&peer).await;
+    for level in ["READ COMMITTED", "REPEATABLE READ"] {
+        for (last, expected) in [("third", ["third", "a 1"]), ("a 2", ["a 1", "a 2"])] {
+            for message in [keyed("first"), message("a 1"), keyed("second"), keyed(last)] {
+                let mut transaction = begin().await;
+                let isolation = sqlx::AssertSqlSafe(format!("SET TRANSACTION ISOLATION LEVEL {level}"));
+                transaction.execute(isolation).await.unwrap();
+                insert(&queues, &mut transaction, message).await;
+                transaction.execute("COMMIT").await.unwrap();
+            }
+            assert_eq!(peer.drain(&jobs(), 2).await, expected.map(first), "{level}");
+        }
+    }
 }
 
 #[tokio::test]

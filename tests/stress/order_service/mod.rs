@@ -43,14 +43,19 @@ async fn each_order_has_one_outcome_with_two_processes_on_a_server() {
     let (directory, database) = (tempfile::tempdir().unwrap(), Database::postgres());
     let (url, broker) = broker_config(directory.path());
     let _server = Process::start(&broker).await;
-    run(&url, None, &database.url()).await;
+    run(&url, None, &with_public_tables(&database)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL and RabbitMQ; run `cargo xtask soak --only-slow`"]
 async fn each_order_has_one_outcome_with_two_processes_on_rabbitmq() {
     let (rabbitmq, database) = (RabbitMq::start(1, &std::env::temp_dir(), ""), Database::postgres());
-    run(&rabbitmq.url(0), None, &database.url()).await;
+    run(&rabbitmq.url(0), None, &with_public_tables(&database)).await;
+}
+
+/// Returns a URL with which the checks find our tables by the same names as on SQLite.
+fn with_public_tables(database: &Database) -> String {
+    database.url() + "?postgres.schema=public"
 }
 
 /// Returns the URL and the configuration of a persistent broker.

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use corriere::prelude::*;
 use corriere::sql::sqlx::{self, PgPool, Postgres, Transaction};
-use futures_util::future::try_join_all;
+use corriere::sql::{Dialect, SendStatement};
 use serde_json::Value;
 
 use self::scenarios::{Order, Scenario, WORKERS};
@@ -46,17 +46,18 @@ impl scenarios::Queue for Corriere {
         Ok(())
     }
 
-    async fn fill(&self, _pool: &PgPool, orders: Vec<Order>) -> Result<()> {
-        let mut sends = Vec::new();
+    async fn fill(&self, pool: &PgPool, orders: Vec<Order>) -> Result<()> {
+        let mut statement = SendStatement::new(&self.template, Dialect::Postgres);
         for order in &orders {
             let mut send = self.template.to(ORDERS);
             if self.has_groups {
                 send = send.group(order.key.to_string());
             }
-            sends.push(send.convert_and_send(order));
+            statement.add(send, order)?;
         }
-        try_join_all(sends).await?;
-        Ok(())
+        let mut transaction = pool.begin().await?;
+        statement.execute(&mut transaction).await?;
+        Ok(transaction.commit().await?)
     }
 
     async fn work(&self) -> Result<()> {

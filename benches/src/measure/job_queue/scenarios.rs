@@ -32,6 +32,8 @@ static TALLY: LazyLock<Mutex<Tally>> = LazyLock::new(Mutex::default);
 pub(super) enum Scenario {
     /// Drain 30,000 waiting jobs.
     Drain,
+    /// Insert 10,000 jobs in one transaction.
+    Insert,
     /// Commit one job for each transaction from 16 producers, while the workers run.
     Produce,
     /// Drain 20,000 jobs that take turns over 1,000 keys, each key in order.
@@ -53,7 +55,7 @@ pub(super) trait Queue: Send + Sync + 'static {
         order: Order,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Enqueues a part of a backlog, which has one job of each key.
+    /// Enqueues many jobs in one transaction.
     fn fill(&self, pool: &PgPool, orders: Vec<Order>) -> impl Future<Output = Result<()>> + Send;
 
     /// Runs the workers until the process ends.
@@ -113,6 +115,7 @@ pub(super) async fn measure<Q: Queue>(queue: Q, scenario: Scenario, url: &str) -
     let result = match scenario {
         Scenario::Drain => bench.drain(30_000).await?,
         Scenario::Keyed => bench.drain(20_000).await?,
+        Scenario::Insert => bench.insert(10_000).await?,
         Scenario::Produce => bench.produce().await?,
         Scenario::Latency => bench.latency().await?,
         Scenario::Idle => bench.idle().await?,
@@ -187,6 +190,19 @@ impl<Q: Queue> Bench<Q> {
         let (before, start) = (self.counters().await?, Instant::now());
         self.start_workers();
         self.throughput(start, before).await
+    }
+
+    /// The workers start afterwards, and only verify the jobs.
+    async fn insert(&self, jobs: u64) -> Result<Value> {
+        // The first call prepares the statements.
+        self.queue.fill(&self.pool, vec![Order::next()]).await?;
+        let orders = (0..jobs).map(|_| Order::next()).collect();
+        let start = Instant::now();
+        self.queue.fill(&self.pool, orders).await?;
+        let seconds = start.elapsed().as_secs_f64();
+        self.start_workers();
+        self.finish().await?;
+        Ok(json!({ "messages": jobs, "msgs_per_s": (jobs as f64 / seconds).round() }))
     }
 
     async fn produce(&self) -> Result<Value> {

@@ -179,8 +179,11 @@ async fn read(session: &mut Session, prefix: &str) -> Result<Option<Row>> {
 /// running broker time to notice and stop.
 async fn restore_row(session: &mut Session, duration: Duration) -> Result<Row> {
     tracing::warn!(database = %session.source, "the row of `corriere_store` is missing; inserting it again");
-    let insert =
-        format!("INSERT INTO corriere_store VALUES (1, NULL, 0, {{now}} + {}, 0, 0)", duration.as_millis());
+    let insert = format!(
+        "INSERT INTO corriere_store (id, holder, fencing_token, lease_expires, revision, journal_id) \
+         VALUES (1, NULL, 0, {{now}} + {}, 0, 0)",
+        duration.as_millis()
+    );
     let inserted = session.query(&insert).await;
     // The insert fails if another standby was faster.
     if let Some(row) = read(session, "").await? {

@@ -6,7 +6,8 @@
 use bytes::Bytes;
 use corriere_database::Schema;
 
-pub(super) const SCHEMA: Schema = Schema { component: "store", versions: &[&[], VERSION_2] };
+pub(super) const SCHEMA: Schema<'_> =
+    Schema { component: "store", versions: &[&[], VERSION_2], routines: &[], oldest_compatible: 2 };
 
 const VERSION_2: &[&str] = &[
     "CREATE TABLE IF NOT EXISTS corriere_store (id BIGINT PRIMARY KEY, holder {blob}, \

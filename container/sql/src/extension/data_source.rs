@@ -19,7 +19,7 @@ use sqlx::{Any, Database, Executor};
 
 #[cfg(feature = "postgres")]
 use super::own_pool::OwnPool;
-use super::target;
+use super::{schema, target};
 use crate::dead_letters::DeadLetterTable;
 use crate::inbox::transaction_arguments;
 use crate::outbox::failover::Failover;
@@ -115,7 +115,8 @@ fn define_valid(
 ) -> Result<(Vec<BeanRequest>, BeanConstructor), BeanBuildError> {
     let table = plan.table;
     let build_error = |error: SqlError| BeanBuildError::Constructor(error.into());
-    let source = DataSource::from_url(&table.url.value.0).map_err(build_error)?;
+    let source = DataSource::of_application(&schema::url_of(table)).map_err(build_error)?;
+    schema::check(plan, &source, &factory).map_err(|reason| BeanBuildError::Constructor(reason.into()))?;
     let pools = PoolType::all(source.dialect());
     let mut types: Vec<_> =
         pools.iter().map(|pool| pool.request).chain([BeanRequest::of::<Outbox>()]).collect();
@@ -136,7 +137,7 @@ fn define_valid(
         Some(_) => vec![PoolType::of::<Any>()],
         None => pools,
     };
-    let (table, target) = (table.clone(), target::describe(plan, factory));
+    let (table, target) = (table.clone(), target::describe(plan, source.clone(), factory));
     let build = async move {
         let (target, failover) = (target(), Arc::<Failover>::default());
         let options = outbox_options(&table, target.queues.is_some());

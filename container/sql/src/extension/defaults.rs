@@ -9,6 +9,7 @@ use corriere_container::listener::ListenerDef;
 use corriere_core::ConnectionFactory;
 use corriere_database::{DataSource, Dialect};
 
+use super::schema;
 use crate::inbox::transaction_arguments;
 
 /// The URL of the data source that an application gets if it has sagas but no data source.
@@ -65,52 +66,18 @@ fn add_queues(draft: &mut Draft<'_>) {
     }
     let (configuration, _) = draft.document.read_partial(draft.listener_ids);
     let has_broker = has_factory(draft) || draft.document.contains(&["broker"]);
-    match only_postgres_source(&configuration) {
-        Some(table) if !has_broker => {
-            let factory = queue_factory(table).or_else(|error| {
-                draft.problems.push(error);
-                // Without a factory, the application would get a broker, and errors about that.
-                ConnectionFactory::from_url(&table.url.value.0)
-            });
-            draft.factories.extend(factory.map(|factory| ("default".to_owned(), factory)));
-        }
-        _ => {
-            for schema in configuration.data_sources.values().filter_map(|table| table.queue_schema.as_ref())
-            {
-                let reason = "the queues are in a data source only if it is the only one, is PostgreSQL, and there is \
-                    neither `[broker]` nor a connection factory; a factory's URL has the option `postgres.schema`";
-                draft.problems.push(ConfigError::Invalid {
-                    location: schema.location.clone(),
-                    reason: reason.to_owned(),
-                });
-            }
-        }
+    if !has_broker && let Some(table) = only_postgres_source(&configuration) {
+        // The data source's bean reports an invalid URL.
+        let factory = ConnectionFactory::from_url(&schema::url_of(table));
+        draft.factories.extend(factory.map(|factory| ("default".to_owned(), factory)));
     }
 }
 
 pub(super) fn only_postgres_source(configuration: &Configuration) -> Option<&DataSourceConfig> {
     let [table] = configuration.data_sources.values().collect::<Vec<_>>()[..] else { return None };
     // The data source's bean reports an invalid URL.
-    let source = DataSource::from_url(&table.url.value.0).ok()?;
+    let source = DataSource::of_application(&table.url.value.0).ok()?;
     (source.dialect() == Dialect::Postgres).then_some(table)
-}
-
-fn queue_factory(table: &DataSourceConfig) -> Result<ConnectionFactory, ConfigError> {
-    let (url, location) = match &table.queue_schema {
-        Some(schema) => {
-            (with_options(&table.url.value.0, &format!("postgres.schema={}", schema.value)), &schema.location)
-        }
-        None => (table.url.value.0.to_string(), &table.url.location),
-    };
-    let invalid = |reason: String| ConfigError::Invalid { location: location.clone(), reason };
-    let factory = ConnectionFactory::from_url(&url).map_err(|error| invalid(error.to_string()))?;
-    factory.provider().map_err(|error| invalid(error.to_string()))?;
-    Ok(factory)
-}
-
-/// Appends `options` to the query of `url`.
-pub(super) fn with_options(url: &str, options: &str) -> String {
-    format!("{url}{}{options}", if url.contains('?') { '&' } else { '?' })
 }
 
 /// Returns whether the application has sagas but no data source.

@@ -12,9 +12,8 @@ use corriere_database::{DataSource, Dialect, SqlError};
 use sha2::{Digest, Sha256};
 use sqlx::{Connection, Executor};
 
-use super::defaults::{
-    SAGA_DATABASE_KEY, needs_saga_database, only_postgres_source, saga_database_url, with_options,
-};
+use super::defaults::{SAGA_DATABASE_KEY, needs_saga_database, only_postgres_source, saga_database_url};
+use super::schema::{is_in_url, with_options};
 use crate::inbox::UnitOfWork;
 use crate::saga::{SagaStore, assume_caught_up, forget_instance};
 
@@ -26,27 +25,26 @@ pub struct TestSchema {
 }
 
 impl TestSchema {
-    /// Gives each PostgreSQL data source of `document` a new schema, unless its URL has a `search_path`.
+    /// Gives each PostgreSQL data source of `document` a new schema for the application's tables and one for ours,
+    /// unless its URL has `postgres.schema`. A `search_path` in the URL stays.
     ///
     /// # Errors
     /// Fails if a database is unreachable, or its user may not create a schema.
     pub async fn create_for(document: &mut Document) -> Result<Vec<Self>, SqlError> {
         let mut schemas = Vec::new();
         for (key, url) in document.text_in_each("data_sources", "url") {
-            let Ok(source) = DataSource::from_url(&url) else { continue };
-            if source.dialect() != Dialect::Postgres || url.contains("search_path") {
+            let Ok(source) = DataSource::of_application(&url) else { continue };
+            if source.dialect() != Dialect::Postgres || is_in_url(&url) {
                 continue;
             }
             let digest = Sha256::digest(ConnectionId::unique().as_str());
             let name = format!("corriere_test_{:02x?}", &digest[..8]).replace([',', ' ', '[', ']'], "");
-            // Without a table of versions in the new schema, the application would find the tables in `public`.
-            let create = format!(
-                "CREATE SCHEMA {name}; \
-                 CREATE TABLE {name}.corriere_schema (component TEXT PRIMARY KEY, version BIGINT NOT NULL)"
-            );
-            run(&source, &create).await?;
-            // Extensions are usually installed in `public`.
-            let options = format!("options[search_path]={name},public&application_name={name}");
+            run(&source, &format!("CREATE SCHEMA {name}; CREATE SCHEMA {name}_queues")).await?;
+            let mut options = format!("postgres.schema={name}_queues&application_name={name}");
+            if !url.contains("search_path") {
+                // Extensions are usually installed in `public`.
+                options.push_str(&format!("&options[search_path]={name},{name}_queues,public"));
+            }
             document.set(key, with_options(&url, &options));
             schemas.push(Self { source, name });
         }
@@ -59,7 +57,7 @@ impl TestSchema {
         let drop = format!(
             "SET lock_timeout = '10s'; \
              SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE application_name = '{name}'; \
-             DROP SCHEMA {name} CASCADE"
+             DROP SCHEMA {name}, {name}_queues CASCADE"
         );
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         // The first attempt can deadlock with a task that has connected again.

@@ -8,6 +8,7 @@ mod listeners;
 #[cfg(feature = "postgres")]
 mod own_pool;
 mod publishers;
+mod schema;
 mod target;
 
 use async_trait::async_trait;

@@ -42,19 +42,15 @@ impl OwnPool {
         plan.arguments.all::<Self>().find(|own| own.name == plan.name).cloned()
     }
 
-    /// Adds the pool to the data source's bean. Fails if a callback has given the pool another `search_path`.
+    /// Adds the pool to the data source's bean. Fails if a callback has given the pool a role that cannot use our tables.
     pub(super) async fn add_to(
         self,
         bean: BeanInstance,
         source: &DataSource,
         failover: &Arc<Failover>,
     ) -> Result<BeanInstance, SqlError> {
-        let operation =
-            "use the given pool, whose connect options must have its `search_path`, for the inbox in";
-        self.pool
-            .execute("SELECT 1 FROM corriere_inbox WHERE false")
-            .await
-            .map_err(source.error(operation))?;
+        let select = source.namespace().sql("SELECT 1 FROM corriere_inbox WHERE false");
+        self.pool.execute(select).await.map_err(source.error("use the given pool for the inbox in"))?;
         tokio::spawn(sweep(self.pool.clone(), Arc::downgrade(failover)));
         Ok(bean.and(Bean::new(self.pool)))
     }

@@ -4,11 +4,11 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use corriere_config::Configuration;
 use corriere_container::extension::{DataSourcePlan, vm_name};
 use corriere_core::{ConnectionFactory, ConnectionId};
-use corriere_database::Dialect;
+use corriere_database::{DataSource, Dialect};
 
+use super::schema::postgres_sources;
 use crate::outbox::broker_record::{BrokerName, EMBEDDED};
 use crate::outbox::{Queues, Target};
 
@@ -18,15 +18,16 @@ const ID_FILE: &str = "broker-id";
 /// Returns a function that completes the description at startup. A configuration check must create no file.
 pub(super) fn describe(
     plan: &DataSourcePlan<'_>,
+    source: DataSource,
     factory: ConnectionFactory,
 ) -> impl FnOnce() -> Target + Send + use<> {
     let (table, is_test, data_source) = (plan.table.clone(), plan.is_test, plan.name.to_owned());
     let provider = plan.configuration.local_provider.clone();
     // A send in the application's transaction could not tell two such databases apart.
-    let is_unambiguous = postgres_sources(plan.configuration) == 1;
+    let is_unambiguous = postgres_sources(plan.configuration).count() == 1;
     move || {
-        let is_postgres = matches!(Dialect::from_url(&table.url.value.0), Ok(Dialect::Postgres));
-        let queues = if is_postgres { Queues::in_database(&factory, &table.url.value.0) } else { None };
+        let is_postgres = source.dialect() == Dialect::Postgres;
+        let queues = if is_postgres { Queues::in_database(&factory, source.driver_url()) } else { None };
         let name = || match (table.broker_id, &queues, vm_name(factory.url())) {
             (Some(id), ..) => id.value,
             // The address of the database itself changes with a pooler or a failover.
@@ -42,11 +43,6 @@ pub(super) fn describe(
         let queues = if is_unambiguous { queues } else { None };
         Target { factory, queues, name }
     }
-}
-
-fn postgres_sources(configuration: &Configuration) -> usize {
-    let dialects = configuration.data_sources.values().map(|table| Dialect::from_url(&table.url.value.0));
-    dialects.filter(|dialect| matches!(dialect, Ok(Dialect::Postgres))).count()
 }
 
 /// Returns an id of the data directory, or else of this process.

@@ -10,7 +10,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use corriere_core::{Delivery, Message};
-use corriere_database::Dialect;
+use corriere_database::{Dialect, Namespace};
 use futures_util::future::BoxFuture;
 use sqlx::{Any, Pool, Transaction};
 use thiserror::Error;
@@ -116,7 +116,7 @@ impl<DB: Driver> Inbox<DB> {
         let listener = keys::bounded(listener.to_owned());
         let mut transaction = pool.begin_write().await?;
         for key in &keys {
-            insert_key::<DB>(&mut transaction, &listener, key).await?;
+            insert_key::<DB>(&mut transaction, &route.namespace, &listener, key).await?;
         }
         let transaction = Arc::new(Mutex::new(transaction));
         let inbox = Self(Arc::clone(&transaction).lock_owned().await);
@@ -138,7 +138,7 @@ impl<DB: Driver> InboxTransaction for OpenTransaction<DB> {
         let Self { transaction, route, listener, key } = *self;
         Box::pin(async move {
             let mut transaction = Arc::into_inner(transaction).ok_or(InboxError::StillInUse)?.into_inner();
-            verify_open::<DB>(&mut transaction, &listener, &key).await?;
+            verify_open::<DB>(&mut transaction, &route.namespace, &listener, &key).await?;
             for message in work.sends {
                 route.send::<DB>(&mut transaction, Arc::unwrap_or_clone(message), None).await?;
             }
@@ -150,6 +150,7 @@ impl<DB: Driver> InboxTransaction for OpenTransaction<DB> {
 /// Records that `listener` has processed the message with the deduplication key `key`.
 pub(crate) async fn insert_key<DB: Driver>(
     connection: &mut DB::Connection,
+    namespace: &Namespace,
     listener: &str,
     key: &str,
 ) -> Result<(), InboxError> {
@@ -163,7 +164,7 @@ pub(crate) async fn insert_key<DB: Driver>(
             "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)"
         }
     };
-    match DB::execute(connection, insert, &[listener, key], None).await {
+    match DB::execute(connection, namespace.sql(insert), &[listener, key], None).await {
         Ok(_) => Ok(()),
         Err(sqlx::Error::Database(error)) if error.is_unique_violation() => Err(InboxError::Duplicate),
         Err(error) => Err(error.into()),
@@ -173,6 +174,7 @@ pub(crate) async fn insert_key<DB: Driver>(
 /// Fails if the transaction that inserted `key` has been aborted, in which case `COMMIT` would still report success.
 pub(crate) async fn verify_open<DB: Driver>(
     connection: &mut DB::Connection,
+    namespace: &Namespace,
     listener: &str,
     key: &str,
 ) -> Result<(), InboxError> {
@@ -180,13 +182,13 @@ pub(crate) async fn verify_open<DB: Driver>(
     // only consulted if the transaction has ended. The key still exists if the handler has committed by itself.
     if DB::dialect(connection) == Dialect::Postgres {
         let is_open = "SELECT 1 WHERE current_setting('corriere.inbox_key', true) = ?";
-        if DB::execute(connection, is_open, &[key], None).await? > 0 {
+        if DB::execute(connection, namespace.sql(is_open), &[key], None).await? > 0 {
             return Ok(());
         }
     }
     let verify =
         "UPDATE corriere_inbox SET processed_at = processed_at WHERE listener = ? AND message_key = ?";
-    match DB::execute(connection, verify, &[listener, key], None).await? {
+    match DB::execute(connection, namespace.sql(verify), &[listener, key], None).await? {
         0 => Err(InboxError::RolledBack),
         _ => Ok(()),
     }

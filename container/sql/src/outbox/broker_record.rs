@@ -122,7 +122,7 @@ impl BrokerRecord {
     pub(super) async fn release(&self) {
         if self.is_embedded() {
             let update = "UPDATE corriere_outbox_lease SET broker_renewed_at = 0 WHERE broker = ?";
-            let update = sqlx::query(self.source.dialect().sql(update)).bind(&self.own.name);
+            let update = sqlx::query(self.source.namespace().sql(update)).bind(&self.own.name);
             // After a failure, the name lapses by itself.
             _ = timeout(RENEWAL_INTERVAL, update.execute(&self.pool)).await;
         }
@@ -134,7 +134,7 @@ impl BrokerRecord {
 
     async fn read(&self) -> sqlx::Result<Entry> {
         let select = "SELECT broker, broker_renewed_at, {now} - broker_renewed_at FROM corriere_outbox_lease";
-        let row = sqlx::query(self.source.dialect().sql(select)).fetch_one(&self.pool).await?;
+        let row = sqlx::query(self.source.namespace().sql(select)).fetch_one(&self.pool).await?;
         let silence = Duration::from_millis(row.try_get::<i64, _>(2)?.max(0).unsigned_abs());
         Ok(Entry { name: keys::text(&row, 0)?, renewed_at: row.try_get(1)?, silence })
     }
@@ -143,7 +143,7 @@ impl BrokerRecord {
     async fn replace(&self, recorded: &str) -> sqlx::Result<bool> {
         let update =
             "UPDATE corriere_outbox_lease SET broker = ?, broker_renewed_at = {now} WHERE broker = ?";
-        let update = sqlx::query(self.source.dialect().sql(update)).bind(&self.own.name).bind(recorded);
+        let update = sqlx::query(self.source.namespace().sql(update)).bind(&self.own.name).bind(recorded);
         Ok(update.execute(&self.pool).await?.rows_affected() > 0)
     }
 
@@ -156,9 +156,13 @@ impl BrokerRecord {
         } else {
             format!("to move to the new broker, set `{table}.previous_broker = \"{recorded}\"`")
         };
+        let separate = match self.source.namespace().schema() {
+            Some(_) => format!("give a separate service its own `{table}.schema`"),
+            None => "give a separate service its own database".to_owned(),
+        };
         format!(
             "database `{database}` sends its messages to the broker `{recorded}`, but this application uses `{name}`; \
-             connect all applications of a database to one broker; {replace}; if both names mean the same broker, give \
+             {separate}, or connect both to one broker; {replace}; if both names mean the same broker, give \
              all of them the same `{table}.broker_id`"
         )
     }

@@ -30,7 +30,7 @@ impl DelayStore for Relay {
         let transaction = match in_time(self.writers.begin_write()).await {
             Ok(transaction) => transaction,
             // The sender itself may hold SQLite's write lock, which no retry would change.
-            Err(error @ sqlx::Error::Database(_)) if self.tables.dialect == Dialect::Sqlite => {
+            Err(error @ sqlx::Error::Database(_)) if self.source.dialect() == Dialect::Sqlite => {
                 return Err(ProviderError::Store { reason: reason(error) });
             }
             // An outage is back pressure, and only this kind remains so when it surfaces at a commit.
@@ -49,7 +49,7 @@ impl DelayStore for Relay {
     async fn discard(&self, messages: &[Arc<Message>]) {
         for message in messages {
             let Some(id) = &message.headers().message_id else { continue };
-            let delete = self.tables.dialect.sql("DELETE FROM corriere_outbox WHERE message_key = ?");
+            let delete = self.tables.namespace.sql("DELETE FROM corriere_outbox WHERE message_key = ?");
             let delete = sqlx::query(delete).bind(id.to_string()).execute(&self.writers);
             if let Err(error) = in_time(delete).await {
                 tracing::warn!(database = %self.source, %error, "cannot roll back delayed messages; they will be delivered");
@@ -69,16 +69,17 @@ impl Relay {
         mut transaction: Transaction<'static, Any>,
         messages: Vec<Arc<Message>>,
     ) -> sqlx::Result<()> {
-        let insert = "INSERT INTO corriere_outbox (created_at, due_at, message_key, destination, message_group, message) \
-                      VALUES ({now}, ?, ?, ?, ?, ?)";
+        let insert = "INSERT INTO corriere_outbox (created_at, due_at, message_key, destination, message_group, headers, body) \
+                      VALUES ({now}, ?, ?, ?, ?, ?, ?)";
         let now = self.tables.clock.now();
         for message in messages {
             let due = delay::due_time(&message, now).unwrap_or(now);
             let mut message = Arc::unwrap_or_clone(message);
             row::prepare(&mut message)?;
-            let NewRow { key, destination, group, encoded } = NewRow::of(&message, None)?;
-            let query = sqlx::query(self.tables.dialect.sql(insert)).bind(column(due));
-            query.bind(key).bind(destination).bind(group).bind(encoded).execute(&mut *transaction).await?;
+            let NewRow { key, destination, group, stored } = NewRow::of(&message, None);
+            let query = sqlx::query(self.tables.namespace.sql(insert)).bind(column(due));
+            let query = query.bind(key).bind(destination).bind(group);
+            query.bind(stored.headers).bind(&*stored.body).execute(&mut *transaction).await?;
         }
         transaction.commit().await
     }

@@ -2,7 +2,8 @@
 
 use corriere_database::Dialect;
 use futures_util::future::BoxFuture;
-use sqlx::Database;
+use sqlx::pool::PoolConnection;
+use sqlx::{Database, SqlStr, Transaction};
 
 /// A `sqlx` driver that the outbox and the inbox support: `Postgres`, `MySql`, `Sqlite` or `Any`.
 pub trait Driver: Database {
@@ -14,14 +15,50 @@ pub trait Driver: Database {
     #[doc(hidden)]
     fn execute<'a>(
         connection: &'a mut Self::Connection,
-        statement: &str,
+        statement: SqlStr,
         texts: &[&str],
-        blob: Option<Vec<u8>>,
+        blob: Option<&[u8]>,
     ) -> BoxFuture<'a, sqlx::Result<u64>>;
 }
 
+/// A `sqlx` transaction, connection or pooled connection, on which a message can be sent.
+#[diagnostic::on_unimplemented(
+    note = "for another driver, or another version of `sqlx` than 0.9, use `SendStatement`"
+)]
+pub trait SqlConnection {
+    /// The driver of the connection.
+    type Driver: Driver;
+
+    #[doc(hidden)]
+    fn as_connection(&mut self) -> &mut <Self::Driver as Database>::Connection;
+}
+
+impl<DB: Driver> SqlConnection for Transaction<'_, DB> {
+    type Driver = DB;
+
+    fn as_connection(&mut self) -> &mut DB::Connection {
+        self
+    }
+}
+
+impl<DB: Driver> SqlConnection for PoolConnection<DB> {
+    type Driver = DB;
+
+    fn as_connection(&mut self) -> &mut DB::Connection {
+        self
+    }
+}
+
 macro_rules! driver {
-    ($driver:ty, $dialect:expr) => {
+    ($driver:ty, $connection:ty, $dialect:expr) => {
+        impl SqlConnection for $connection {
+            type Driver = $driver;
+
+            fn as_connection(&mut self) -> &mut Self {
+                self
+            }
+        }
+
         impl Driver for $driver {
             fn dialect(connection: &Self::Connection) -> Dialect {
                 let dialect: fn(&Self::Connection) -> Dialect = $dialect;
@@ -30,11 +67,11 @@ macro_rules! driver {
 
             fn execute<'a>(
                 connection: &'a mut Self::Connection,
-                statement: &str,
+                statement: SqlStr,
                 texts: &[&str],
-                blob: Option<Vec<u8>>,
+                blob: Option<&[u8]>,
             ) -> BoxFuture<'a, sqlx::Result<u64>> {
-                let mut query = sqlx::query::<Self>(Self::dialect(connection).sql(statement));
+                let mut query = sqlx::query::<Self>(statement);
                 for text in texts {
                     query = query.bind(*text);
                 }
@@ -48,12 +85,12 @@ macro_rules! driver {
 }
 
 #[cfg(feature = "postgres")]
-driver!(sqlx::Postgres, |_| Dialect::Postgres);
+driver!(sqlx::Postgres, sqlx::PgConnection, |_| Dialect::Postgres);
 #[cfg(feature = "mysql")]
-driver!(sqlx::MySql, |_| Dialect::MySql);
+driver!(sqlx::MySql, sqlx::MySqlConnection, |_| Dialect::MySql);
 #[cfg(feature = "sqlite")]
-driver!(sqlx::Sqlite, |_| Dialect::Sqlite);
-driver!(sqlx::Any, |connection| match connection.backend_name() {
+driver!(sqlx::Sqlite, sqlx::SqliteConnection, |_| Dialect::Sqlite);
+driver!(sqlx::Any, sqlx::AnyConnection, |connection| match connection.backend_name() {
     "PostgreSQL" => Dialect::Postgres,
     "MySQL" => Dialect::MySql,
     _ => Dialect::Sqlite,

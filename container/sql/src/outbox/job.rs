@@ -107,7 +107,9 @@ impl JobStore for JobRow {
 
 impl JobRow {
     async fn create(&self, now: Timestamp) -> sqlx::Result<()> {
-        let insert = sqlx::query(self.sql("INSERT INTO corriere_jobs VALUES (?, ?, 0, 0, '', 0)"));
+        let insert = "INSERT INTO corriere_jobs (job, claimed, completed, failed, holder, expires_at) \
+                      VALUES (?, ?, 0, 0, '', 0)";
+        let insert = sqlx::query(self.sql(insert));
         match insert.bind(&self.name).bind(column(now)).execute(&self.relay.writers).await {
             Err(sqlx::Error::Database(error)) if error.is_unique_violation() => Ok(()),
             result => result.map(drop),
@@ -115,6 +117,6 @@ impl JobRow {
     }
 
     fn sql(&self, statement: &str) -> SqlStr {
-        self.relay.tables.dialect.sql(statement)
+        self.relay.tables.namespace.sql(statement)
     }
 }

@@ -25,7 +25,7 @@ pub(crate) fn destination(message: &Message) -> String {
 }
 
 /// Returns `text` unchanged if it can be stored in a key column. Returns its SHA-256 hash if it is too long
-/// or contains a NUL character.
+/// or contains a NUL character. The SQL function `send_bounded` does the same.
 pub(crate) fn bounded(text: String) -> String {
     if text.len() <= MAX_KEY_BYTES && !text.contains('\0') {
         return text;
@@ -37,6 +37,11 @@ pub(crate) fn bounded(text: String) -> String {
 pub(crate) fn text(row: &AnyRow, index: usize) -> sqlx::Result<String> {
     row.try_get(index)
         .or_else(|_| Ok(String::from_utf8_lossy(&row.try_get::<Vec<u8>, _>(index)?).into_owned()))
+}
+
+/// Reads a binary column. In SQLite, it holds text after someone has edited it with a string literal.
+pub(crate) fn blob(row: &AnyRow, index: usize) -> sqlx::Result<Vec<u8>> {
+    row.try_get::<Vec<u8>, _>(index).or_else(|_| row.try_get::<String, _>(index).map(String::into_bytes))
 }
 
 /// Prefixes `key` with the message's destination, so that copies of a message on different destinations get

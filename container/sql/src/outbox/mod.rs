@@ -5,19 +5,24 @@ pub(crate) mod broker_record;
 mod delay;
 mod delay_store;
 mod driver;
+mod entry;
 pub(crate) mod failover;
 mod holds;
+mod install;
 mod job;
 pub(crate) mod keys;
 mod operations;
 mod publish;
 #[cfg_attr(not(feature = "postgres"), path = "no_queues.rs")]
 mod queues;
+mod recipient;
 mod relay;
 mod route;
 pub(crate) mod row;
 mod send;
-mod tables;
+mod send_target;
+mod statement;
+pub(crate) mod tables;
 mod withdraw;
 
 use std::error::Error as StdError;
@@ -29,15 +34,15 @@ use corriere_core::{Clock, ConnectionFactory, Destination};
 use corriere_database::{DataSource, Dialect, SqlError};
 use corriere_templates::outboxes;
 use parking_lot::Mutex;
+use sqlx::Any;
 use sqlx::pool::PoolOptions;
-use sqlx::{Any, Connection};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 pub use self::begin::BeginWrite;
 use self::broker_record::{BrokerName, BrokerRecord};
-pub use self::driver::Driver;
+pub use self::driver::{Driver, SqlConnection};
 use self::failover::Failover;
 pub use self::keys::MESSAGE_KEY;
 pub use self::operations::FailingRow;
@@ -46,8 +51,10 @@ pub(crate) use self::relay::OutboxOptions;
 use self::relay::Relay;
 pub(crate) use self::route::Route;
 pub use self::send::SendInTransaction;
+use self::send_target::SendTarget;
+pub use self::statement::SendStatement;
 pub use self::tables::OutboxStatus;
-use self::tables::{SCHEMA, Tables};
+use self::tables::Tables;
 
 /// The broker that an outbox feeds.
 #[derive(Debug)]
@@ -87,17 +94,15 @@ impl Outbox {
         options: OutboxOptions,
         clock: Clock,
     ) -> Result<Self, Box<dyn StdError + Send + Sync>> {
-        if let Some(queues) = &target.queues {
-            check_queue_schema(&source, queues.schema()).await?;
-        }
-        SCHEMA.migrate(&source).await?;
+        let queue_schema = target.queues.as_ref().map(Queues::schema);
+        install::tables(&source, queue_schema).await?;
         let pool = |size| {
             source.pool(failover.guard(source.dialect(), PoolOptions::<Any>::new().max_connections(size)))
         };
         let (own, writers) = (pool(2)?, pool(4)?);
         let tables = Tables {
             pool: own,
-            dialect: source.dialect(),
+            namespace: source.namespace().clone(),
             clock,
             holder: ConnectionId::unique().to_string(),
             average_size: AtomicUsize::new(0),
@@ -110,12 +115,16 @@ impl Outbox {
             Some(name) => Some(BrokerRecord::register(name, source.clone(), writers.clone()).await?),
             None => None,
         };
+        let name = broker.as_ref().map_or_else(|| target.factory.url().to_owned(), BrokerRecord::expected);
+        let send_target = SendTarget::record(&tables, &name, &target.factory, queue_schema).await;
+        let send_target = send_target.map_err(source.error("write to"))?;
         let relay = Arc::new(Relay {
-            route: Route::new(source.dialect(), target.factory, target.queues),
+            route: Route::new(source.namespace().clone(), target.factory, target.queues),
             source,
             tables,
             writers,
             broker,
+            send_target,
             failover,
             options,
             wakeup: Notify::new(),
@@ -172,7 +181,7 @@ impl Outbox {
     #[doc(hidden)]
     #[must_use]
     pub fn dialect(&self) -> Dialect {
-        self.relay.tables.dialect
+        self.relay.source.dialect()
     }
 
     /// Makes the relay check for rows now. Call this method after a commit to avoid waiting for the next poll.
@@ -216,25 +225,4 @@ impl Outbox {
         self.relay.tables.pool.close().await;
         self.relay.writers.close().await;
     }
-}
-
-/// Fails if creating `schema` would hide the application's tables. PostgreSQL's default `search_path` puts a schema with the
-/// name of the user before `public`.
-async fn check_queue_schema(
-    source: &DataSource,
-    schema: &str,
-) -> Result<(), Box<dyn StdError + Send + Sync>> {
-    let select = "SELECT 1 WHERE current_user::text = $1 AND current_setting('search_path') LIKE '%$user%' \
-                  AND NOT EXISTS (SELECT 1 FROM pg_namespace WHERE nspname = current_user)";
-    let mut connection = source.connect().await?;
-    let row = sqlx::query(select).bind(schema).fetch_optional(&mut connection).await;
-    _ = connection.close().await;
-    if row.map_err(source.error("query"))?.is_none() {
-        return Ok(());
-    }
-    Err(format!(
-        "the queues' schema `{schema}` in database `{source}` has the name of the user, so creating it would hide the tables \
-         in `public`; choose another with the data source's `queue_schema`, or set the user's `search_path`"
-    )
-    .into())
 }

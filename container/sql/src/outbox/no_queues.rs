@@ -7,6 +7,7 @@ use corriere_core::{ConnectionFactory, Delivery, Message};
 use sqlx::Transaction;
 
 use super::driver::Driver;
+use super::entry::Entry;
 
 #[derive(Debug)]
 pub(crate) enum Queues {}
@@ -14,6 +15,14 @@ pub(crate) enum Queues {}
 impl Queues {
     pub(crate) fn in_database(_: &ConnectionFactory, _: &str) -> Option<Self> {
         None
+    }
+
+    pub(super) fn of(_: &ConnectionFactory) -> Option<Self> {
+        None
+    }
+
+    pub(super) fn describe(_: &Message, _: &mut Entry) -> Result<(), ProviderError> {
+        Ok(())
     }
 
     pub(crate) fn schema(&self) -> &str {

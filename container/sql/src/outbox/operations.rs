@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use corriere_core::codec::message::decode_message;
 use corriere_core::{DiscardReason, Message};
 use corriere_database::SqlError;
 use sqlx::Row;
@@ -10,6 +9,7 @@ use sqlx::any::AnyRow;
 
 use super::Outbox;
 use super::keys::text;
+use super::row::stored;
 use super::tables::duration;
 
 const MAX_LISTED_ROWS: usize = 100;
@@ -42,18 +42,23 @@ impl Outbox {
             "SELECT id, destination, message_group, attempts, COALESCE(last_error, ''), {{now}} - created_at, \
              retry_at - {{now}} FROM corriere_outbox WHERE attempts > 0 ORDER BY id LIMIT {MAX_LISTED_ROWS}"
         );
-        let rows = sqlx::query(self.dialect().sql(&select)).fetch_all(&self.relay.writers).await;
+        let rows = sqlx::query(self.route().namespace.sql(&select)).fetch_all(&self.relay.writers).await;
         let rows = rows.and_then(|rows| rows.iter().map(read_row).collect::<sqlx::Result<Vec<_>>>());
         rows.map_err(self.relay.source.error("query"))
     }
 
     /// Returns the message of a failing row, or `None` if there is no such row or it is corrupt.
     pub async fn failing_message(&self, id: i64) -> Result<Option<Message>, SqlError> {
-        let select = self.dialect().sql("SELECT message FROM corriere_outbox WHERE id = ? AND attempts > 0");
-        let found =
-            sqlx::query_scalar::<_, Vec<u8>>(select).bind(id).fetch_optional(&self.relay.writers).await;
-        let encoded = found.map_err(self.relay.source.error("query"))?;
-        Ok(encoded.and_then(|encoded| decode_message(&encoded.into())))
+        let select = self
+            .route()
+            .namespace
+            .sql("SELECT headers, body FROM corriere_outbox WHERE id = ? AND attempts > 0");
+        let found = sqlx::query(select)
+            .bind(id)
+            .try_map(|row| stored(&row, 0))
+            .fetch_optional(&self.relay.writers)
+            .await;
+        Ok(found.map_err(self.relay.source.error("query"))?.and_then(|stored| stored.decode()))
     }
 
     /// Makes a failing row due now. Returns `false` if there is no such row.
@@ -75,7 +80,7 @@ impl Outbox {
     }
 
     async fn change_row(&self, statement: &str, id: i64) -> Result<bool, SqlError> {
-        let statement = self.dialect().sql(&format!("{statement} WHERE id = ? AND attempts > 0"));
+        let statement = self.route().namespace.sql(&format!("{statement} WHERE id = ? AND attempts > 0"));
         let result = sqlx::query(statement).bind(id).execute(&self.relay.writers).await;
         Ok(result.map_err(self.relay.source.error("write to"))?.rows_affected() > 0)
     }

@@ -8,7 +8,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::codec::message::decode_message;
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{Destination, DiscardReason, Error, Producer, SendOptions, Session, Timestamp};
 use futures_util::future::join_all;
@@ -82,7 +81,7 @@ impl Batch<'_> {
     }
 
     async fn publish_row(&self, row: OutboxRow) -> Result<Handled, String> {
-        let mut message = decode_message(&row.message.into()).ok_or("the `message` column is corrupt")?;
+        let mut message = row.message.decode().ok_or("the `headers` column is corrupt")?;
         let mut age = row.age;
         if row.was_delayed {
             age = delay::release(&mut message, age);

@@ -4,10 +4,11 @@ use std::any::Any;
 
 use corriere_core::provider::ProviderError;
 use corriere_core::{ConnectionFactory, Delivery, Message};
-use corriere_postgres::{Connection, QueueError};
+use corriere_postgres::{Connection, Placement, QueueError};
 use sqlx::{AnyConnection, PgConnection, Transaction};
 
 use super::driver::Driver;
+use super::entry::Entry;
 
 #[derive(Debug)]
 pub(crate) struct Queues(corriere_postgres::Queues);
@@ -17,6 +18,25 @@ impl Queues {
     pub(crate) fn in_database(factory: &ConnectionFactory, url: &str) -> Option<Self> {
         let queues = corriere_postgres::Queues::of(factory)?;
         if queues.is_in(&url.parse().ok()?) { Some(Self(queues)) } else { None }
+    }
+
+    /// Returns the queues of `factory`, wherever they are.
+    pub(super) fn of(factory: &ConnectionFactory) -> Option<Self> {
+        corriere_postgres::Queues::of(factory).map(Self)
+    }
+
+    /// Adds to `entry` what the queues need to know of `message`.
+    pub(super) fn describe(message: &Message, entry: &mut Entry) -> Result<(), ProviderError> {
+        let Some(to) = &message.headers().destination else { return Ok(()) };
+        let Placement { priority, group_key, replace_key, duplicate_id, delay_ms } =
+            Placement::of(to, message)?;
+        entry.destination = to.to_string();
+        entry.priority = Some(priority);
+        entry.group_key = (group_key != 0).then_some(group_key);
+        entry.replace_key = bytea(&replace_key);
+        entry.duplicate_id = bytea(&duplicate_id);
+        entry.delay_ms = (delay_ms != 0).then_some(delay_ms);
+        Ok(())
     }
 
     pub(crate) fn schema(&self) -> &str {
@@ -52,6 +72,11 @@ impl Queues {
         settled.committed();
         Ok(true)
     }
+}
+
+/// Returns PostgreSQL's text for `bytes`, unless there are none.
+fn bytea(bytes: &[u8]) -> Option<String> {
+    (!bytes.is_empty()).then(|| format!("\\x{bytes:02x?}").replace([',', ' ', '[', ']'], ""))
 }
 
 fn postgres(connection: &mut dyn Any) -> sqlx::Result<Connection<'_>> {

@@ -17,6 +17,7 @@ use super::broker_record::{BrokerRecord, RENEWAL_INTERVAL};
 use super::failover::Failover;
 use super::publish::publish;
 use super::route::Route;
+use super::send_target::SendTarget;
 use super::tables::{OutboxStatus, Tables};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,6 +51,7 @@ pub(super) struct Relay {
     pub(super) route: Arc<Route>,
     /// `None` under the test kit.
     pub(super) broker: Option<BrokerRecord>,
+    pub(super) send_target: Option<SendTarget>,
     pub(super) failover: Arc<Failover>,
     pub(super) options: OutboxOptions,
     pub(super) wakeup: Notify,
@@ -157,7 +159,7 @@ impl Relay {
         Ok(Some(self.session(state).await?))
     }
 
-    async fn session(&self, state: &mut PublisherState) -> Result<Session, corriere_core::Error> {
+    async fn session(&self, state: &mut PublisherState) -> Result<Session, Box<dyn StdError + Send + Sync>> {
         if let Some((_, session)) = &state.broker
             && session.is_open()
         {
@@ -166,6 +168,9 @@ impl Relay {
         // A client id is exclusive, so the relay must not compete with the application for it.
         let connection = self.route.factory.clone().without_client_id().create_connection().await?;
         let session = connection.create_session(AcknowledgeMode::Auto).await?;
+        if let Some(target) = &self.send_target {
+            target.update(&self.tables, connection.capabilities()).await?;
+        }
         state.broker = Some((connection, session.clone()));
         Ok(session)
     }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use corriere_core::{ConnectionFactory, Delivery, Destination, Message, Value};
-use corriere_database::Dialect;
+use corriere_database::{Dialect, Namespace};
 use parking_lot::Mutex;
 use sqlx::Transaction;
 use tokio_util::sync::CancellationToken;
@@ -19,7 +19,7 @@ static RUNNING: Mutex<Vec<Weak<Route>>> = Mutex::new(Vec::new());
 /// The way from a data source to its broker.
 #[derive(Debug)]
 pub(crate) struct Route {
-    dialect: Dialect,
+    pub(crate) namespace: Namespace,
     pub(super) factory: ConnectionFactory,
     /// The queues of `factory`, if they are in this database.
     queues: Option<Queues>,
@@ -30,9 +30,9 @@ pub(crate) struct Route {
 
 impl Route {
     /// Creates a route, which [`Route::running`] lists until it is dropped.
-    pub(super) fn new(dialect: Dialect, factory: ConnectionFactory, queues: Option<Queues>) -> Arc<Self> {
+    pub(super) fn new(namespace: Namespace, factory: ConnectionFactory, queues: Option<Queues>) -> Arc<Self> {
         let (opened, holds) = Default::default();
-        let route = Arc::new(Self { dialect, factory, queues, opened, holds });
+        let route = Arc::new(Self { namespace, factory, queues, opened, holds });
         let mut running = RUNNING.lock();
         running.retain(|route| route.strong_count() > 0);
         running.push(Arc::downgrade(&route));
@@ -41,7 +41,12 @@ impl Route {
 
     /// Returns the routes of this process from databases of one kind.
     pub(super) fn running(dialect: Dialect) -> Vec<Arc<Self>> {
-        RUNNING.lock().iter().filter_map(Weak::upgrade).filter(|route| route.dialect == dialect).collect()
+        RUNNING
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|route| route.namespace.dialect() == dialect)
+            .collect()
     }
 
     /// Returns whether the queues are in this database.
@@ -68,7 +73,7 @@ impl Route {
     ) -> sqlx::Result<()> {
         if let Some(key) = message.properties().get(&WITHDRAWAL).and_then(Value::as_str) {
             let delete = "DELETE FROM corriere_outbox WHERE message_key = ?";
-            return DB::execute(connection, delete, &[key], None).await.map(drop);
+            return DB::execute(connection, self.namespace.sql(delete), &[key], None).await.map(drop);
         }
         row::prepare(&mut message)?;
         self.insert::<DB>(connection, &message, sender).await
@@ -82,11 +87,11 @@ impl Route {
         sender: Option<&str>,
     ) -> sqlx::Result<()> {
         if let Some(queues) = self.queues_for(message)
-            && !follows_outbox_row::<DB>(connection, message, sender).await?
+            && !follows_outbox_row::<DB>(connection, &self.namespace, message, sender).await?
         {
             return queues.send::<DB>(connection, message).await;
         }
-        NewRow::of(message, sender)?.insert::<DB>(connection).await
+        NewRow::of(message, sender).insert::<DB>(connection, &self.namespace).await
     }
 
     /// Commits the transaction that has processed `deliveries`, and with it their removal from queues in this database.
@@ -106,6 +111,7 @@ impl Route {
 /// Returns whether `message` is for a topic, and an earlier message that it must follow has had to wait in the outbox.
 async fn follows_outbox_row<DB: Driver>(
     connection: &mut DB::Connection,
+    namespace: &Namespace,
     message: &Message,
     sender: Option<&str>,
 ) -> sqlx::Result<bool> {
@@ -118,5 +124,5 @@ async fn follows_outbox_row<DB: Driver>(
     }
     // PostgreSQL counts the selected rows as affected.
     let earlier = "SELECT 1 FROM corriere_outbox WHERE message_group = ? LIMIT 1";
-    Ok(DB::execute(connection, earlier, &[&group], None).await? > 0)
+    Ok(DB::execute(connection, namespace.sql(earlier), &[&group], None).await? > 0)
 }

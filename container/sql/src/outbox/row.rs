@@ -2,10 +2,12 @@
 
 use std::sync::LazyLock;
 
-use corriere_core::codec::message::encode_message;
 use corriere_core::message::MAX_HEADER_BYTES;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
 use corriere_core::{ConnectionId, Message, MessageError, Schedule, Value};
+use corriere_database::Namespace;
+use corriere_provider_kit::plain::row::Stored;
+use sqlx::any::AnyRow;
 
 use super::driver::Driver;
 use super::keys::{self, MESSAGE_KEY};
@@ -23,26 +25,31 @@ pub(super) struct NewRow {
     pub(super) key: String,
     pub(super) destination: String,
     pub(super) group: String,
-    pub(super) encoded: Vec<u8>,
+    pub(super) stored: Stored,
 }
 
 impl NewRow {
     /// Encodes a message that has been through [`prepare`]. Messages without a group are published in order if they have
     /// the same destination and `sender`.
-    pub(super) fn of(message: &Message, sender: Option<&str>) -> sqlx::Result<Self> {
-        Ok(Self {
+    pub(super) fn of(message: &Message, sender: Option<&str>) -> Self {
+        Self {
             key: row_key(message),
             destination: keys::bounded(keys::destination(message)),
             group: keys::group_key(message, sender),
-            encoded: encode(message)?,
-        })
+            stored: Stored::of(message),
+        }
     }
 
-    pub(super) async fn insert<DB: Driver>(self, connection: &mut DB::Connection) -> sqlx::Result<()> {
-        let Self { key, destination, group, encoded } = self;
-        let statement = "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
-                         VALUES ({now}, ?, ?, ?, ?)";
-        DB::execute(connection, statement, &[&key, &destination, &group], Some(encoded)).await.map(drop)
+    pub(super) async fn insert<DB: Driver>(
+        self,
+        connection: &mut DB::Connection,
+        namespace: &Namespace,
+    ) -> sqlx::Result<()> {
+        let Self { key, destination, group, stored } = self;
+        let statement = "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, headers, body) \
+                         VALUES ({now}, ?, ?, ?, ?, ?)";
+        let texts = [key.as_str(), &destination, &group, &stored.headers];
+        DB::execute(connection, namespace.sql(statement), &texts, Some(&stored.body)).await.map(drop)
     }
 }
 
@@ -78,12 +85,9 @@ pub(crate) fn set_key(message: &mut Message, key: &str) -> sqlx::Result<()> {
     Ok(())
 }
 
-/// Returns the value of a row's `message` column.
-pub(crate) fn encode(message: &Message) -> sqlx::Result<Vec<u8>> {
-    let mut encoded = Vec::new();
-    encode_message(&mut encoded, message)
-        .ok_or_else(|| sqlx::Error::Encode("the message is too large".into()))?;
-    Ok(encoded)
+/// Reads the column `headers` at `index`, and `body` after it.
+pub(crate) fn stored(row: &AnyRow, index: usize) -> sqlx::Result<Stored> {
+    Ok(Stored { headers: keys::text(row, index)?, body: keys::blob(row, index + 1)?.into() })
 }
 
 fn row_key(message: &Message) -> String {

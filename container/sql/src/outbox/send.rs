@@ -3,11 +3,10 @@
 use corriere_core::{Message, MessageId};
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, SendBuilder, TemplateError};
 use serde::Serialize;
-use sqlx::Transaction;
 
-use super::driver::Driver;
-use super::route::Route;
-use super::row::{self, NewRow};
+use super::driver::{Driver, SqlConnection};
+use super::recipient::{Recipient, outbox_error};
+use super::statement::SendStatement;
 
 /// Sends messages as part of a database transaction.
 ///
@@ -16,6 +15,9 @@ use super::row::{self, NewRow};
 /// connection factory. The returned id is the message's [key](crate::MESSAGE_KEY), which need not be its `JMSMessageID`.
 /// After the commit, [`cancel_scheduled`](corriere_templates::JmsTemplate::cancel_scheduled) accepts this id for a
 /// scheduled message.
+///
+/// `transaction` can also be a connection. Unless that has an open transaction, the send commits at once. For many
+/// messages or another driver, use a [`SendStatement`].
 ///
 /// If a call fails or is cancelled, roll the transaction back.
 ///
@@ -38,9 +40,9 @@ pub trait SendInTransaction<D> {
     /// # Errors
     /// Fails if the destination or a header is invalid, if the broker would never accept the message, or if the database
     /// rejects the row.
-    fn send_in<DB: Driver>(
+    fn send_in<C: SqlConnection>(
         self,
-        transaction: &mut Transaction<'_, DB>,
+        transaction: &mut C,
         message: &Message,
     ) -> impl Future<Output = Result<MessageId, TemplateError>> + Send;
 
@@ -48,9 +50,9 @@ pub trait SendInTransaction<D> {
     ///
     /// # Errors
     /// See [`SendInTransaction::send_in`]. Also fails if the value cannot be converted.
-    fn convert_and_send_in<DB: Driver, T: Serialize + ?Sized>(
+    fn convert_and_send_in<C: SqlConnection, T: Serialize + ?Sized>(
         self,
-        transaction: &mut Transaction<'_, DB>,
+        transaction: &mut C,
         value: &T,
     ) -> impl Future<Output = Result<MessageId, TemplateError>> + Send
     where
@@ -58,39 +60,43 @@ pub trait SendInTransaction<D> {
 }
 
 impl<D> SendInTransaction<D> for SendBuilder<'_, D> {
-    fn send_in<DB: Driver>(
+    fn send_in<C: SqlConnection>(
         self,
-        transaction: &mut Transaction<'_, DB>,
+        transaction: &mut C,
         message: &Message,
     ) -> impl Future<Output = Result<MessageId, TemplateError>> + Send {
-        store::<DB>(transaction, self.template(), self.stage(|_| Ok(message.clone())))
+        store::<C::Driver>(transaction.as_connection(), self.template(), self.stage(|_| Ok(message.clone())))
     }
 
-    fn convert_and_send_in<DB: Driver, T: Serialize + ?Sized>(
+    fn convert_and_send_in<C: SqlConnection, T: Serialize + ?Sized>(
         self,
-        transaction: &mut Transaction<'_, DB>,
+        transaction: &mut C,
         value: &T,
     ) -> impl Future<Output = Result<MessageId, TemplateError>> + Send
     where
         D: Carries<T>,
     {
-        store::<DB>(transaction, self.template(), self.stage(|converter| converter.encode(value)))
+        store::<C::Driver>(
+            transaction.as_connection(),
+            self.template(),
+            self.stage(|converter| converter.encode(value)),
+        )
     }
 }
 
 /// Sends to the template's default destination.
 impl SendInTransaction<DestinationRef> for &JmsTemplate {
-    fn send_in<DB: Driver>(
+    fn send_in<C: SqlConnection>(
         self,
-        transaction: &mut Transaction<'_, DB>,
+        transaction: &mut C,
         message: &Message,
     ) -> impl Future<Output = Result<MessageId, TemplateError>> + Send {
         self.send_builder().send_in(transaction, message)
     }
 
-    fn convert_and_send_in<DB: Driver, T: Serialize + ?Sized>(
+    fn convert_and_send_in<C: SqlConnection, T: Serialize + ?Sized>(
         self,
-        transaction: &mut Transaction<'_, DB>,
+        transaction: &mut C,
         value: &T,
     ) -> impl Future<Output = Result<MessageId, TemplateError>> + Send {
         self.send_builder().convert_and_send_in(transaction, value)
@@ -102,26 +108,15 @@ async fn store<DB: Driver>(
     template: &JmsTemplate,
     staged: Result<(MessageId, Message), TemplateError>,
 ) -> Result<MessageId, TemplateError> {
-    let outbox_error = |error: sqlx::Error| TemplateError::Outbox(error.into());
     let (id, mut message) = staged?;
-    row::prepare(&mut message).map_err(outbox_error)?;
-    let (own_factory, running) = (template.connection_factory(), Route::running(DB::dialect(connection)));
-    let route = running.iter().find(|route| route.factory.is_same(own_factory));
-    // The data source selects the broker, but a transaction does not say which data source it belongs to.
-    let factory = match (route, running.as_slice()) {
-        (Some(route), _) | (None, [route]) => Some(&route.factory),
-        (None, []) => Some(own_factory),
-        (None, _) => None,
-    };
-    if let Some(factory) = factory {
-        factory.check_send(&message).map_err(corriere_core::Error::from)?;
-    }
-    match route {
-        Some(route) => route.insert::<DB>(connection, &message, None).await.map_err(outbox_error)?,
-        None => {
-            let row = NewRow::of(&message, None).map_err(outbox_error)?;
-            row.insert::<DB>(connection).await.map_err(outbox_error)?;
-        }
+    let recipient = Recipient::of(template, DB::dialect(connection));
+    if let Some(route) = &recipient.route {
+        recipient.admit(&mut message)?;
+        route.insert::<DB>(connection, &message, None).await.map_err(outbox_error)?;
+    } else {
+        let mut statement = SendStatement::for_recipient(recipient);
+        statement.push(message)?;
+        statement.run::<DB>(connection).await?;
     }
     Ok(id)
 }

@@ -5,41 +5,38 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use corriere_core::{Clock, Timestamp};
-use corriere_database::{Dialect, Schema, column};
+use corriere_database::{Dialect, Namespace, Schema, column};
+use corriere_provider_kit::plain::row::Stored;
 use futures_util::TryStreamExt;
+use sqlx::any::AnyRow;
 use sqlx::query::Query;
 use sqlx::{AnyPool, Executor, Row};
 
-pub(super) const SCHEMA: Schema = Schema {
+use super::row::stored;
+
+pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "outbox",
-    versions: &[
-        &[
-            "CREATE TABLE IF NOT EXISTS corriere_outbox (id {serial}, created_at BIGINT NOT NULL, \
-             message_key {key} NOT NULL, destination {key} NOT NULL, message_group {key} NOT NULL, \
-             attempts BIGINT NOT NULL DEFAULT 0, retry_at BIGINT NOT NULL DEFAULT 0, last_error TEXT, \
-             message {blob} NOT NULL)",
-            "CREATE INDEX corriere_outbox_group ON corriere_outbox (message_group, retry_at)",
-            "CREATE INDEX corriere_outbox_key ON corriere_outbox (message_key)",
-            "CREATE TABLE IF NOT EXISTS corriere_outbox_lease (id BIGINT PRIMARY KEY, holder {key} NOT NULL, \
-             expires_at BIGINT NOT NULL)",
-            "DELETE FROM corriere_outbox_lease",
-            "INSERT INTO corriere_outbox_lease VALUES (1, '', 0)",
-            "CREATE TABLE IF NOT EXISTS corriere_inbox (listener {key} NOT NULL, message_key {key} NOT NULL, \
-             processed_at BIGINT NOT NULL, PRIMARY KEY (listener, message_key))",
-            "CREATE INDEX corriere_inbox_age ON corriere_inbox (processed_at)",
-        ],
-        &[
-            // `due_at` is 0 unless the outbox delays the message. It is a time of the application's clock.
-            "ALTER TABLE corriere_outbox ADD COLUMN due_at BIGINT NOT NULL DEFAULT 0",
-            "CREATE INDEX corriere_outbox_due ON corriere_outbox (due_at, id)",
-            "CREATE TABLE IF NOT EXISTS corriere_jobs (job {key} PRIMARY KEY, claimed BIGINT NOT NULL, \
-             completed BIGINT NOT NULL, failed BIGINT NOT NULL, holder {key} NOT NULL, expires_at BIGINT NOT NULL)",
-        ],
-        &[
-            "ALTER TABLE corriere_outbox_lease ADD COLUMN broker {key} NOT NULL DEFAULT ''",
-            "ALTER TABLE corriere_outbox_lease ADD COLUMN broker_renewed_at BIGINT NOT NULL DEFAULT 0",
-        ],
-    ],
+    versions: &[&[
+        // `due_at` is 0 unless the outbox delays the message. It is a time of the application's clock.
+        "CREATE TABLE IF NOT EXISTS corriere_outbox (id {serial}, created_at BIGINT NOT NULL, \
+         message_key {key} NOT NULL, destination {key} NOT NULL, message_group {key} NOT NULL, \
+         due_at BIGINT NOT NULL DEFAULT 0, attempts BIGINT NOT NULL DEFAULT 0, retry_at BIGINT NOT NULL DEFAULT 0, \
+         last_error TEXT, headers {text} NOT NULL, body {blob} NOT NULL)",
+        "CREATE INDEX corriere_outbox_group ON corriere_outbox (message_group, retry_at)",
+        "CREATE INDEX corriere_outbox_key ON corriere_outbox (message_key)",
+        "CREATE INDEX corriere_outbox_due ON corriere_outbox (due_at, id)",
+        "CREATE TABLE IF NOT EXISTS corriere_outbox_lease (id BIGINT PRIMARY KEY, holder {key} NOT NULL, \
+         expires_at BIGINT NOT NULL, broker {key} NOT NULL, broker_renewed_at BIGINT NOT NULL)",
+        "DELETE FROM corriere_outbox_lease",
+        "INSERT INTO corriere_outbox_lease VALUES (1, '', 0, '', 0)",
+        "CREATE TABLE IF NOT EXISTS corriere_inbox (listener {key} NOT NULL, message_key {key} NOT NULL, \
+         processed_at BIGINT NOT NULL, PRIMARY KEY (listener, message_key))",
+        "CREATE INDEX corriere_inbox_age ON corriere_inbox (processed_at)",
+        "CREATE TABLE IF NOT EXISTS corriere_jobs (job {key} PRIMARY KEY, claimed BIGINT NOT NULL, \
+         completed BIGINT NOT NULL, failed BIGINT NOT NULL, holder {key} NOT NULL, expires_at BIGINT NOT NULL)",
+    ]],
+    routines: &[],
+    oldest_compatible: 1,
 };
 
 const MAX_BATCH_ROWS: usize = 1_000;
@@ -72,7 +69,7 @@ pub(super) struct OutboxRow {
     pub(super) age: Duration,
     /// Whether the outbox has delayed the message, which is now due.
     pub(super) was_delayed: bool,
-    pub(super) message: Vec<u8>,
+    pub(super) message: Stored,
 }
 
 /// The result of publishing a batch. A row that is in none of the lists was not attempted.
@@ -90,7 +87,7 @@ pub(super) struct BatchResult {
 #[derive(Debug)]
 pub(super) struct Tables {
     pub(super) pool: AnyPool,
-    pub(super) dialect: Dialect,
+    pub(super) namespace: Namespace,
     /// The clock of due times.
     pub(super) clock: Clock,
     /// The name under which this process holds the relay lease.
@@ -105,17 +102,20 @@ impl Tables {
     }
 
     pub(super) async fn has_due_rows(&self) -> sqlx::Result<bool> {
-        let select = self.dialect.sql(&format!("SELECT id {DUE_ROWS} ORDER BY due_at, id LIMIT 1"));
+        let select = self.namespace.sql(&format!("SELECT id {DUE_ROWS} ORDER BY due_at, id LIMIT 1"));
         Ok(sqlx::query(select).bind(self.now()).fetch_optional(&self.pool).await?.is_some())
     }
 
     /// Fails if the database cannot be written. Changes no rows.
     pub(super) async fn probe(&self) -> sqlx::Result<()> {
-        if self.dialect == Dialect::Sqlite {
+        if self.namespace.dialect() == Dialect::Sqlite {
             // A write would wait for the running handler.
             return self.has_due_rows().await.map(drop);
         }
-        self.pool.execute("UPDATE corriere_outbox_lease SET holder = holder WHERE 1 = 0").await.map(drop)
+        self.pool
+            .execute(self.namespace.sql("UPDATE corriere_outbox_lease SET holder = holder WHERE 1 = 0"))
+            .await
+            .map(drop)
     }
 
     /// Acquires the relay lease and returns the next batch in insertion order, omitting rows for the `skipped`
@@ -132,7 +132,7 @@ impl Tables {
              WHERE (holder = ? OR expires_at NOT BETWEEN {{now}} AND {{now}} + ?) {}",
             if broker.is_some() { "AND broker = ?" } else { "" }
         );
-        let acquire = sqlx::query(self.dialect.sql(&acquire))
+        let acquire = sqlx::query(self.namespace.sql(&acquire))
             .bind(&self.holder)
             .bind(millis(lease))
             .bind(&self.holder)
@@ -146,11 +146,11 @@ impl Tables {
         // Each kind of row has its own limit, so that a backlog of one cannot starve the other.
         for kind in ["due_at > 0", "due_at = 0"] {
             let select = format!(
-                "SELECT id, message_group, {{now}} - created_at, message, due_at {DUE_ROWS} AND {kind} {} \
+                "SELECT id, message_group, {{now}} - created_at, due_at, headers, body {DUE_ROWS} AND {kind} {} \
                  ORDER BY due_at, id LIMIT {limit}",
                 "AND destination <> ? ".repeat(skipped.len())
             );
-            let select = sqlx::query(self.dialect.sql(&select)).bind(self.now());
+            let select = sqlx::query(self.namespace.sql(&select)).bind(self.now());
             let select = skipped.iter().cloned().fold(select, Query::bind);
             let mut rows = select.fetch(&mut *connection);
             while bytes < MAX_BATCH_BYTES
@@ -158,9 +158,9 @@ impl Tables {
             {
                 // Key columns are binary in MySQL and text in the other databases.
                 let group = row.try_get(1).map(String::into_bytes).or_else(|_| row.try_get(1))?;
-                let message: Vec<u8> = row.try_get(3)?;
-                bytes += message.len();
-                let (age, was_delayed) = (duration(row.try_get(2)?), row.try_get::<i64, _>(4)? > 0);
+                let message = stored(&row, 4)?;
+                bytes += message.size();
+                let (age, was_delayed) = (duration(row.try_get(2)?), row.try_get::<i64, _>(3)? > 0);
                 batch.push(OutboxRow { id: row.try_get(0)?, group, age, was_delayed, message });
             }
         }
@@ -174,10 +174,10 @@ impl Tables {
     pub(super) async fn complete(&self, result: &BatchResult) -> sqlx::Result<()> {
         let mut connection = self.pool.acquire().await?;
         if !result.published.is_empty() {
-            connection.execute(self.dialect.sql(&self.delete_statement(&result.published))).await?;
+            connection.execute(self.namespace.sql(&self.delete_statement(&result.published))).await?;
         }
         for (id, due) in &result.delayed {
-            let delay = self.dialect.sql("UPDATE corriere_outbox SET due_at = ? WHERE id = ?");
+            let delay = self.namespace.sql("UPDATE corriere_outbox SET due_at = ? WHERE id = ?");
             sqlx::query(delay).bind(column(*due)).bind(id).execute(&mut *connection).await?;
         }
         for (id, error) in &result.failed {
@@ -190,34 +190,31 @@ impl Tables {
             // Printable ASCII is valid in every database encoding.
             let printable = |c| if (' '..='~').contains(&c) { c } else { '?' };
             let error: String = error.chars().take(1_000).map(printable).collect();
-            sqlx::query(self.dialect.sql(postpone)).bind(error).bind(id).execute(&mut *connection).await?;
+            sqlx::query(self.namespace.sql(postpone)).bind(error).bind(id).execute(&mut *connection).await?;
         }
-        let release = self.dialect.sql("UPDATE corriere_outbox_lease SET expires_at = 0 WHERE holder = ?");
+        let release = self.namespace.sql("UPDATE corriere_outbox_lease SET expires_at = 0 WHERE holder = ?");
         sqlx::query(release).bind(&self.holder).execute(&mut *connection).await.map(drop)
     }
 
     /// Returns the id and the encoded message of each row that has the given key and destination. Omits a delayed row
     /// that is due, because a relay may be delivering it.
-    pub(super) async fn find(&self, key: &str, destination: &str) -> sqlx::Result<Vec<(i64, Vec<u8>)>> {
-        let select = "SELECT id, message FROM corriere_outbox \
+    pub(super) async fn find(&self, key: &str, destination: &str) -> sqlx::Result<Vec<(i64, Stored)>> {
+        let select = "SELECT id, headers, body FROM corriere_outbox \
                       WHERE message_key = ? AND destination = ? AND due_at NOT BETWEEN 1 AND ?";
-        let select = sqlx::query_as(self.dialect.sql(select)).bind(key).bind(destination).bind(self.now());
-        select.fetch_all(&self.pool).await
+        let select = sqlx::query(self.namespace.sql(select)).bind(key).bind(destination).bind(self.now());
+        select.fetch_all(&self.pool).await?.iter().map(number_and_message).collect()
     }
 
     /// Returns the due time and the encoded message of each row for `destination` that is not due yet.
-    pub(super) async fn delayed(&self, destination: &str) -> sqlx::Result<Vec<(i64, Vec<u8>)>> {
-        let select = "SELECT due_at, message FROM corriere_outbox WHERE due_at > ? AND destination = ?";
-        sqlx::query_as(self.dialect.sql(select))
-            .bind(self.now())
-            .bind(destination)
-            .fetch_all(&self.pool)
-            .await
+    pub(super) async fn delayed(&self, destination: &str) -> sqlx::Result<Vec<(i64, Stored)>> {
+        let select = "SELECT due_at, headers, body FROM corriere_outbox WHERE due_at > ? AND destination = ?";
+        let select = sqlx::query(self.namespace.sql(select)).bind(self.now()).bind(destination);
+        select.fetch_all(&self.pool).await?.iter().map(number_and_message).collect()
     }
 
     /// Deletes a row. Returns `false` if the row no longer exists.
     pub(super) async fn delete(&self, id: i64) -> sqlx::Result<bool> {
-        let delete = sqlx::query(self.dialect.sql("DELETE FROM corriere_outbox WHERE id = ?")).bind(id);
+        let delete = sqlx::query(self.namespace.sql("DELETE FROM corriere_outbox WHERE id = ?")).bind(id);
         Ok(delete.execute(&self.pool).await?.rows_affected() > 0)
     }
 
@@ -226,7 +223,7 @@ impl Tables {
     pub(super) async fn current_lease(&self, lease: Duration) -> sqlx::Result<Option<i64>> {
         let select =
             "SELECT expires_at FROM corriere_outbox_lease WHERE expires_at BETWEEN {now} AND {now} + ?";
-        sqlx::query_scalar(self.dialect.sql(select))
+        sqlx::query_scalar(self.namespace.sql(select))
             .bind(max_lease_millis(lease))
             .fetch_optional(&self.pool)
             .await
@@ -234,7 +231,7 @@ impl Tables {
 
     fn delete_statement(&self, ids: &[i64]) -> String {
         let ids: Vec<_> = ids.iter().map(i64::to_string).collect();
-        if self.dialect != Dialect::MySql {
+        if self.namespace.dialect() != Dialect::MySql {
             return format!("DELETE FROM corriere_outbox WHERE id IN ({})", ids.join(","));
         }
         // MySQL can execute an `IN` list as a table scan, which would wait for every uncommitted outbox row.
@@ -250,7 +247,7 @@ impl Tables {
             COALESCE({now} - MIN(CASE WHEN due_at > created_at THEN due_at ELSE created_at END), 0) \
             FROM corriere_outbox WHERE due_at <= ?";
         let (pending, failing, lag): (i64, i64, i64) =
-            sqlx::query_as(self.dialect.sql(select)).bind(self.now()).fetch_one(&self.pool).await?;
+            sqlx::query_as(self.namespace.sql(select)).bind(self.now()).fetch_one(&self.pool).await?;
         Ok(OutboxStatus {
             pending: pending.unsigned_abs(),
             failing: failing.unsigned_abs(),
@@ -262,12 +259,12 @@ impl Tables {
     pub(super) async fn delete_expired_keys(&self, retention: Duration) -> sqlx::Result<()> {
         let select = "SELECT COALESCE(MAX(processed_at), 0) FROM (SELECT processed_at FROM corriere_inbox \
                       WHERE processed_at < {now} - ? ORDER BY processed_at LIMIT 100000) expired";
-        let newest: i64 = sqlx::query_scalar(self.dialect.sql(select))
+        let newest: i64 = sqlx::query_scalar(self.namespace.sql(select))
             .bind(millis(retention))
             .fetch_one(&self.pool)
             .await?;
         if newest > 0 {
-            let delete = self.dialect.sql("DELETE FROM corriere_inbox WHERE processed_at <= ?");
+            let delete = self.namespace.sql("DELETE FROM corriere_inbox WHERE processed_at <= ?");
             sqlx::query(delete).bind(newest).execute(&self.pool).await?;
         }
         Ok(())
@@ -276,8 +273,8 @@ impl Tables {
     /// Fails if the database user lacks a privilege that the outbox or the inbox needs. Changes no rows.
     pub(super) async fn check_privileges(&self) -> sqlx::Result<()> {
         for statement in [
-            "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
-             SELECT created_at, message_key, destination, message_group, message FROM corriere_outbox WHERE 1 = 0",
+            "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, headers, body) \
+             SELECT created_at, message_key, destination, message_group, headers, body FROM corriere_outbox WHERE 1 = 0",
             "UPDATE corriere_outbox SET attempts = 0 WHERE 1 = 0",
             "DELETE FROM corriere_outbox WHERE 1 = 0",
             "UPDATE corriere_outbox_lease SET holder = holder WHERE 1 = 0",
@@ -287,10 +284,14 @@ impl Tables {
             "INSERT INTO corriere_jobs SELECT * FROM corriere_jobs WHERE 1 = 0",
             "UPDATE corriere_jobs SET claimed = 0 WHERE 1 = 0",
         ] {
-            self.pool.execute(statement).await?;
+            self.pool.execute(self.namespace.sql(statement)).await?;
         }
         Ok(())
     }
+}
+
+fn number_and_message(row: &AnyRow) -> sqlx::Result<(i64, Stored)> {
+    Ok((row.try_get(0)?, stored(row, 1)?))
 }
 
 /// Returns the SQL `LIMIT` for selecting a batch, given the average message size in bytes. A fixed limit

@@ -3,7 +3,6 @@
 use std::error::Error as StdError;
 use std::time::Duration;
 
-use corriere_core::codec::message::decode_message;
 use corriere_core::provider::Capability;
 use corriere_core::{
     Body, ConnectionFactory, Destination, Message, Schedule, SendOptions, Session, Timestamp,
@@ -31,7 +30,7 @@ impl RunningOutbox for Relay {
         Box::pin(async move {
             let mut list = Vec::new();
             for (due, encoded) in self.tables.delayed(&keys::bounded(destination.to_string())).await? {
-                let message = decode_message(&encoded.into()).ok_or("the `message` column is corrupt")?;
+                let message = encoded.decode().ok_or("the `headers` column is corrupt")?;
                 list.push((Timestamp(due.unsigned_abs()), message));
             }
             Ok(list)
@@ -44,7 +43,7 @@ impl Relay {
     /// transaction can delete a row. A row that may be on its way to a scheduler cannot be left to the commit.
     fn session_with_write_lock(&self) -> Option<Session> {
         let session = Session::current()?;
-        let is_writer = self.tables.dialect == Dialect::Sqlite
+        let is_writer = self.source.dialect() == Dialect::Sqlite
             && session.is_capturing()
             && session.connection().factory().is_same(&self.route.factory)
             && outboxes::publishing_to(&self.route.factory).len() == 1;
@@ -61,7 +60,7 @@ impl Relay {
         let mut is_deleted = false;
         // Usually the row is gone. Reading first then takes no lock, which the caller's own transaction might hold.
         for (row, message) in self.tables.find(&key, &name).await? {
-            if decode_message(&message.into()).is_some_and(|it| matches!(Schedule::of(&it), Ok(Some(_)))) {
+            if message.decode().is_some_and(|it| matches!(Schedule::of(&it), Ok(Some(_)))) {
                 if let Some(session) = self.session_with_write_lock() {
                     let mut withdrawal = Message::new(Body::Empty);
                     withdrawal

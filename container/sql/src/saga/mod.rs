@@ -42,6 +42,8 @@ pub(crate) use self::layer::SagaLayer;
 pub use self::reader::{SagaError, SagaSnapshot, Sagas};
 pub(crate) use self::readiness::{assume_caught_up, watch_inputs};
 pub use self::state::{JsonState, SagaState, StartOutput, current_state, upgrade_state};
+#[cfg(feature = "postgres")]
+pub(crate) use self::store::SCHEMA;
 pub use self::store::{
     Event, EventKind, Instance, InstanceCount, InstanceSummary, MAX_QUEUED_MESSAGES, Place, Queued, Record,
     SagaStore, Status, Step,

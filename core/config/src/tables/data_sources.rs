@@ -36,10 +36,10 @@ pub struct DataSourceConfig {
     /// The connection factory through which the outbox is published. Optional if there is only one.
     #[key(refers_to = "a connection factory")]
     pub connection_factory: Option<Setting<String>>,
-    /// The PostgreSQL schema for the queues, if they are in this database because there is neither `[broker]` nor a
-    /// connection factory. The outbox, the inbox and the sagas are in the first schema of the `search_path`.
+    /// The PostgreSQL schema of all of Corriere's tables and functions, which is `corriere_queues` if unset. Services
+    /// with different schemas share nothing. Changing it moves no data.
     #[key(expects = "the name of a schema")]
-    pub queue_schema: Option<Setting<String>>,
+    pub schema: Option<Setting<String>>,
     /// The name under which the database records the broker that its outbox feeds. Applications that share the database
     /// must have the same broker. If unset, it is derived from the broker's address, so set it only if they reach one
     /// broker under different addresses.

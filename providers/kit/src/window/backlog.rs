@@ -221,10 +221,12 @@ impl<T> Backlog<T> {
         for retry @ (due, _) in take(&mut self.retries) {
             let Some(entry) = self.delayed.get(&retry) else { continue };
             let key = entry.incoming.key;
+            // Only the broker knows whether a later message has replaced this one.
+            let may_be_replaced = matches!(entry.incoming.message.replace_key(), Ok(Some(_)));
             // A message with the same key that a consumer still has could come back, and would then overtake this one.
             if key.is_some_and(|key| self.keys.get(&key).is_some_and(|state| state.dispatched > 0)) {
                 self.retries.push(retry);
-            } else if due > now {
+            } else if due > now || may_be_replaced {
                 postponed.extend(self.delayed.remove(&retry));
                 keys.extend(key);
             }

@@ -45,6 +45,8 @@ pub struct Incoming<T> {
     /// The end of the message's redelivery delay, for a receiver that [stores attempts](crate::Receiver::STORES_ATTEMPTS).
     /// Default: none.
     pub retry_at: Option<Instant>,
+    /// The error of the latest attempt in this process, for a receiver that stores attempts. The kit sets it.
+    pub last_error: Option<Arc<str>>,
     /// The ordering key. Messages with the same key go to one consumer at a time, in the order of their arrival. They
     /// wait while one of them awaits redelivery or is being dead-lettered. Default: none.
     pub key: Option<u64>,
@@ -65,6 +67,7 @@ impl<T> Incoming<T> {
             has_failed_conversion: false,
             was_in_crash: false,
             retry_at: None,
+            last_error: None,
             key: None,
         }
     }

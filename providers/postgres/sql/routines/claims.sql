@@ -52,7 +52,7 @@ END $$;
 -- no longer has. Returns the lowest id that has become ready.
 CREATE OR REPLACE FUNCTION corriere.queue_settle(
     p_consumer bigint, p_consumed bigint[], p_ids bigint[], p_states text[], p_failures integer[], p_flags smallint[],
-    p_delays_ms bigint[]
+    p_delays_ms bigint[], p_errors text[]
 ) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     v_change record;
@@ -62,11 +62,12 @@ BEGIN
         DELETE FROM corriere.queue_messages WHERE id = ANY (p_consumed) AND consumer = p_consumer;
     END IF;
     FOR v_change IN
-        SELECT * FROM unnest(p_ids, p_states::corriere.queue_state[], p_failures, p_flags, p_delays_ms)
-            AS change (id, state, failures, flags, delay_ms)
+        SELECT * FROM unnest(p_ids, p_states::corriere.queue_state[], p_failures, p_flags, p_delays_ms, p_errors)
+            AS change (id, state, failures, flags, delay_ms, error)
     LOOP
         UPDATE corriere.queue_messages
         SET state = v_change.state, failures = v_change.failures, flags = v_change.flags,
+            last_error = coalesce(v_change.error, last_error),
             consumer = CASE WHEN v_change.state = 'claimed' THEN p_consumer END,
             due_at = clock_timestamp() + v_change.delay_ms * interval '1 millisecond'
         WHERE id = v_change.id AND consumer = p_consumer;
@@ -170,7 +171,7 @@ CREATE OR REPLACE FUNCTION corriere.queue_claim(
     p_queue text, p_consumer bigint, p_floor bigint, p_limit integer, p_busy_groups bigint[], p_group_limit integer,
     INOUT has_groups boolean, OUT has_more boolean, OUT lowest bigint, OUT replaced bigint,
     OUT ids bigint[], OUT group_keys bigint[], OUT failure_counts integer[], OUT flag_sets smallint[],
-    OUT delays_ms bigint[], OUT bodies bytea[]
+    OUT delays_ms bigint[], OUT header_sets text[], OUT bodies bytea[]
 ) LANGUAGE plpgsql AS $$
 DECLARE
     v_head record;
@@ -205,7 +206,8 @@ BEGIN
                 bool_or(group_key IS NOT NULL), array_agg(id) FILTER (WHERE replace_key IS NOT NULL)
             INTO v_ids, v_groups, v_sizes, v_rows, v_is_grouped, v_keyed
             FROM (
-                SELECT id, ctid, group_key, replace_key, octet_length(body) AS size FROM corriere.queue_messages
+                SELECT id, ctid, group_key, replace_key, octet_length(headers) + octet_length(body) AS size
+                FROM corriere.queue_messages
                 WHERE queue = p_queue AND state = 'ready'
                     AND (priority, id) >= (v_head.level, v_next) AND priority <= v_head.level
                 ORDER BY priority, id LIMIT v_span FOR UPDATE SKIP LOCKED
@@ -242,12 +244,12 @@ BEGIN
             WHERE bytes_before < v_bytes_left;
             WITH claimed AS (
                 UPDATE corriere.queue_messages SET state = 'claimed', consumer = p_consumer WHERE ctid = ANY (v_rows)
-                RETURNING id, group_key, failures, flags, due_at, body
+                RETURNING id, group_key, failures, flags, due_at, headers, body
             )
             SELECT ids || array_agg(id), group_keys || array_agg(group_key), failure_counts || array_agg(failures),
                 flag_sets || array_agg(flags), delays_ms || array_agg(corriere.queue_ms_until(due_at)),
-                bodies || array_agg(body)
-            INTO ids, group_keys, failure_counts, flag_sets, delays_ms, bodies FROM (SELECT * FROM claimed ORDER BY id) AS sorted;
+                header_sets || array_agg(headers), bodies || array_agg(body)
+            INTO ids, group_keys, failure_counts, flag_sets, delays_ms, header_sets, bodies FROM (SELECT * FROM claimed ORDER BY id) AS sorted;
 
             has_more := cardinality(ids) = p_limit OR v_bytes_left <= 0;
             v_last := CASE WHEN has_more THEN v_taken[cardinality(v_taken)] ELSE v_ids[cardinality(v_ids)] END;
@@ -282,11 +284,12 @@ END $$;
 CREATE OR REPLACE PROCEDURE corriere.queue_exchange(
     p_queue text, p_consumer bigint,
     p_consumed bigint[], p_ids bigint[], p_states text[], p_failures integer[], p_flags smallint[], p_delays_ms bigint[],
-    p_freed_groups bigint[], p_busy_groups bigint[], p_limit integer, p_group_limit integer,
+    p_errors text[], p_freed_groups bigint[], p_busy_groups bigint[], p_limit integer, p_group_limit integer,
     INOUT floor_id bigint, INOUT has_groups boolean, INOUT has_more boolean DEFAULT true,
     INOUT next_delay_ms bigint DEFAULT NULL, INOUT replaced bigint DEFAULT NULL,
     INOUT ids bigint[] DEFAULT NULL, INOUT group_keys bigint[] DEFAULT NULL, INOUT failure_counts integer[] DEFAULT NULL,
-    INOUT flag_sets smallint[] DEFAULT NULL, INOUT delays_ms bigint[] DEFAULT NULL, INOUT bodies bytea[] DEFAULT NULL
+    INOUT flag_sets smallint[] DEFAULT NULL, INOUT delays_ms bigint[] DEFAULT NULL,
+    INOUT header_sets text[] DEFAULT NULL, INOUT bodies bytea[] DEFAULT NULL
 ) LANGUAGE plpgsql AS $$
 DECLARE
     v_has_turn boolean;
@@ -296,7 +299,7 @@ BEGIN
     v_has_turn := corriere.queue_has_turn(p_consumer);
     IF cardinality(p_consumed) + cardinality(p_ids) > 0 THEN
         floor_id := least(
-            floor_id, corriere.queue_settle(p_consumer, p_consumed, p_ids, p_states, p_failures, p_flags, p_delays_ms)
+            floor_id, corriere.queue_settle(p_consumer, p_consumed, p_ids, p_states, p_failures, p_flags, p_delays_ms, p_errors)
         );
     END IF;
     v_delays := corriere.queue_end_delays(p_queue);
@@ -310,7 +313,7 @@ BEGIN
         has_more := false;
     ELSIF p_limit > 0 THEN
         SELECT *
-        INTO has_groups, has_more, floor_id, replaced, ids, group_keys, failure_counts, flag_sets, delays_ms, bodies
+        INTO has_groups, has_more, floor_id, replaced, ids, group_keys, failure_counts, flag_sets, delays_ms, header_sets, bodies
         FROM corriere.queue_claim(p_queue, p_consumer, floor_id, p_limit, p_busy_groups, p_group_limit, has_groups);
     END IF;
     replaced := coalesce(replaced, 0) + v_delays.replaced;

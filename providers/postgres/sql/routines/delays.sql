@@ -6,7 +6,7 @@ $$;
 
 -- Returns the scheduled messages that match, earliest first. A null matches everything.
 CREATE OR REPLACE FUNCTION corriere.queue_scheduled(p_destination text, p_job_id text, p_from_ms bigint, p_until_ms bigint)
-RETURNS TABLE (id bigint, due_ms bigint, body bytea) LANGUAGE plpgsql AS $$
+RETURNS TABLE (id bigint, due_ms bigint, headers text, body bytea) LANGUAGE plpgsql AS $$
 #variable_conflict use_column
 DECLARE
     v_ids bigint[];
@@ -23,7 +23,7 @@ BEGIN
     END IF;
     RETURN QUERY
         SELECT * FROM (
-            SELECT id, (extract(epoch FROM due_at) * 1000)::bigint AS due_ms, body FROM corriere.queue_messages
+            SELECT id, (extract(epoch FROM due_at) * 1000)::bigint AS due_ms, headers, body FROM corriere.queue_messages
             WHERE id = ANY (v_ids) AND scheduled_for = coalesce(p_destination, scheduled_for) AND due_at > now()
         ) AS message
         WHERE due_ms BETWEEN coalesce(p_from_ms, due_ms) AND coalesce(p_until_ms, due_ms)
@@ -62,7 +62,6 @@ BEGIN
             lowest := least(lowest, v_message.id);
             CONTINUE;
         END IF;
-        -- With its new id, the message would seem to be the latest of its key.
         IF v_message.replace_key IS NOT NULL THEN
             replaced := replaced + cardinality(corriere.queue_drop_replaced(ARRAY[v_message.id]));
         END IF;

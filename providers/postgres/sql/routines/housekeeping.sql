@@ -27,7 +27,9 @@ BEGIN
         ORDER BY due_at, id LIMIT 1000 FOR UPDATE SKIP LOCKED
     LOOP
         DELETE FROM corriere.queue_messages WHERE id = v_message.id;
-        PERFORM corriere.queue_fan_out(v_message.scheduled_for, v_message.body, v_message.priority, v_message.group_key);
+        PERFORM corriere.queue_fan_out(
+            v_message.scheduled_for, v_message.headers, v_message.body, v_message.priority, v_message.group_key
+        );
         RETURN NEXT v_message.scheduled_for;
     END LOOP;
 END $$;
@@ -61,6 +63,9 @@ BEGIN
             PERFORM corriere.queue_purge(v_queue);
         END IF;
     END LOOP;
+    DELETE FROM corriere.queue_replacements AS replaced WHERE NOT EXISTS (
+        SELECT FROM corriere.queue_messages WHERE replace_key = replaced.replace_key AND revision = replaced.revision OFFSET 0
+    );
     DELETE FROM corriere.queue_duplicate_ids WHERE digest = ANY (ARRAY (
         SELECT digest FROM corriere.queue_duplicate_ids WHERE expires_at < now() LIMIT 10000 FOR UPDATE SKIP LOCKED
     ));

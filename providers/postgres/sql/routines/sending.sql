@@ -3,7 +3,7 @@
 -- Stores one message. 0 or an empty value stands for "none", because not every caller can bind a null. Returns
 -- `stored`, `replaced`, `duplicate`, `no_subscriber` or `no_destination`.
 CREATE OR REPLACE FUNCTION corriere.queue_send(
-    p_destination text, p_body bytea, p_priority bigint, p_group_key bigint, p_replace_key bytea,
+    p_destination text, p_headers text, p_body bytea, p_priority bigint, p_group_key bigint, p_replace_key bytea,
     p_duplicate_id bytea, p_delay_ms bigint, p_job_id text
 ) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
@@ -11,6 +11,9 @@ DECLARE
     v_transaction xid8 := pg_current_xact_id();
     v_is_topic boolean := p_destination LIKE 'topic:%' OR p_destination LIKE 'temp-topic:%';
     v_outcome text := 'stored';
+    v_revision bigint;
+    v_place bigint;
+    v_has_replaced boolean;
 BEGIN
     IF p_destination LIKE 'temp-%' THEN
         IF NOT corriere.queue_exists(p_destination) THEN
@@ -25,23 +28,32 @@ BEGIN
         END IF;
     END IF;
     IF p_replace_key <> '' THEN
-        IF corriere.queue_replace(p_replace_key) THEN
+        v_revision := nextval('corriere.queue_message_ids');
+        SELECT * INTO v_has_replaced, v_place FROM corriere.queue_replace(p_replace_key, v_revision);
+        -- At an earlier place, the message could overtake its group.
+        IF p_group_key <> 0 THEN
+            v_place := NULL;
+        END IF;
+        IF v_has_replaced THEN
             v_outcome := 'replaced';
         END IF;
     END IF;
 
     IF p_delay_ms > 0 THEN
         INSERT INTO corriere.queue_messages
-            (queue, state, priority, group_key, replace_key, body, due_at, scheduled_for, job_id)
+            (queue, state, priority, group_key, replace_key, revision, headers, body, due_at, scheduled_for, job_id)
         VALUES (
             CASE WHEN v_is_topic THEN 'topics' ELSE p_destination END, 'scheduled', p_priority,
-            nullif(p_group_key, 0), nullif(p_replace_key, ''), p_body,
+            nullif(p_group_key, 0), nullif(p_replace_key, ''), v_revision, p_headers, p_body,
             clock_timestamp() + p_delay_ms * interval '1 millisecond', p_destination, p_job_id
         );
     ELSIF NOT v_is_topic THEN
-        INSERT INTO corriere.queue_messages (queue, state, priority, group_key, replace_key, body)
-        VALUES (p_destination, 'ready', p_priority, nullif(p_group_key, 0), nullif(p_replace_key, ''), p_body);
-    ELSIF NOT corriere.queue_fan_out(p_destination, p_body, p_priority, nullif(p_group_key, 0)) THEN
+        INSERT INTO corriere.queue_messages (id, queue, state, priority, group_key, replace_key, revision, headers, body)
+        VALUES (
+            coalesce(v_place, nextval('corriere.queue_message_ids')), p_destination, 'ready', p_priority,
+            nullif(p_group_key, 0), nullif(p_replace_key, ''), v_revision, p_headers, p_body
+        );
+    ELSIF NOT corriere.queue_fan_out(p_destination, p_headers, p_body, p_priority, nullif(p_group_key, 0)) THEN
         v_outcome := 'no_subscriber';
     END IF;
     RETURN v_outcome;
@@ -54,11 +66,12 @@ BEGIN
         OR EXISTS (SELECT FROM corriere.queue_subscriptions WHERE queue = p_queue);
 END $$;
 
-CREATE OR REPLACE FUNCTION corriere.queue_fan_out(p_topic text, p_body bytea, p_priority bigint, p_group_key bigint)
-RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_fan_out(
+    p_topic text, p_headers text, p_body bytea, p_priority bigint, p_group_key bigint
+) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-    INSERT INTO corriere.queue_messages (queue, state, priority, group_key, body)
-    SELECT queue, 'ready', p_priority, p_group_key, p_body FROM (
+    INSERT INTO corriere.queue_messages (queue, state, priority, group_key, headers, body)
+    SELECT queue, 'ready', p_priority, p_group_key, p_headers, p_body FROM (
         SELECT queue FROM corriere.queue_subscriptions WHERE topic = p_topic
         UNION ALL
         SELECT queue FROM corriere.queue_subscriptions WHERE pattern IS NOT NULL AND p_topic ~ pattern
@@ -66,36 +79,61 @@ BEGIN
     RETURN FOUND;
 END $$;
 
--- Deletes the waiting messages with a key, as far as that needs no waiting and cannot strand a parked message.
--- `queue_drop_replaced` catches the others before they are delivered.
-CREATE OR REPLACE FUNCTION corriere.queue_replace(p_key bytea) RETURNS boolean LANGUAGE plpgsql AS $$
+-- Replaces the messages with a key. It deletes them as far as that needs no waiting and cannot strand a parked message,
+-- and notes the others for `queue_drop_replaced`. `place` is the lowest id of a ready message that it has deleted.
+CREATE OR REPLACE FUNCTION corriere.queue_replace(
+    p_key bytea, p_successor bigint, OUT has_deleted boolean, OUT place bigint
+) LANGUAGE plpgsql AS $$
 BEGIN
+    has_deleted := false;
     -- At a higher level, a claim since the snapshot would abort the application's transaction.
-    IF current_setting('transaction_isolation') <> 'read committed' THEN
-        RETURN false;
+    IF current_setting('transaction_isolation') = 'read committed' THEN
+        WITH deleted AS (
+            DELETE FROM corriere.queue_messages WHERE id = ANY (ARRAY (
+                SELECT id FROM corriere.queue_messages
+                WHERE replace_key = p_key AND consumer IS NULL AND (group_key IS NULL OR job_id IS NOT NULL)
+                    AND revision < p_successor
+                FOR UPDATE SKIP LOCKED
+            ))
+            RETURNING id, state
+        )
+        SELECT count(*) > 0, min(id) FILTER (WHERE state = 'ready') INTO has_deleted, place FROM deleted;
     END IF;
-    DELETE FROM corriere.queue_messages WHERE id = ANY (ARRAY (
-        SELECT id FROM corriere.queue_messages
-        WHERE replace_key = p_key AND consumer IS NULL AND (group_key IS NULL OR job_id IS NOT NULL)
-        FOR UPDATE SKIP LOCKED
-    ));
-    RETURN FOUND;
+    INSERT INTO corriere.queue_replacements (revision, successor, replace_key)
+    SELECT revision, p_successor, p_key FROM corriere.queue_messages AS message
+    WHERE replace_key = p_key AND revision < p_successor
+        AND NOT EXISTS (SELECT FROM corriere.queue_replacements WHERE revision = message.revision OFFSET 0);
 END $$;
 
--- Deletes those of the given messages for which a later one with the same key is waiting, and returns their groups. One
--- that is claimed replaces nothing: its handler may have started before the earlier message was committed.
+-- Deletes those of the given messages that have been replaced, and returns their groups.
+--
+-- Concurrent senders do not see each other, so a later message that is waiting counts as a replacement too. One that is
+-- claimed does not: its handler may have started before the earlier message was committed.
 CREATE OR REPLACE FUNCTION corriere.queue_drop_replaced(p_ids bigint[]) RETURNS bigint[] LANGUAGE plpgsql AS $$
 DECLARE
-    v_groups bigint[];
+    v_message record;
+    v_successor bigint;
+    v_groups bigint[] := '{}';
 BEGIN
-    WITH dropped AS (
-        DELETE FROM corriere.queue_messages AS message
-        WHERE id = ANY (p_ids) AND id + 0 < (
-            SELECT max(id + 0) FROM corriere.queue_messages WHERE replace_key = message.replace_key AND consumer IS NULL
-        )
-        RETURNING group_key
-    )
-    SELECT coalesce(array_agg(group_key), '{}') INTO v_groups FROM dropped;
+    FOR v_message IN
+        SELECT id, state, group_key, replace_key, revision FROM corriere.queue_messages WHERE id = ANY (p_ids) ORDER BY id
+    LOOP
+        SELECT id INTO v_successor FROM corriere.queue_messages AS later
+        WHERE replace_key = v_message.replace_key AND revision > v_message.revision AND consumer IS NULL
+            AND NOT EXISTS (SELECT FROM corriere.queue_replacements WHERE revision = later.revision OFFSET 0)
+        LIMIT 1;
+        CONTINUE WHEN NOT FOUND AND NOT EXISTS (SELECT FROM corriere.queue_replacements WHERE revision = v_message.revision);
+        DELETE FROM corriere.queue_messages WHERE id = v_message.id;
+        CONTINUE WHEN NOT FOUND;
+        v_groups := v_groups || v_message.group_key;
+        -- As in `queue_send`, the successor takes the place. A key that is sent often would otherwise never get its turn.
+        IF v_message.state = 'ready' AND v_successor > v_message.id THEN
+            UPDATE corriere.queue_messages SET id = v_message.id WHERE id = (
+                SELECT id FROM corriere.queue_messages
+                WHERE id = v_successor AND state::text = 'ready' AND group_key IS NULL FOR UPDATE SKIP LOCKED
+            );
+        END IF;
+    END LOOP;
     RETURN v_groups;
 END $$;
 
@@ -109,7 +147,7 @@ END $$;
 
 -- Applies acknowledgements and sends together, and returns the outcome of each send.
 CREATE OR REPLACE FUNCTION corriere.queue_commit(
-    p_ids bigint[], p_consumers bigint[], p_destinations text[], p_bodies bytea[], p_priorities bigint[],
+    p_ids bigint[], p_consumers bigint[], p_destinations text[], p_headers text[], p_bodies bytea[], p_priorities bigint[],
     p_group_keys bigint[], p_replace_keys bytea[], p_duplicate_ids bytea[], p_delays_ms bigint[], p_job_ids text[]
 ) RETURNS text[] LANGUAGE plpgsql SET lock_timeout = '3s' AS $$
 BEGIN
@@ -119,10 +157,11 @@ BEGIN
         END IF;
     END LOOP;
     RETURN ARRAY (
-        SELECT corriere.queue_send(destination, body, priority, group_key, replace_key, duplicate_id, delay_ms, job_id)
+        SELECT corriere.queue_send(destination, headers, body, priority, group_key, replace_key, duplicate_id, delay_ms, job_id)
         FROM unnest(
-            p_destinations, p_bodies, p_priorities, p_group_keys, p_replace_keys, p_duplicate_ids, p_delays_ms, p_job_ids
-        ) AS message (destination, body, priority, group_key, replace_key, duplicate_id, delay_ms, job_id)
+            p_destinations, p_headers, p_bodies, p_priorities, p_group_keys, p_replace_keys, p_duplicate_ids,
+            p_delays_ms, p_job_ids
+        ) AS message (destination, headers, body, priority, group_key, replace_key, duplicate_id, delay_ms, job_id)
     );
 END $$;
 

@@ -5,7 +5,13 @@
 
 -- TABLES
 
-CREATE TABLE corriere.queue_versions (version integer PRIMARY KEY);
+DO $$
+BEGIN
+    IF to_regclass('corriere.queue_versions') IS NOT NULL THEN
+        RAISE 'schema % has the queues of a development version of Corriere, which cannot be upgraded; '
+            'drain them with that version, and drop the schema', 'corriere';
+    END IF;
+END $$;
 
 -- A connection of an application, with the lease that covers all that it holds.
 CREATE TABLE corriere.queue_clients (
@@ -81,6 +87,11 @@ CREATE TABLE corriere.queue_messages (
     scheduled_for text COLLATE "C",
     job_id text COLLATE "C",
     replace_key bytea,
+    -- Orders the messages of one replace key. Their ids do not, because a message inherits the id of one that it replaces.
+    revision bigint,
+    last_error text,
+    -- A JSON object of strings.
+    headers text NOT NULL,
     body bytea NOT NULL
 ) WITH (
     -- The share of dead rows says nothing here: a claim passes them however long the backlog is.
@@ -91,6 +102,8 @@ CREATE TABLE corriere.queue_messages (
     -- Truncation takes a lock that would stop all queues.
     vacuum_truncate = off
 );
+-- Tools that move a database find a sequence through its owner.
+ALTER SEQUENCE corriere.queue_message_ids OWNED BY corriere.queue_messages.id;
 
 -- The table is empty at one moment and huge at the next, so its statistics mean nothing. Each query below is therefore
 -- written so that only one index can answer it. That is the reason for conditions such as `a >= x AND a <= x`, and for
@@ -106,9 +119,41 @@ CREATE INDEX queue_messages_due ON corriere.queue_messages (queue, due_at, id) W
 CREATE INDEX queue_messages_replaceable ON corriere.queue_messages (replace_key) WHERE replace_key IS NOT NULL;
 CREATE INDEX queue_messages_job ON corriere.queue_messages USING hash (job_id) WHERE job_id IS NOT NULL;
 
--- For operators. It reads the whole table.
-CREATE VIEW corriere.queue_backlog AS
-    SELECT queue, state, count(*) AS messages, now() - min(enqueued_at) AS oldest
-    FROM corriere.queue_messages GROUP BY queue, state;
+-- The replaced messages that their successor's transaction could not delete, such as those that were running. A mark in
+-- the message's own row would need its lock.
+CREATE TABLE corriere.queue_replacements (
+    revision bigint,
+    successor bigint,
+    replace_key bytea NOT NULL,
+    PRIMARY KEY (revision, successor)
+);
 
-INSERT INTO corriere.queue_versions VALUES (1);
+-- Where `send` puts its messages. An application whose data source has this schema writes the only row at startup.
+-- Without that row there is no outbox, and they go into the queues of this schema.
+CREATE TABLE corriere.send_target (
+    id integer PRIMARY KEY CHECK (id = 1),
+    broker text NOT NULL,
+    -- Null unless the broker is a schema of this database.
+    queue_schema text,
+    -- The arguments of `send` that the broker cannot honour, and the characters that its destinations cannot have.
+    refused_arguments text[] NOT NULL,
+    refused_characters text NOT NULL
+);
+
+-- One message for `send_batch`. Null stands for "none".
+CREATE TYPE corriere.send_entry AS (
+    destination text,
+    id text,
+    -- The position of the headers among the batch's bytes, from 1. The body follows them.
+    start integer,
+    headers_size integer,
+    body_size integer,
+    priority smallint,
+    group_key bigint,
+    replace_key bytea,
+    duplicate_id bytea,
+    delay_ms bigint,
+    outbox_group text,
+    -- Whether the message must wait in the outbox even if the queues are here.
+    is_held boolean
+);

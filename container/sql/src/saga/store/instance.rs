@@ -1,16 +1,16 @@
 //! One instance of a saga, and the changes that a transaction makes to it.
 
 use corriere_core::client::set_send_headers;
-use corriere_core::codec::message::decode_message;
 use corriere_core::id::ConnectionId;
 use corriere_core::{Destination, Message, MessageId, SendOptions, Timestamp, identity};
-use corriere_database::{Dialect, column};
+use corriere_database::{Dialect, Namespace, column};
+use corriere_provider_kit::plain::row::Stored;
 use sqlx::{Any, AnyConnection, Row};
 
 use super::envelope::{self, Envelope, deduplication_key};
 use super::record::{Event, EventKind, Queued, Record, Status};
-use super::tables::{HELD_ROW, RESEND_INTERVAL, TIMEOUT_PREFIX, blob, reschedule, send_copy};
-use crate::outbox::keys::{self, text};
+use super::tables::{HELD_ROW, RESEND_INTERVAL, TIMEOUT_PREFIX, reschedule, send_copy};
+use crate::outbox::keys::{self, blob, text};
 use crate::outbox::{Driver, Route, row};
 
 /// The number of messages that one instance can queue. Each step reads and writes their list.
@@ -53,7 +53,7 @@ pub struct Instance {
 /// A change to the held messages of an instance. The strings are row names.
 #[derive(Debug)]
 enum Change {
-    Hold { name: String, due_at: Timestamp, destination: String, group: String, message: Vec<u8> },
+    Hold { name: String, due_at: Timestamp, destination: String, group: String, message: Stored },
     Send(String),
     Reschedule(String, Timestamp),
     Delete(String),
@@ -80,19 +80,20 @@ impl Instance {
     /// Reads an instance. With `is_locked`, waits until no other transaction is changing it.
     pub(super) async fn read(
         connection: &mut AnyConnection,
+        namespace: &Namespace,
         saga: &str,
         key: &str,
         now: Timestamp,
         is_locked: bool,
     ) -> sqlx::Result<Option<Self>> {
-        let (dialect, key) = (Any::dialect(connection), keys::bounded(key.to_owned()));
+        let (dialect, key) = (namespace.dialect(), keys::bounded(key.to_owned()));
         // A SQLite transaction has locked the whole database.
         let lock = if is_locked && dialect != Dialect::Sqlite { "FOR UPDATE" } else { "" };
         let select = format!(
             "SELECT status, version, state, state_name, record FROM corriere_saga \
              WHERE saga = ? AND instance_key = ? {lock}"
         );
-        let select = sqlx::query(dialect.sql(&select)).bind(saga).bind(&key);
+        let select = sqlx::query(namespace.sql(&select)).bind(saga).bind(&key);
         let Some(row) = select.fetch_optional(&mut *connection).await? else { return Ok(None) };
         let mut instance = Self {
             saga: saga.to_owned(),
@@ -110,7 +111,7 @@ impl Instance {
             Ok(record) => instance.record = record,
             Err(error) => {
                 instance.log("", EventKind::Failed, &format!("the `record` column is corrupt: {error}"));
-                Box::pin(instance.rebuild_record(connection)).await?;
+                Box::pin(instance.rebuild_record(connection, namespace)).await?;
             }
         }
         Ok(Some(instance))
@@ -118,15 +119,19 @@ impl Instance {
 
     /// Rebuilds an unreadable record from the status and the held messages. The history is lost, and so is the ending of
     /// an instance that was failing, so an operator decides whether the instance continues.
-    async fn rebuild_record(&mut self, connection: &mut AnyConnection) -> sqlx::Result<()> {
-        let select = "SELECT name, due_at, message FROM corriere_saga_held \
+    async fn rebuild_record(
+        &mut self,
+        connection: &mut AnyConnection,
+        namespace: &Namespace,
+    ) -> sqlx::Result<()> {
+        let select = "SELECT name, due_at, headers, body FROM corriere_saga_held \
                       WHERE saga = ? AND instance_key = ? ORDER BY name";
-        let select = sqlx::query(Any::dialect(connection).sql(select)).bind(&self.saga).bind(&self.key);
+        let select = sqlx::query(namespace.sql(select)).bind(&self.saga).bind(&self.key);
         let rows = select.fetch_all(connection).await?;
         for row in rows {
             let (name, due_at) = (text(&row, 0)?, row.try_get::<i64, _>(1)?.unsigned_abs());
             if let Some(method) = name.strip_prefix(TIMEOUT_PREFIX) {
-                let message = decode_message(&blob(&row, 2)?.into());
+                let message = row::stored(&row, 2)?.decode();
                 let id = message.as_ref().and_then(timeout_id).unwrap_or_default();
                 self.record.timeouts.insert(method.to_owned(), (due_at, id.to_owned()));
             } else if name.starts_with(QUEUED_PREFIX) {
@@ -146,14 +151,15 @@ impl Instance {
     /// other.
     pub(super) async fn lock(
         connection: &mut AnyConnection,
+        namespace: &Namespace,
         saga: &str,
         key: &str,
         now: Timestamp,
     ) -> sqlx::Result<Self> {
-        if let Some(instance) = Self::read(connection, saga, key, now, true).await? {
+        if let Some(instance) = Self::read(connection, namespace, saga, key, now, true).await? {
             return Ok(instance);
         }
-        let on_conflict = match Any::dialect(connection) {
+        let on_conflict = match namespace.dialect() {
             // `INSERT IGNORE` takes a shared lock, and two transactions that upgrade it deadlock.
             Dialect::MySql => "ON DUPLICATE KEY UPDATE version = version",
             // `DO NOTHING` would not lock the row, so another step could delete it before it is read.
@@ -165,10 +171,10 @@ impl Instance {
             "INSERT INTO corriere_saga (saga, instance_key, status, status_since, state_name, version, state, record) \
              VALUES (?, ?, 'waiting', {{now}}, '', 0, ?, ?) {on_conflict}"
         );
-        let insert = sqlx::query(Any::dialect(connection).sql(&insert));
+        let insert = sqlx::query(namespace.sql(&insert));
         let insert = insert.bind(saga).bind(keys::bounded(key.to_owned()));
         insert.bind(b"null".to_vec()).bind(b"{}".to_vec()).execute(&mut *connection).await?;
-        Self::read(connection, saga, key, now, true).await?.ok_or(sqlx::Error::RowNotFound)
+        Self::read(connection, namespace, saga, key, now, true).await?.ok_or(sqlx::Error::RowNotFound)
     }
 
     /// Writes the changes. The transaction must have locked the instance.
@@ -178,31 +184,31 @@ impl Instance {
         let saved = Saved { has_sent, first_due: self.changes.iter().filter_map(Change::due_at).min() };
         // The row was inserted only to be locked, or nothing waits for the start any longer.
         let is_vacant = self.status() == Status::Waiting && self.record.queued.is_empty() && !has_sent;
-        let (dialect, status) = (Any::dialect(connection), self.status().name());
+        let (namespace, status) = (&route.namespace, self.status().name());
         let (saga, key) = (self.saga.as_str(), self.key.as_str());
         for change in self.changes {
             match change {
                 Change::Hold { name, due_at, destination, group, message } => {
                     let insert = "INSERT INTO corriere_saga_held \
-                        (saga, instance_key, name, due_at, destination, message_group, message) \
-                        VALUES (?, ?, ?, ?, ?, ?, ?)";
-                    let insert = sqlx::query(dialect.sql(insert)).bind(saga).bind(key).bind(name);
-                    let insert = insert.bind(column(due_at)).bind(destination).bind(group).bind(message);
-                    insert.execute(&mut *connection).await?;
+                        (saga, instance_key, name, due_at, destination, message_group, headers, body) \
+                        VALUES (?, ?, ?, ?, ?, ?, ?, ?)";
+                    let insert = sqlx::query(namespace.sql(insert)).bind(saga).bind(key).bind(name);
+                    let insert = insert.bind(column(due_at)).bind(destination).bind(group);
+                    insert.bind(message.headers).bind(&*message.body).execute(&mut *connection).await?;
                 }
                 Change::Send(name) => send_copy(connection, route, [saga, key, &name]).await?,
                 Change::Reschedule(name, due_at) => {
-                    reschedule(connection, [saga, key, &name], due_at).await?;
+                    reschedule(connection, namespace, [saga, key, &name], due_at).await?;
                 }
                 Change::Delete(name) => {
-                    Any::execute(connection, &format!("DELETE FROM {HELD_ROW}"), &[saga, key, &name], None)
-                        .await?;
+                    let delete = namespace.sql(&format!("DELETE FROM {HELD_ROW}"));
+                    Any::execute(connection, delete, &[saga, key, &name], None).await?;
                 }
             }
         }
         if is_vacant {
             let delete = "DELETE FROM corriere_saga WHERE saga = ? AND instance_key = ?";
-            Any::execute(connection, delete, &[saga, key], None).await?;
+            Any::execute(connection, namespace.sql(delete), &[saga, key], None).await?;
             return Ok(saved);
         }
         // Assigning an indexed column costs an index update even if the value stays the same.
@@ -216,7 +222,7 @@ impl Instance {
              WHERE saga = ? AND instance_key = ?"
         );
         let record = serde_json::to_vec(&self.record).map_err(|error| sqlx::Error::Encode(error.into()))?;
-        let update = sqlx::query(dialect.sql(&update)).bind(i64::from(self.version)).bind(self.state);
+        let update = sqlx::query(namespace.sql(&update)).bind(i64::from(self.version)).bind(self.state);
         let update = update.bind(keys::bounded(self.state_name)).bind(record).bind(saga).bind(key);
         update.execute(connection).await?;
         Ok(saved)
@@ -479,7 +485,7 @@ impl Instance {
         set_send_headers(&mut message, queue, &id, &options, self.now);
         let group = keys::group_key(&message, Some(&self.sender()));
         row::set_key(&mut message, message_key)?;
-        let message = row::encode(&message)?;
+        let message = Stored::of(&message);
         let destination = keys::bounded(queue.to_string());
         self.changes.push(Change::Hold { name, due_at, destination, group, message });
         Ok(())

@@ -35,7 +35,8 @@ pub use self::operations::{InstanceCount, InstanceSummary};
 pub use self::record::{Event, EventKind, Queued, Record, Status};
 pub use self::step::Step;
 use self::step::Turns;
-use self::tables::{Due, SCHEMA, Tables};
+pub(crate) use self::tables::SCHEMA;
+use self::tables::{Due, Tables};
 use super::catch_up::CatchUp;
 use crate::outbox::{Outbox, OutboxOptions};
 
@@ -92,7 +93,7 @@ impl SagaStore {
         sagas: &[&'static str],
     ) -> Result<Self, SqlError> {
         SCHEMA.migrate(&source).await?;
-        let tables = Tables { pool, dialect: source.dialect() };
+        let tables = Tables { pool, namespace: source.namespace().clone() };
         let failing = Mutex::new(sagas.iter().map(|&saga| (saga, 0)).collect());
         let (wakeup, ready, inputs, turns, counts) = Default::default();
         let poll_interval = options.poll_interval;

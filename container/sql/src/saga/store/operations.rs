@@ -74,7 +74,7 @@ impl SagaStore {
         let tables = &self.shared.tables;
         let select = "SELECT status, state_name, COUNT(*), {now} - MIN(status_since) FROM corriere_saga \
                       WHERE status = ? AND saga = ? GROUP BY status, state_name ORDER BY state_name";
-        let select = sqlx::query(tables.dialect.sql(select)).bind(status.name()).bind(saga);
+        let select = sqlx::query(tables.namespace.sql(select)).bind(status.name()).bind(saga);
         let rows = select.fetch_all(&tables.pool).await?;
         let count = |row: &AnyRow| {
             let instances = row.try_get::<i64, _>(2)?.unsigned_abs();
@@ -102,7 +102,7 @@ impl SagaStore {
             if state.is_some() { "AND state_name = ?" } else { "" }
         );
         let mut select =
-            sqlx::query(tables.dialect.sql(&select)).bind(status).bind(saga).bind(millis(min_age));
+            sqlx::query(tables.namespace.sql(&select)).bind(status).bind(saga).bind(millis(min_age));
         if let Some(state) = state {
             select = select.bind(state);
         }
@@ -118,7 +118,15 @@ impl SagaStore {
     /// Fails if the database is unavailable.
     pub async fn find(&self, saga: &str, key: &str) -> sqlx::Result<Option<Instance>> {
         let mut connection = self.shared.tables.pool.acquire().await?;
-        Instance::read(&mut connection, saga, key, self.shared.clock.now(), false).await
+        Instance::read(
+            &mut connection,
+            &self.shared.tables.namespace,
+            saga,
+            key,
+            self.shared.clock.now(),
+            false,
+        )
+        .await
     }
 
     /// Sends the failed messages of an instance again. Returns `false` if the instance is not failing.
@@ -152,7 +160,15 @@ impl SagaStore {
     /// Applies `change` to an instance, and commits if it returns `true`.
     async fn change(&self, saga: &str, key: &str, change: fn(&mut Instance) -> bool) -> sqlx::Result<bool> {
         let mut transaction = self.shared.tables.begin().await?;
-        let found = Instance::read(&mut transaction, saga, key, self.shared.clock.now(), true).await?;
+        let found = Instance::read(
+            &mut transaction,
+            &self.shared.tables.namespace,
+            saga,
+            key,
+            self.shared.clock.now(),
+            true,
+        )
+        .await?;
         let Some(mut instance) = found else { return Ok(false) };
         if !change(&mut instance) {
             return Ok(false);

@@ -50,8 +50,10 @@ impl SagaStore {
         let (listener, inbox_key) = inbox_row(saga, method, &message_key);
         let turn = self.wait_for_turn(saga, key).await;
         let mut transaction = self.shared.tables.begin().await?;
-        insert_key::<Any>(&mut transaction, &listener, &inbox_key).await?;
-        let mut instance = Instance::lock(&mut transaction, saga, key, self.shared.clock.now()).await?;
+        let namespace = &self.shared.tables.namespace;
+        insert_key::<Any>(&mut transaction, namespace, &listener, &inbox_key).await?;
+        let mut instance =
+            Instance::lock(&mut transaction, namespace, saga, key, self.shared.clock.now()).await?;
         instance.forget_failed(method, message);
         let transaction = Arc::new(Mutex::new(transaction));
         let inbox = Inbox(Arc::clone(&transaction).lock_owned().await);
@@ -95,11 +97,17 @@ impl InboxTransaction for Step {
         Box::pin(async move {
             let mut transaction = Arc::into_inner(transaction).ok_or(InboxError::StillInUse)?.into_inner();
             if is_shared {
-                verify_open::<Any>(&mut transaction, &listener, &inbox_key).await?;
+                verify_open::<Any>(&mut transaction, &store.tables.namespace, &listener, &inbox_key).await?;
             }
             if can_return {
                 let delete = "DELETE FROM corriere_inbox WHERE listener = ? AND message_key = ?";
-                Any::execute(&mut transaction, delete, &[&listener, &inbox_key], None).await?;
+                Any::execute(
+                    &mut transaction,
+                    store.tables.namespace.sql(delete),
+                    &[&listener, &inbox_key],
+                    None,
+                )
+                .await?;
             }
             let route = store.outbox.route();
             for message in work.sends {

@@ -3,17 +3,16 @@
 use std::time::Duration;
 
 use corriere_core::Timestamp;
-use corriere_core::codec::message::decode_message;
-use corriere_database::{Dialect, Schema, column};
-use sqlx::any::AnyRow;
+use corriere_database::{Dialect, Namespace, Schema, column};
 use sqlx::{Any, AnyConnection, AnyPool, Row, Transaction};
 
 use super::record::{Record, Status};
 use crate::outbox::begin::begin;
-use crate::outbox::keys::text;
+use crate::outbox::keys::{blob, text};
+use crate::outbox::row::stored;
 use crate::outbox::{Driver, Route};
 
-pub(super) const SCHEMA: Schema = Schema {
+pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "saga",
     versions: &[&[
         // `version` is 0 until the start. No index covers the columns that every step changes.
@@ -23,9 +22,11 @@ pub(super) const SCHEMA: Schema = Schema {
         "CREATE INDEX corriere_saga_status ON corriere_saga (status, saga, status_since)",
         "CREATE TABLE IF NOT EXISTS corriere_saga_held (saga {key} NOT NULL, instance_key {key} NOT NULL, \
          name {key} NOT NULL, due_at BIGINT NOT NULL, destination {key} NOT NULL, message_group {key} NOT NULL, \
-         message {blob} NOT NULL, PRIMARY KEY (saga, instance_key, name))",
+         headers {text} NOT NULL, body {blob} NOT NULL, PRIMARY KEY (saga, instance_key, name))",
         "CREATE INDEX corriere_saga_due ON corriere_saga_held (due_at)",
     ]],
+    routines: &[],
+    oldest_compatible: 1,
 };
 
 /// The condition that selects one held message.
@@ -59,7 +60,7 @@ pub(super) struct Survey {
 #[derive(Debug)]
 pub(super) struct Tables {
     pub(super) pool: AnyPool,
-    pub(super) dialect: Dialect,
+    pub(super) namespace: Namespace,
 }
 
 impl Tables {
@@ -94,7 +95,7 @@ impl Tables {
              ORDER BY due_at LIMIT {MAX_RELEASED_ROWS}",
             vec!["?"; sagas.len()].join(", ")
         );
-        let mut select = sqlx::query(self.dialect.sql(&select)).bind(column(horizon));
+        let mut select = sqlx::query(self.namespace.sql(&select)).bind(column(horizon));
         for &saga in sagas {
             select = select.bind(saga);
         }
@@ -111,12 +112,12 @@ impl Tables {
             return Ok(Due::NotBefore(next));
         }
         // This transaction never waits for a row, so it cannot deadlock with a step or with another process.
-        let lock = if self.dialect == Dialect::Sqlite { "" } else { "FOR UPDATE SKIP LOCKED" };
+        let lock = if self.namespace.dialect() == Dialect::Sqlite { "" } else { "FOR UPDATE SKIP LOCKED" };
         let lock = format!("SELECT due_at FROM {HELD_ROW} {lock}");
         let (mut transaction, mut released) = (self.begin().await?, 0);
         for row in due {
             let (saga, key, name) = (text(&row, 0)?, text(&row, 1)?, text(&row, 2)?);
-            let query = sqlx::query_scalar(self.dialect.sql(&lock)).bind(&saga).bind(&key).bind(&name);
+            let query = sqlx::query_scalar(self.namespace.sql(&lock)).bind(&saga).bind(&key).bind(&name);
             let due_at: Option<i64> = query.fetch_optional(&mut *transaction).await?;
             // A step may have cancelled or postponed the timeout in the meantime.
             if due_at.is_none_or(|due_at| due_at > column(now)) {
@@ -125,8 +126,8 @@ impl Tables {
             let held = [saga.as_str(), key.as_str(), name.as_str()];
             // The step that processes the message deletes the row. All copies have one key, so it is processed once.
             send_copy(&mut transaction, route, held).await?;
-            let interval = resend_interval(&mut transaction, held, now).await?;
-            reschedule(&mut transaction, held, now.saturating_add(interval)).await?;
+            let interval = resend_interval(&mut transaction, &self.namespace, held, now).await?;
+            reschedule(&mut transaction, &self.namespace, held, now.saturating_add(interval)).await?;
             released += 1;
         }
         transaction.commit().await?;
@@ -142,7 +143,7 @@ impl Tables {
             columns.push(format!("(SELECT COALESCE({{now}} - MIN(status_since), 0) {})", rows(status)));
         }
         let select = format!("SELECT {}", vec![columns.join(", "); sagas.len()].join(", "));
-        let mut select = sqlx::query(self.dialect.sql(&select));
+        let mut select = sqlx::query(self.namespace.sql(&select));
         for &saga in sagas {
             for _ in &columns {
                 select = select.bind(saga);
@@ -168,7 +169,7 @@ impl Tables {
              WHERE status = ? AND saga = ? AND status_since < {{now}} - ? \
              ORDER BY status_since LIMIT {MAX_PURGED_ROWS}) expired"
         );
-        let select = sqlx::query_scalar(self.dialect.sql(&select)).bind(status.name()).bind(saga);
+        let select = sqlx::query_scalar(self.namespace.sql(&select)).bind(status.name()).bind(saga);
         let newest: i64 = select.bind(millis(retention)).fetch_one(&self.pool).await?;
         if newest == 0 {
             return Ok(());
@@ -178,7 +179,7 @@ impl Tables {
             (SELECT 1 FROM corriere_saga_held h WHERE h.saga = corriere_saga.saga \
              AND h.instance_key = corriere_saga.instance_key)";
         let mut transaction = self.begin().await?;
-        let delete = sqlx::query(self.dialect.sql(delete)).bind(status.name()).bind(saga).bind(newest);
+        let delete = sqlx::query(self.namespace.sql(delete)).bind(status.name()).bind(saga).bind(newest);
         delete.execute(&mut *transaction).await?;
         transaction.commit().await
     }
@@ -188,11 +189,12 @@ impl Tables {
 /// interval, its copies would flood the outbox while the broker is down, or the queue while the listener is stopped.
 async fn resend_interval(
     connection: &mut AnyConnection,
+    namespace: &Namespace,
     [saga, key, name]: [&str; 3],
     now: Timestamp,
 ) -> sqlx::Result<Duration> {
     let select = "SELECT record FROM corriere_saga WHERE saga = ? AND instance_key = ?";
-    let select = sqlx::query(Any::dialect(connection).sql(select)).bind(saga).bind(key);
+    let select = sqlx::query(namespace.sql(select)).bind(saga).bind(key);
     let row = select.fetch_optional(connection).await?;
     // A corrupt record must not hold up the timeouts of other instances.
     let json = row.and_then(|row| blob(&row, 0).ok()).unwrap_or_default();
@@ -213,37 +215,33 @@ pub(super) async fn send_copy(
 ) -> sqlx::Result<()> {
     if route.is_direct() {
         let [saga, key, name] = row;
-        let select = Any::dialect(connection).sql(&format!("SELECT message FROM {HELD_ROW}"));
-        let select = sqlx::query_scalar::<_, Vec<u8>>(select).bind(saga).bind(key).bind(name);
-        let encoded = select.fetch_optional(&mut *connection).await?;
+        let select = route.namespace.sql(&format!("SELECT headers, body FROM {HELD_ROW}"));
+        let select = sqlx::query(select).bind(saga).bind(key).bind(name);
+        let held = select.try_map(|row| stored(&row, 0)).fetch_optional(&mut *connection).await?;
         // A corrupt message becomes a failing row of the outbox, where it holds up no other instance.
-        if let Some(message) = encoded.and_then(|encoded| decode_message(&encoded.into()))
+        if let Some(message) = held.and_then(|held| held.decode())
             && let Some(queues) = route.queues_for(&message)
         {
             return queues.send::<Any>(connection, &message).await;
         }
     }
     let copy = format!(
-        "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
-         SELECT {{now}}, name, destination, message_group, message FROM {HELD_ROW}"
+        "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, headers, body) \
+         SELECT {{now}}, name, destination, message_group, headers, body FROM {HELD_ROW}"
     );
-    Any::execute(connection, &copy, &row, None).await.map(drop)
+    Any::execute(connection, route.namespace.sql(&copy), &row, None).await.map(drop)
 }
 
 /// Changes the due time of a held message.
 pub(super) async fn reschedule(
     connection: &mut AnyConnection,
+    namespace: &Namespace,
     [saga, key, name]: [&str; 3],
     due_at: Timestamp,
 ) -> sqlx::Result<()> {
     let update = "UPDATE corriere_saga_held SET due_at = ? WHERE saga = ? AND instance_key = ? AND name = ?";
-    let update = sqlx::query(Any::dialect(connection).sql(update)).bind(column(due_at));
+    let update = sqlx::query(namespace.sql(update)).bind(column(due_at));
     update.bind(saga).bind(key).bind(name).execute(connection).await.map(drop)
-}
-
-/// Reads a binary column. In SQLite, it holds text after someone has edited it with a string literal.
-pub(super) fn blob(row: &AnyRow, index: usize) -> sqlx::Result<Vec<u8>> {
-    row.try_get::<Vec<u8>, _>(index).or_else(|_| row.try_get::<String, _>(index).map(String::into_bytes))
 }
 
 /// Converts a duration to milliseconds, limited so that subtracting it from a timestamp cannot overflow.

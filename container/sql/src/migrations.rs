@@ -1,0 +1,25 @@
+//! The script that creates everything of ours in PostgreSQL.
+
+use corriere_database::{Namespace, Schema, SqlError};
+
+use crate::{dead_letters, outbox, saga};
+
+/// Returns the SQL that creates or upgrades all of Corriere's tables and functions in `schema`, for an administrator or
+/// a migration tool. It is one atomic statement, which applies only what is missing, so it can be run again.
+///
+/// ```
+/// // Needs Corriere's `postgres` feature.
+/// use corriere::postgres::{DEFAULT_SCHEMA, migrations};
+///
+/// fn main() -> Result<(), Box<dyn std::error::Error>> {
+///     print!("{}", migrations(DEFAULT_SCHEMA)?);
+///     Ok(())
+/// }
+/// ```
+///
+/// # Errors
+/// Fails unless `schema` has 1 to 63 lower-case letters, digits and `_`, and starts with no digit.
+pub fn migrations(schema: &str) -> Result<String, SqlError> {
+    let components = [corriere_postgres::SCHEMA, outbox::tables::SCHEMA, saga::SCHEMA, dead_letters::SCHEMA];
+    Ok(Schema::postgres_script(&components, &Namespace::postgres(schema)?))
+}

@@ -1,0 +1,83 @@
+//! Tells PostgreSQL's function `send` where its messages go, and what that broker cannot do.
+
+use corriere_core::provider::{Capabilities, Capability, Provider};
+use corriere_core::{ConnectionFactory, Destination};
+use corriere_database::Dialect;
+
+use super::tables::Tables;
+
+const ARGUMENTS: [(&str, Capability); 2] =
+    [("group_id", Capability::MessageGroups), ("replace_key", Capability::ReplaceKeys)];
+
+#[derive(Debug)]
+pub(super) struct SendTarget {
+    broker: String,
+}
+
+impl SendTarget {
+    /// Records what is known of the broker without connecting. Returns `None` unless the database is PostgreSQL.
+    pub(super) async fn record(
+        tables: &Tables,
+        broker: &str,
+        factory: &ConnectionFactory,
+        queue_schema: Option<&str>,
+    ) -> sqlx::Result<Option<Self>> {
+        if tables.namespace.dialect() != Dialect::Postgres {
+            return Ok(None);
+        }
+        let provider = factory.provider().ok();
+        let profile = provider.as_ref().and_then(|provider| provider.profile());
+        // What a connection to the same broker has found out is more exact.
+        let upsert = format!(
+            "INSERT INTO {} AS known (id, broker, queue_schema, refused_arguments, refused_characters) \
+             VALUES (1, ?, NULLIF(?, ''), string_to_array(?, ','), ?) ON CONFLICT (id) DO UPDATE \
+             SET broker = excluded.broker, queue_schema = excluded.queue_schema, \
+             refused_arguments = excluded.refused_arguments, refused_characters = excluded.refused_characters \
+             WHERE (known.broker, known.queue_schema) IS DISTINCT FROM (excluded.broker, excluded.queue_schema)",
+            tables.namespace.qualified("send_target")
+        );
+        sqlx::query(tables.namespace.sql(&upsert))
+            .bind(broker)
+            .bind(queue_schema.unwrap_or_default())
+            .bind(profile.map(|profile| refused_arguments(profile.capabilities)).unwrap_or_default())
+            .bind(provider.as_deref().map(refused_characters).unwrap_or_default())
+            .execute(&tables.pool)
+            .await?;
+        if !factory.url().starts_with("postgres") {
+            warn_about_queued_messages(tables, broker).await?;
+        }
+        Ok(Some(Self { broker: broker.to_owned() }))
+    }
+
+    /// Records the capabilities of a connection. Only that can tell Corriere's server from ActiveMQ.
+    pub(super) async fn update(&self, tables: &Tables, capabilities: Capabilities) -> sqlx::Result<()> {
+        let table = tables.namespace.qualified("send_target");
+        let update =
+            format!("UPDATE {table} SET refused_arguments = string_to_array(?, ',') WHERE broker = ?");
+        let update = sqlx::query(tables.namespace.sql(&update)).bind(refused_arguments(capabilities));
+        update.bind(&self.broker).execute(&tables.pool).await.map(drop)
+    }
+}
+
+/// They stem from before a move to another broker, or from a `send` before the application's first start.
+async fn warn_about_queued_messages(tables: &Tables, broker: &str) -> sqlx::Result<()> {
+    let view = tables.namespace.qualified("messages");
+    let select = sqlx::query(tables.namespace.sql(&format!("SELECT 1 FROM {view} LIMIT 1")));
+    if select.fetch_optional(&tables.pool).await?.is_some() {
+        tracing::warn!(view, broker, "the database's queues have messages, which do not move to this broker");
+    }
+    Ok(())
+}
+
+fn refused_arguments(capabilities: Capabilities) -> String {
+    let refused = ARGUMENTS.into_iter().filter(|(_, capability)| !capabilities.has(*capability));
+    Vec::from_iter(refused.map(|(argument, _)| argument)).join(",")
+}
+
+fn refused_characters(provider: &dyn Provider) -> String {
+    let is_refused = |character: &char| {
+        Destination::queue(&format!("a{character}a"))
+            .is_ok_and(|queue| provider.check_destination(&queue, None).is_err())
+    };
+    (' '..='~').filter(is_refused).collect()
+}

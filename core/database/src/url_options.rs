@@ -1,0 +1,103 @@
+//! Adapts the options of a database URL to the driver, which would ignore those that it does not know, and log their values.
+
+use crate::dialect::Dialect;
+use crate::error::SqlError;
+
+const POSTGRES_OPTIONS: &str = "sslmode, ssl-mode, sslrootcert, ssl-root-cert, ssl-ca, sslcert, ssl-cert, sslkey, \
+    ssl-key, statement-cache-capacity, host, hostaddr, port, dbname, user, password, application_name, options";
+const MYSQL_OPTIONS: &str = "sslmode, ssl-mode, sslca, ssl-ca, sslcert, ssl-cert, sslkey, ssl-key, \
+    tls-sni-servername, statement-cache-capacity, charset, collation, socket, timezone, time-zone";
+/// The options of `libpq`, and those in the URLs of hosted services, that only tune another client.
+const POSTGRES_TUNING: &str = "connect_timeout, keepalives, keepalives_idle, keepalives_interval, keepalives_count, \
+    tcp_user_timeout, fallback_application_name, client_encoding, load_balance_hosts, sslcompression, sslsni, \
+    sslnegotiation, uselibpqcompat, pgbouncer, connection_limit, pool_timeout, supa";
+
+/// The options for the driver.
+#[derive(Debug, Default)]
+pub(crate) struct Adapted {
+    pub(crate) options: Vec<(String, String)>,
+    /// How they differ from the given ones.
+    pub(crate) changes: Vec<String>,
+}
+
+enum Treatment {
+    Pass,
+    Ignore,
+    /// The option protects against an impostor, as checking the server's certificate and name does.
+    VerifyServer,
+    /// The text says what to use instead.
+    Refuse(&'static str),
+    Unknown,
+}
+
+pub(crate) fn adapt(dialect: Dialect, given: &[(String, String)]) -> Result<Adapted, SqlError> {
+    let (mut adapted, mut verifies_server) = (Adapted::default(), false);
+    for (index, (name, value)) in given.iter().enumerate() {
+        match treatment(dialect, name, value) {
+            Treatment::Pass => adapted.options.push((name.clone(), value.clone())),
+            Treatment::Ignore => adapted.changes.push(format!("`{name}` is ignored")),
+            Treatment::VerifyServer => {
+                verifies_server = true;
+                adapted.changes.push(format!(
+                    "`{name}={value}` is replaced by `sslmode=verify-full`, so a private CA needs `sslrootcert`"
+                ));
+            }
+            Treatment::Refuse(remedy) => {
+                return Err(SqlError::InvalidUrl(format!("option `{name}` cannot be honoured; {remedy}")));
+            }
+            Treatment::Unknown => {
+                // The name could be the rest of a password that contains `&`.
+                let may_be_secret = given[..index].iter().any(|(name, _)| name == "password");
+                let option =
+                    if may_be_secret { format!("number {}", index + 1) } else { format!("`{name}`") };
+                let expected = supported(dialect);
+                return Err(SqlError::InvalidUrl(format!(
+                    "option {option} is unknown; expected one of: {expected}"
+                )));
+            }
+        }
+    }
+    if verifies_server {
+        adapted.options.retain(|(name, _)| name != "sslmode" && name != "ssl-mode");
+        adapted.options.push(("sslmode".to_owned(), "verify-full".to_owned()));
+    }
+    Ok(adapted)
+}
+
+fn supported(dialect: Dialect) -> &'static str {
+    if dialect == Dialect::Postgres { POSTGRES_OPTIONS } else { MYSQL_OPTIONS }
+}
+
+fn treatment(dialect: Dialect, name: &str, value: &str) -> Treatment {
+    let is_in = |list: &str| list.split(", ").any(|option| option == name);
+    if dialect != Dialect::Postgres {
+        return if is_in(MYSQL_OPTIONS) { Treatment::Pass } else { Treatment::Unknown };
+    }
+    match (name, value) {
+        ("channel_binding", "require") | ("sslrootcert", "system") | ("ssl", "true") => {
+            Treatment::VerifyServer
+        }
+        // These ask for what happens anyway.
+        ("channel_binding" | "gssencmode", "prefer" | "disable")
+        | ("target_session_attrs", "any" | "read-write" | "primary")
+        | ("ssl_min_protocol_version", "TLSv1" | "TLSv1.1" | "TLSv1.2")
+        | ("schema", "public") => Treatment::Ignore,
+        (
+            "channel_binding" | "gssencmode" | "krbsrvname" | "require_auth" | "requirepeer" | "requiressl"
+            | "ssl" | "sslcertmode" | "sslcrl" | "sslcrldir",
+            _,
+        ) => Treatment::Refuse("use `sslmode=verify-full`, with `sslrootcert` for a private CA"),
+        ("ssl_min_protocol_version" | "ssl_max_protocol_version", _) => {
+            Treatment::Refuse("set it on the server")
+        }
+        ("sslpassword", _) => Treatment::Refuse("use an `sslkey` that is not encrypted"),
+        ("passfile", _) => Treatment::Refuse("set the environment variable `PGPASSFILE`"),
+        ("target_session_attrs", _) => Treatment::Refuse("connect to the primary"),
+        ("schema" | "currentSchema", _) => Treatment::Refuse("use `options[search_path]`"),
+        _ if is_in(POSTGRES_OPTIONS) || (name.starts_with("options[") && name.ends_with(']')) => {
+            Treatment::Pass
+        }
+        _ if is_in(POSTGRES_TUNING) => Treatment::Ignore,
+        _ => Treatment::Unknown,
+    }
+}
