@@ -181,6 +181,14 @@ pub struct Failure {
     pub custody: Custody,
 }
 
+impl Failure {
+    /// Returns the delay if the application wants the message later from the broker. Back pressure is not that.
+    pub(crate) fn postponement(&self) -> Option<Duration> {
+        let Disposition::Postpone { delay } = self.disposition else { return None };
+        (self.kind != CauseKind::Resource && self.custody == Custody::Broker).then_some(delay)
+    }
+}
+
 /// The result of [`Step::Resolve`].
 #[derive(Debug)]
 pub struct Resolution {
@@ -239,8 +247,8 @@ pub enum Step {
     BackOff(Duration, Box<Error>),
     /// Tell the broker about the failure, and call [`Machine::on_released`].
     Release(Box<Release>),
-    /// Roll back, return at once all that the session holds, and call [`Machine::on_released`].
-    Recover(Cause),
+    /// Roll back, return all that the session holds with this delay, and call [`Machine::on_released`].
+    Recover(Cause, Duration),
 }
 
 /// The oldest messages, which take a step together.
@@ -930,8 +938,7 @@ impl<M, O> Machine<M, O> {
             return recover(interrupted(), Some(failure));
         }
         if entry.arrival.count > 1 {
-            // It is not known yet which message has caused the failure, so the worker tries smaller batches.
-            return recover(Cause::failure("its batch failed").with_kind(CauseKind::Resource), Some(failure));
+            return decide_for_batch(failure);
         }
         let (disposition, kind) = match failure.custody {
             Custody::Exhausted => (Disposition::DeadLetter, failure.kind),
@@ -1035,9 +1042,23 @@ pub fn interrupted() -> Cause {
     Cause::failure("the listener stopped").with_kind(CauseKind::Overtaken)
 }
 
+fn decide_for_batch(failure: Failure) -> Stage {
+    let Some(delay) = failure.postponement() else {
+        // It is not known yet which message has caused the failure, so the worker tries smaller batches.
+        return recover(Cause::failure("its batch failed").with_kind(CauseKind::Resource), Some(failure));
+    };
+    let cause = Cause::failure(&*failure.text).with_kind(CauseKind::Postponed);
+    let report = failed(DeliveryOutcome::Redelivered, failure.text, failure.panicked);
+    Stage::Decided(Box::new(Decision { step: Step::Recover(cause, delay), report, holds_back: false }))
+}
+
 fn recover(cause: Cause, failure: Option<Failure>) -> Stage {
     let report = Report::Requeued(failure.map(Box::new));
-    Stage::Decided(Box::new(Decision { step: Step::Recover(cause), report, holds_back: false }))
+    Stage::Decided(Box::new(Decision {
+        step: Step::Recover(cause, Duration::ZERO),
+        report,
+        holds_back: false,
+    }))
 }
 
 fn settled() -> Stage {

@@ -1,9 +1,15 @@
 //! Decides which failures count as a delivery attempt. The broker, every provider and the sagas use this one rule.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use crate::provider::{Cause, CauseKind};
 use crate::redelivery::{RedeliveryPolicy, RetryScope};
+
+/// The memory for the messages that wait in a consumer's process, if their broker cannot delay them.
+pub const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
+/// The least that such a message counts as, because of what the provider and its client library keep beside it.
+pub const MIN_WAITING_MESSAGE_BYTES: usize = 1024;
 
 /// The failed delivery attempts of one message, counted by the rules of [`CauseKind`].
 ///
@@ -132,15 +138,65 @@ impl RedeliveryPolicy {
         }
         match self.scope {
             RetryScope::Consumer => true,
-            RetryScope::GroupOrConsumer => !is_grouped,
-            RetryScope::Group => !is_grouped && (self.is_blocking_chosen || cause == CauseKind::Overtaken),
+            _ if is_grouped => false,
+            RetryScope::Exclusive => true,
+            // What a postponed message waits for is often behind it in the queue.
+            RetryScope::GroupOrConsumer => self.is_blocking_chosen || cause != CauseKind::Postponed,
+            RetryScope::Group => self.is_blocking_chosen || cause == CauseKind::Overtaken,
         }
+    }
+
+    /// Returns whether the consumer is a listener that has been promised the order of its ungrouped messages.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn orders_ungrouped(&self) -> bool {
+        matches!(self.scope, RetryScope::Exclusive | RetryScope::GroupOrConsumer) && !self.non_blocking
+    }
+
+    /// Returns the policy that times the retries of one message. A listener that continues meanwhile tries its whole
+    /// backlog during an outage, so ActiveMQ's six seconds would dead-letter all of it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_message(&self, is_grouped: bool) -> Cow<'_, Self> {
+        if self.scope == RetryScope::Consumer || self.blocks_consumer(CauseKind::Failure, is_grouped) {
+            return Cow::Borrowed(self);
+        }
+        self.with_default_backoff()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::redelivery::RedeliveryOverrides;
+
+    fn overrides(scope: RetryScope) -> RedeliveryOverrides {
+        RedeliveryOverrides { scope, ..RedeliveryOverrides::default() }
+    }
+
+    #[test]
+    fn delays_grow_only_if_the_listener_continues_and_nobody_has_set_one() {
+        let (fixed, growing) = ([1; 7], [1, 3, 9, 27, 81, 243, 300]);
+        let concurrent = || overrides(RetryScope::Group);
+        for (overrides, is_grouped, expected) in [
+            (concurrent(), false, growing),
+            (concurrent().with_non_blocking(false), false, fixed),
+            (concurrent().with_delay(Duration::from_secs(1)), false, fixed),
+            (concurrent().with_maximum_delay(Some(Duration::from_secs(5))), false, [1, 3, 5, 5, 5, 5, 5]),
+            (overrides(RetryScope::GroupOrConsumer), false, fixed),
+            (overrides(RetryScope::GroupOrConsumer), true, growing),
+            (overrides(RetryScope::Exclusive).with_non_blocking(true), false, growing),
+            (overrides(RetryScope::Consumer).with_non_blocking(true), true, fixed),
+        ] {
+            let policy = overrides.apply_to(&RedeliveryPolicy::default());
+            let policy = policy.for_message(is_grouped);
+            for (failures, nominal) in (1..).zip(expected.map(Duration::from_secs)) {
+                let delay = policy.delay_with_jitter(failures, 7);
+                assert!((nominal * 9 / 10..=nominal).contains(&delay), "{delay:?} for {overrides:?}");
+                assert_eq!(delay == nominal, expected == fixed, "jitter of {overrides:?}");
+            }
+        }
+    }
 
     #[test]
     fn back_pressure_holds_back_other_groups_but_a_failure_does_not() {

@@ -1,5 +1,6 @@
 //! Redelivery limits and delays.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,9 +8,15 @@ use crate::destination::Destination;
 use crate::setters::setters;
 use crate::time::Timestamp;
 
+/// The default backoff. Its six delays add up to about six minutes, which outlasts the restart of another service.
+const BACKOFF_MULTIPLIER: f64 = 3.0;
+const BACKOFF_MAXIMUM_DELAY: Duration = Duration::from_mins(5);
+const BACKOFF_JITTER_PERCENT: u8 = 10;
+
 /// The redelivery policy of a subscription, destination or broker. The broker enforces it.
 ///
-/// The defaults match ActiveMQ: six redeliveries (seven deliveries in total), one second apart.
+/// The defaults match ActiveMQ: six redeliveries (seven deliveries in total), one second apart. If no delay is set, and a
+/// listener continues while the message waits, the delays triple instead, up to five minutes.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct RedeliveryPolicy {
@@ -38,6 +45,12 @@ pub struct RedeliveryPolicy {
     /// Whether `non_blocking` is `false` by choice. Only then does it apply to a listener with several workers.
     #[doc(hidden)]
     pub is_blocking_chosen: bool,
+    /// Where the delays come from.
+    #[doc(hidden)]
+    pub delay_origin: DelayOrigin,
+    /// Whether `jitter_percent` has been set, possibly to 0.
+    #[doc(hidden)]
+    pub is_jitter_chosen: bool,
     /// The consumer's own dead-letter queue.
     #[doc(hidden)]
     pub dead_letter_queue: Option<Arc<Destination>>,
@@ -52,10 +65,24 @@ pub enum RetryScope {
     /// All messages of the consumer, as in ActiveMQ's client. This applies to every consumer that is not a listener.
     #[default]
     Consumer,
-    /// The message's group. An ungrouped message holds back the consumer.
+    /// The message's group. An ungrouped message holds back the consumer, even if it is only postponed.
+    Exclusive,
+    /// The message's group. An ungrouped message holds back the consumer if it has failed.
     GroupOrConsumer,
     /// The message's group. An ungrouped message holds back nothing, unless blocking has been chosen.
     Group,
+}
+
+/// The source of a policy's delays.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DelayOrigin {
+    /// No override has set a delay.
+    Unset,
+    /// An override has, possibly to its default.
+    Chosen,
+    /// [`RedeliveryPolicy::with_default_backoff`] has.
+    DefaultBackoff,
 }
 
 impl Default for RedeliveryPolicy {
@@ -70,6 +97,8 @@ impl Default for RedeliveryPolicy {
             non_blocking: false,
             scope: RetryScope::Consumer,
             is_blocking_chosen: false,
+            delay_origin: DelayOrigin::Unset,
+            is_jitter_chosen: false,
             dead_letter_queue: None,
             listener: None,
         }
@@ -144,6 +173,8 @@ impl RedeliveryOverrides {
     /// Returns a copy of `policy` with these overrides applied.
     #[must_use]
     pub fn apply_to(&self, policy: &RedeliveryPolicy) -> RedeliveryPolicy {
+        let sets_delay =
+            self.initial_delay.is_some() || self.delay.is_some() || self.backoff_multiplier.is_some();
         RedeliveryPolicy {
             maximum_redeliveries: self.maximum_redeliveries.unwrap_or(policy.maximum_redeliveries),
             initial_delay: self.initial_delay.unwrap_or(policy.initial_delay),
@@ -154,6 +185,8 @@ impl RedeliveryOverrides {
             non_blocking: self.non_blocking.unwrap_or(policy.non_blocking),
             scope: self.scope.max(policy.scope),
             is_blocking_chosen: self.non_blocking.map_or(policy.is_blocking_chosen, |it| !it),
+            delay_origin: if sets_delay { DelayOrigin::Chosen } else { policy.delay_origin },
+            is_jitter_chosen: self.jitter_percent.is_some() || policy.is_jitter_chosen,
             dead_letter_queue: self.dead_letter_queue.as_ref().or(policy.dead_letter_queue.as_ref()).cloned(),
             listener: self.listener.as_ref().or(policy.listener.as_ref()).cloned(),
         }
@@ -186,6 +219,25 @@ impl RedeliveryPolicy {
         with_maximum_delay(maximum_delay: Option<Duration>);
         with_jitter_percent(jitter_percent: u8);
         with_non_blocking(non_blocking: bool);
+    }
+
+    /// Returns this policy with growing delays, unless somebody has set a delay.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_default_backoff(&self) -> Cow<'_, Self> {
+        // Code can also assign the fields directly.
+        let delays = |policy: &Self| (policy.initial_delay, policy.delay, policy.backoff_multiplier);
+        if self.delay_origin != DelayOrigin::Unset || delays(self) != delays(&Self::default()) {
+            return Cow::Borrowed(self);
+        }
+        let keeps_jitter = self.is_jitter_chosen || self.jitter_percent > 0;
+        Cow::Owned(Self {
+            backoff_multiplier: Some(BACKOFF_MULTIPLIER),
+            maximum_delay: self.maximum_delay.or(Some(BACKOFF_MAXIMUM_DELAY)),
+            jitter_percent: if keeps_jitter { self.jitter_percent } else { BACKOFF_JITTER_PERCENT },
+            delay_origin: DelayOrigin::DefaultBackoff,
+            ..self.clone()
+        })
     }
 
     /// Returns `true` if a message that failed `failed_deliveries` times has no redeliveries left.
@@ -225,10 +277,14 @@ impl RedeliveryPolicy {
         if max_spread == 0.0 {
             return delay;
         }
+        let maximum = match self.delay_origin {
+            // A test that advances its clock by the documented delay must get the retry.
+            DelayOrigin::DefaultBackoff => delay,
+            DelayOrigin::Unset | DelayOrigin::Chosen => self.maximum_delay.unwrap_or(Duration::MAX),
+        };
         let spread = max_spread * (2.0 * hash_to_fraction(seed, failed_deliveries) - 1.0);
         let delay =
             Duration::try_from_secs_f64(delay.as_secs_f64() * (1.0 + spread)).unwrap_or(Duration::MAX);
-        let maximum = self.maximum_delay.unwrap_or(Duration::MAX);
         // If the delay exceeds the maximum, subtract the excess from the maximum. Clamping would give half of
         // the messages the same delay.
         delay.min(maximum.saturating_sub(delay.saturating_sub(maximum)))

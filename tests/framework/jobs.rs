@@ -97,6 +97,20 @@ async fn failed_occurrence_does_not_delay_the_next_one() {
 }
 
 #[tokio::test]
+async fn success_supersedes_the_retries_of_earlier_runs_unless_runs_may_overlap() {
+    for (allow_overlap, expected) in [(false, &[][..]), (true, &[1])] {
+        let redelivery = "redelivery = { maximum_redeliveries = 1, initial_delay = '90m' }";
+        let app =
+            start(&format!("[listeners.report_hour]\nallow_overlap = {allow_overlap}\n{redelivery}")).await;
+        app.bean_by_type::<Bean<AtomicBool>>().store(true, Ordering::Relaxed);
+        assert!(runs_after(&app, HOUR).await.is_empty());
+        assert_eq!(runs_after(&app, HOUR).await, [2]);
+        assert_eq!(runs_after(&app, HOUR - 1).await, expected);
+        app.idle().await.is_empty(QUEUE);
+    }
+}
+
+#[tokio::test]
 async fn backlog_collapses_unless_runs_may_overlap() {
     for (allow_overlap, expected) in [(false, &[1][..]), (true, &[1, 2, 3])] {
         let app = start(&format!("[listeners.report_hour]\nallow_overlap = {allow_overlap}")).await;

@@ -17,8 +17,8 @@ use corriere_core::provider::{
     ProviderError, SendMessage, Subscribe, SubscriptionKind,
 };
 use corriere_core::{
-    ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryPolicy,
-    SessionId, SubscriptionId, Timestamp, TransactionId, Xid,
+    ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryOverrides,
+    RedeliveryPolicy, SessionId, SubscriptionId, Timestamp, TransactionId, Xid,
 };
 use corriere_store::{Attempt, AttemptSlot, DispatchMark, Recovered, StoreTransaction, StoredId};
 use corriere_tests::model::{CheckResult, Model, Violation};
@@ -306,7 +306,7 @@ impl Harness {
             is_default_credit: default_prefetch,
             kind: durable_name.map_or(SubscriptionKind::Unnamed, SubscriptionKind::Durable),
             is_retroactive: false,
-            redelivery: policy.map(Into::into),
+            redelivery: policy.map(overrides),
             cursor: Cursor::default(),
         };
         self.command(session.connection, Command::OpenSubscription(Box::new(subscribe)))?;
@@ -532,6 +532,20 @@ pub(crate) fn conversion() -> Cause {
 /// memory.
 pub(crate) fn resource() -> Cause {
     Cause::failure("no memory for the mail").with_kind(CauseKind::Resource)
+}
+
+pub(crate) fn postponed() -> Cause {
+    Cause::failure("not ready").with_kind(CauseKind::Postponed)
+}
+
+fn overrides(policy: RedeliveryPolicy) -> RedeliveryOverrides {
+    let is_listener = policy.orders_ungrouped();
+    let mut overrides = RedeliveryOverrides::from(policy);
+    if is_listener {
+        // An explicit `false` would make it wait for postponed messages too.
+        overrides.non_blocking = None;
+    }
+    overrides
 }
 
 pub(crate) fn queue(name: &str) -> Destination {

@@ -19,7 +19,7 @@ use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestError, Test
 
 use crate::coverage::Coverage;
 use crate::harness::{
-    Harness, MessageSpec, SessionKey, SubscribeOptions, conversion, failure, queue, resource,
+    Harness, MessageSpec, SessionKey, SubscribeOptions, conversion, failure, postponed, queue, resource,
 };
 use crate::operations::{AckAction, AdminKind, Operation, Pick, Target, Window};
 use crate::strategies;
@@ -459,6 +459,7 @@ fn acknowledge(
         }
         AckAction::ConversionFailed => AckKind::Redelivered { delay: None, cause: conversion() },
         AckAction::OutOfResources => AckKind::Redelivered { delay: None, cause: resource() },
+        AckAction::Postponed => AckKind::Redelivered { delay: None, cause: postponed() },
     };
     harness.acknowledge(session, id, range, kind, transacted)
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use corriere_core::RedeliveryPolicy;
 use corriere_core::provider::Credit;
+use corriere_core::redelivery::RetryScope;
 
 /// A random index into the existing connections, sessions or other resources. An out-of-range index wraps
 /// around.
@@ -56,6 +57,7 @@ pub(crate) enum AckAction {
     RedeliveredAfter(u16),
     ConversionFailed,
     OutOfResources,
+    Postponed,
 }
 
 #[derive(Clone, Debug)]
@@ -272,6 +274,8 @@ pub(crate) enum Policy {
     NonBlocking,
     /// Unlimited redeliveries.
     Unlimited,
+    /// A listener with one worker, which lets others pass a postponed message and inherits retries.
+    Listener,
 }
 
 impl Policy {
@@ -295,6 +299,11 @@ impl Policy {
                 .with_delay(base_delay)
                 .with_non_blocking(true),
             Self::Unlimited => policy.with_maximum_redeliveries(None),
+            Self::Listener => {
+                let mut policy = policy.with_maximum_redeliveries(Some(2)).with_initial_delay(base_delay);
+                policy.scope = RetryScope::GroupOrConsumer;
+                policy
+            }
         })
     }
 }

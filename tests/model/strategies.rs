@@ -216,6 +216,7 @@ fn policy() -> impl Strategy<Value = Policy> {
         Just(Policy::BackOff),
         Just(Policy::NonBlocking),
         Just(Policy::Unlimited),
+        Just(Policy::Listener),
     ]
 }
 
@@ -234,6 +235,7 @@ fn ack() -> impl Strategy<Value = AckAction> {
         2 => (0..2_000_u16).prop_map(AckAction::RedeliveredAfter),
         2 => Just(AckAction::ConversionFailed),
         1 => Just(AckAction::OutOfResources),
+        2 => Just(AckAction::Postponed),
     ]
 }
 

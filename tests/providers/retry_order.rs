@@ -1,9 +1,10 @@
 //! Tests which messages of a listener wait behind one that awaits its retry.
 
+use std::future::ready;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use ::corriere::listener::{AckMode, ListenerDef, ListenerError};
+use ::corriere::listener::{AckMode, Batch, Disposition, ListenerDef, ListenerError};
 use ::corriere::listener_container::{ContainerSettings, ListenerContainer};
 use corriere_core::message::GROUP_ID;
 use corriere_core::{AcknowledgeMode, Delivery, Destination, Message, SendOptions};
@@ -44,10 +45,20 @@ fn start(
         log.lock().unwrap().push(text);
         async move { if fails { Err(ListenerError::redeliver("down")) } else { Ok(()) } }
     });
+    (start_listener(peer, from, options, listener, configure), calls)
+}
+
+fn start_listener(
+    peer: &Peer,
+    from: &Destination,
+    options: &str,
+    listener: ListenerDef,
+    configure: impl FnOnce(&mut ContainerSettings),
+) -> ListenerContainer {
     let mut settings =
         ContainerSettings::new(peer.factory(options), from.clone(), Arc::new(JsonConverter::new()));
     configure(&mut settings);
-    (ListenerContainer::start(listener, settings).unwrap(), calls)
+    ListenerContainer::start(listener, settings).unwrap()
 }
 
 /// Returns 30 messages for an endpoint that is down, between 60 for healthy ones.
@@ -77,13 +88,7 @@ async fn failed_message_holds_back_only_its_group(peer: &Peer) {
         wait_until(&format!("the healthy groups pass: {case:?}"), || starting_with(&calls, "up").len() >= 60)
             .await;
         or_timeout(container.stop()).await;
-        // On ActiveMQ, the first delay is lost if the worker has closed its consumer to share out the groups.
-        let limit = if peer.kind == Kind::ActiveMq && concurrency != "1" { 2 } else { 1 };
-        let down = starting_with(&calls, "down");
-        assert!(
-            (1..=limit).contains(&down.len()) && down.iter().all(|it| it == "down 0"),
-            "{case:?}: {down:?}"
-        );
+        assert_eq!(starting_with(&calls, "down"), ["down 0"], "{case:?}");
     }
 }
 
@@ -128,30 +133,198 @@ async fn single_worker_waits_for_an_ungrouped_message_and_reports_it(peer: &Peer
     or_timeout(container.stop()).await;
 }
 
-/// Our broker keeps the waiting messages itself, so it has no such limit.
-async fn status_reports_a_window_that_is_full_of_retries(peer: &Peer) {
+async fn only_the_size_of_the_waiting_retries_holds_up_other_messages(peer: &Peer) {
     let queue = peer.queue("overflowing");
     let session = peer.session(AcknowledgeMode::Transacted).await;
-    for text in ["down"; 1_200].into_iter().chain(["up"]) {
-        let mut message = Message::from_text(text);
-        if peer.kind != Kind::RabbitMq {
-            message.set_property(GROUP_ID, text).unwrap();
+    let send_all = async |texts: &[&str]| {
+        for text in texts {
+            let mut message = Message::from_text(*text);
+            if peer.kind != Kind::RabbitMq {
+                message.set_property(GROUP_ID, &text[..2]).unwrap();
+            }
+            session.send(&queue, &message, &SendOptions::default()).await.unwrap();
         }
-        session.send(&queue, &message, &SendOptions::default()).await.unwrap();
-    }
-    or_timeout(session.commit()).await.unwrap();
+        or_timeout(session.commit()).await.unwrap();
+    };
+    send_all(&["down"; 1_200]).await;
+    send_all(&["up"]).await;
     let (container, calls) = start(peer, &queue, LONG_DELAY, |settings| {
         (settings.prefetch, settings.options.redelivery.non_blocking) = (Some(10), Some(true));
     });
+    wait_until("the healthy message passes", || !starting_with(&calls, "up").is_empty()).await;
+    assert_eq!(container.status().problem(), None);
+    // The other brokers keep the waiting messages themselves.
     if matches!(peer.kind, Kind::ActiveMq | Kind::RabbitMq) {
+        let mebibyte = "down".repeat(256 * 1024);
+        for _ in 0..16 {
+            send_all(&[mebibyte.as_str(); 4]).await;
+        }
         let is_reported =
             || container.status().problem().is_some_and(|it| it.contains("filled the provider's window"));
         wait_until("the status reports the window", is_reported).await;
-    } else {
-        wait_until("the healthy group passes", || !starting_with(&calls, "up").is_empty()).await;
-        assert_eq!(container.status().problem(), None);
     }
     or_timeout(container.stop()).await;
+}
+
+/// Sends the numbers from 1 to 10, in one group if the broker has groups.
+async fn send_ten(peer: &Peer, to: &Destination) {
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    for number in 1..=10 {
+        let mut message = Message::from_text(number.to_string());
+        if peer.kind != Kind::RabbitMq {
+            message.set_property(GROUP_ID, "numbers").unwrap();
+        }
+        or_timeout(session.send(to, &message, &SendOptions::default())).await.unwrap();
+    }
+}
+
+async fn failed_batch_keeps_its_order(peer: &Peer) {
+    for (mode, delay) in [(AckMode::Auto, 100), (AckMode::Auto, 0), (AckMode::Transacted, 100)] {
+        let queue = peer.queue(&format!("halved{mode:?}{delay}"));
+        send_ten(peer, &queue).await;
+        let state = Arc::new(Mutex::new((Vec::<u32>::new(), 0)));
+        let shared = Arc::clone(&state);
+        let listener = ListenerDef::new("bulk", move |batch: Batch<u32>| {
+            let (handled, lone_failures) = &mut *shared.lock().unwrap();
+            if batch.contains(&3) && *lone_failures < 2 {
+                *lone_failures += u32::from(batch.len() == 1);
+                return ready(Err(ListenerError::retry_after(Duration::from_millis(delay), "down")));
+            }
+            handled.extend(batch.iter());
+            ready(Ok(()))
+        });
+        let container = start_listener(peer, &queue, "", listener, |settings| settings.acknowledge = mode);
+        wait_until("all are handled", || state.lock().unwrap().0.len() >= 10).await;
+        or_timeout(container.stop()).await;
+        assert_eq!(state.lock().unwrap().0, Vec::from_iter(1..=10), "{mode:?}, {delay} ms");
+    }
+}
+
+async fn postponed_batch_returns_as_a_whole(peer: &Peer) {
+    for mode in [AckMode::Auto, AckMode::Transacted] {
+        let queue = peer.queue(&format!("throttled{mode:?}"));
+        send_ten(peer, &queue).await;
+        let batches = Arc::new(Mutex::new(Vec::new()));
+        let shared = Arc::clone(&batches);
+        let listener = ListenerDef::new("bulk", move |batch: Batch<u32>| {
+            let mut batches = shared.lock().unwrap();
+            batches.push(batch.to_vec());
+            ready(if batches.len() < 3 {
+                Err(ListenerError::postpone(Duration::ZERO, "429"))
+            } else {
+                Ok(())
+            })
+        });
+        let container = start_listener(peer, &queue, "", listener, |settings| {
+            (settings.acknowledge, settings.options.redelivery.maximum_redeliveries) = (mode, Some(Some(0)));
+            (settings.options.batch.size, settings.options.batch.linger) = (10, Duration::from_hours(1));
+        });
+        wait_until("the third call is made", || batches.lock().unwrap().len() >= 3).await;
+        or_timeout(container.stop()).await;
+        assert_eq!(*batches.lock().unwrap(), vec![Vec::from_iter(1..=10); 3], "{mode:?}");
+    }
+}
+
+async fn messages_pass_a_postponed_one_unless_the_listener_insists_on_its_order(peer: &Peer) {
+    for (name, non_blocking, delay, expected) in [
+        ("passing", None, 600, ["update", "order"]),
+        ("blocking", Some(false), 0, ["update", "update"]),
+        ("exclusive", None, 0, ["update", "update"]),
+    ] {
+        let options = if name == "exclusive" { "?consumer.exclusive=true" } else { "" };
+        let to = peer.queue(name);
+        let from = queue(&format!("{}{options}", to.name()));
+        let calls = Calls::default();
+        let log = Arc::clone(&calls);
+        let listener = ListenerDef::new("updates", move |delivery: Delivery| {
+            log.lock().unwrap().push(text(&delivery).to_owned());
+            ready(Err::<(), _>(ListenerError::postpone(Duration::from_secs(delay), "not ready")))
+        });
+        let container = start_listener(peer, &from, "", listener, |settings| {
+            settings.options.redelivery.non_blocking = non_blocking
+        });
+        or_timeout(container.ready()).await;
+        send(peer, &to, &["update", "order"].map(String::from), false).await;
+        wait_until(name, || calls.lock().unwrap().len() >= 2).await;
+        or_timeout(container.stop()).await;
+        assert_eq!(calls.lock().unwrap()[..2], expected, "{name}");
+    }
+}
+
+async fn single_worker_keeps_its_order_if_it_restarts_or_pauses_during_a_retry(peer: &Peer) {
+    for restarts in [true, false] {
+        let queue = peer.queue(&format!("interrupted{restarts}"));
+        let texts = ["1", "2", "3"].map(String::from);
+        send(peer, &queue, &texts, false).await;
+        let calls = Calls::default();
+        let log = Arc::clone(&calls);
+        let listener = ListenerDef::new("postings", move |delivery: Delivery| {
+            let mut calls = log.lock().unwrap();
+            calls.push(text(&delivery).to_owned());
+            ready(if calls.len() == 1 { Err(ListenerError::redeliver("down")) } else { Ok(()) })
+        });
+        let start =
+            || start_listener(peer, &queue, "", listener.clone(), |settings| settings.prefetch = Some(10));
+        let mut container = start();
+        wait_until("the first message fails", || container.status().failed == 1).await;
+        if restarts {
+            or_timeout(container.stop()).await;
+            container = start();
+        } else {
+            container.pause().unwrap();
+            wait_until("the consumer is closed", || container.status().subscribed == 0).await;
+            container.resume().unwrap();
+        }
+        wait_until("all are handled", || calls.lock().unwrap().len() >= 4).await;
+        or_timeout(container.stop()).await;
+        assert_eq!(calls.lock().unwrap()[1..], texts, "restarts: {restarts}");
+    }
+}
+
+async fn default_delay_grows_if_the_listener_continues(peer: &Peer) {
+    let queue = peer.queue("outage");
+    send(peer, &queue, &["mail".to_owned()], false).await;
+    let times = Arc::new(Mutex::new(Vec::new()));
+    let log = Arc::clone(&times);
+    let listener = ListenerDef::new("mails", move |_: Delivery| {
+        let mut times = log.lock().unwrap();
+        times.push(Instant::now());
+        // Skipping the first delay only saves time.
+        let delay = (times.len() == 1).then_some(Duration::ZERO);
+        ready(Err::<(), _>(ListenerError::new(Disposition::Redeliver { delay }, "down")))
+    });
+    let container =
+        start_listener(peer, &queue, "", listener, |settings| settings.concurrency = "2-2".parse().unwrap());
+    wait_until("the third attempt is made", || times.lock().unwrap().len() >= 3).await;
+    or_timeout(container.stop()).await;
+    let times = times.lock().unwrap();
+    // A slow machine can only lengthen the delay.
+    assert!(times[2] - times[1] > Duration::from_secs(2), "{times:?}");
+}
+
+async fn groups_keep_their_order_while_the_prefetch_adapts_to_uneven_work(peer: &Peer) {
+    let queue = peer.queue("uneven");
+    let texts: Vec<_> = (0..240).map(|n| format!("g{} {n}", n % 12)).collect();
+    send(peer, &queue, &texts, true).await;
+    let calls = Calls::default();
+    let log = Arc::clone(&calls);
+    let listener = ListenerDef::new("uneven", move |delivery: Delivery| {
+        log.lock().unwrap().push(text(&delivery).to_owned());
+        let is_slow = text(&delivery).ends_with('9');
+        async move {
+            if is_slow {
+                tokio::time::sleep(Duration::from_millis(120)).await;
+            }
+        }
+    });
+    let container =
+        start_listener(peer, &queue, "", listener, |settings| settings.concurrency = "4-4".parse().unwrap());
+    wait_until("all are handled", || calls.lock().unwrap().len() >= texts.len()).await;
+    or_timeout(container.stop()).await;
+    for group in 0..12 {
+        let expected: Vec<_> = texts.iter().skip(group).step_by(12).cloned().collect();
+        assert_eq!(starting_with(&calls, &format!("g{group} ")), expected);
+    }
 }
 
 async fn non_blocking_subscriber_keeps_the_order_of_a_group(peer: &Peer) {
@@ -182,7 +355,13 @@ over_each_peer! {
     non_blocking_subscriber_keeps_the_order_of_a_group except RabbitMq "MessageGroups",
     ungrouped_messages_pass_a_failed_one_if_there_are_several_workers,
     single_worker_waits_for_an_ungrouped_message_and_reports_it,
-    status_reports_a_window_that_is_full_of_retries,
+    only_the_size_of_the_waiting_retries_holds_up_other_messages,
+    failed_batch_keeps_its_order,
+    postponed_batch_returns_as_a_whole,
+    messages_pass_a_postponed_one_unless_the_listener_insists_on_its_order,
+    single_worker_keeps_its_order_if_it_restarts_or_pauses_during_a_retry,
+    default_delay_grows_if_the_listener_continues,
+    groups_keep_their_order_while_the_prefetch_adapts_to_uneven_work except RabbitMq "MessageGroups",
 }
 
 #[test]

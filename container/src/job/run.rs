@@ -40,15 +40,16 @@ impl Job {
         // A message from an operator has no time, so it is never covered.
         let occurrence = time_of(invocation.message()).unwrap_or(NEVER);
         let is_exclusive = !self.settings.allow_overlap;
+        let is_redelivery = invocation.delivery().delivery_count() > 1 && !invocation.is_dead_letter;
         // Checking before taking the lease lets a backlog drain without any writes.
-        if in_time(self.load()).await?.covers(occurrence) && is_exclusive {
+        if in_time(self.load()).await?.covers(occurrence, is_redelivery) && is_exclusive {
             return Ok(self.skip(occurrence));
         }
         let run = self.begin(occurrence, invocation.shutdown()).await?;
         let mut completed = occurrence;
         if is_exclusive {
             let progress = in_time(self.load()).await?;
-            if progress.covers(occurrence) {
+            if progress.covers(occurrence, is_redelivery) {
                 run.succeed(NEVER).await;
                 return Ok(self.skip(occurrence));
             }
@@ -66,6 +67,10 @@ impl Job {
             Outcome::Handled { .. } => invocation.on_success(run.succeed(completed)),
             // Release the lease before the process ends, so that the next instance need not wait for it.
             Outcome::Failed(error) if invocation.is_interrupted_by(error) => run.succeed(NEVER).await,
+            // A postponed occurrence returns without a flag, and must not be taken for a dead letter.
+            Outcome::Failed(error) if matches!(error.disposition(), Disposition::Postpone { .. }) => {
+                run.succeed(NEVER).await
+            }
             Outcome::Failed(_) => run.fail(occurrence),
         }
         Ok(outcome)

@@ -25,10 +25,11 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Returns whether another run has done the work of `occurrence`. That is never assumed of one that may have
-    /// failed, because an operator who retries a dead letter expects it to run.
-    pub(super) fn covers(self, occurrence: Timestamp) -> bool {
-        self.failed < occurrence && occurrence <= self.completed
+    /// Returns whether another run has done the work of `occurrence`. Unless it `is_redelivery`, that is never assumed of
+    /// one that may have failed, because an operator who retries a dead letter expects it to run.
+    pub(super) fn covers(self, occurrence: Timestamp, is_redelivery: bool) -> bool {
+        let floor = if is_redelivery { Timestamp(0) } else { self.failed };
+        floor < occurrence && occurrence <= self.completed
     }
 }
 

@@ -68,6 +68,10 @@ impl ListenerError {
     /// Asks for the message again after `delay`, or 100 ms if that is longer, without using up an attempt. Nothing limits
     /// how often a message is postponed, so use [`retry_after`](Self::retry_after) if the wait may never end.
     ///
+    /// Other messages pass it, except those of its group, unless the listener is exclusive or sets `non_blocking = false`.
+    /// A batch is postponed as a whole. After ten postponing calls in a row, the listener makes about one call a second
+    /// until one ends otherwise, and the delay can be longer.
+    ///
     /// ```
     /// use corriere::prelude::*;
     ///

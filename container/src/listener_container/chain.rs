@@ -7,6 +7,7 @@ use corriere_core::Clock;
 use corriere_core::panic::catch_panic_sync;
 
 use super::ContainerSettings;
+use super::brake::Brake;
 use crate::beans::{Bean, BeanError, Beans};
 use crate::middleware::{
     ApplicationMiddleware, CircuitBreaker, DEFAULT_ERROR_HANDLER, ErrorHandler, FetchSchemas,
@@ -20,6 +21,7 @@ pub(super) struct Chain {
     /// The middleware, outermost first.
     pub(super) layers: Vec<Arc<dyn Middleware>>,
     pub(super) error_handler: Option<Bean<dyn ErrorHandler>>,
+    pub(super) brake: Brake,
 }
 
 impl Chain {
@@ -58,19 +60,20 @@ impl Chain {
             Err(BeanError::NoSuchName { .. }) if options.error_handler.is_none() => None,
             result => Some(result?),
         };
-        Ok(Self { beans, layers, error_handler })
+        Ok(Self { beans, layers, error_handler, brake: Brake::default() })
     }
 
-    /// Returns the pause that the middleware currently requests, if any. If several layers request a pause, a
+    /// Returns the pause that the middleware or the brake requests, if any. If several layers request a pause, a
     /// pause caused by a fault (such as an open circuit breaker) takes precedence over rate limiting.
     #[inline]
     pub(super) fn pause(&self, clock: &Clock) -> Option<Pause> {
-        if self.layers.is_empty() { None } else { self.longest_pause(clock) }
+        if self.layers.is_empty() && !self.brake.is_engaged() { None } else { self.longest_pause(clock) }
     }
 
     fn longest_pause(&self, clock: &Clock) -> Option<Pause> {
         let pauses = self.layers.iter().filter_map(|layer| catch_panic_sync(|| layer.pause()).ok()?);
         pauses
+            .chain(self.brake.pause())
             .filter(|pause| clock.steady() < pause.until)
             .max_by_key(|pause| (pause.fault.is_some(), pause.until))
     }

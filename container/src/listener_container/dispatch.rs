@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use corriere_core::client::Output;
+use corriere_core::provider::CauseKind;
 use corriere_core::{Delivery, Message};
 use tracing::{Instrument, Span};
 
@@ -28,6 +29,7 @@ pub(super) struct Admitted {
     pub(super) count: usize,
     pub(super) is_grouped: bool,
     pub(super) is_redelivered: bool,
+    pub(super) is_dead_letter: bool,
     span: Span,
     pub(super) thread: Option<Arc<ListenerThread>>,
 }
@@ -49,6 +51,7 @@ pub(super) fn admit(shared: &Shared, window: &Window, delivery: &Delivery, batch
         count: arrival.count,
         is_grouped: arrival.group.is_some(),
         is_redelivered: arrival.is_redelivered,
+        is_dead_letter: false,
         thread: shared.listener.blocking.then(Arc::default),
     };
     let job = Job {
@@ -59,6 +62,7 @@ pub(super) fn admit(shared: &Shared, window: &Window, delivery: &Delivery, batch
         thread: admitted.thread.clone(),
         call: None,
         transaction: None,
+        cause: CauseKind::Failure,
     };
     window.add(job, arrival);
     admitted
@@ -87,6 +91,7 @@ pub(super) async fn handle(
     let converter = Arc::clone(&shared.settings.converter);
     let mut invocation = Invocation::new(shared.listener.id, delivery, converter, Arc::clone(&chain.beans));
     (invocation.thread, invocation.shutdown) = (admitted.thread.clone(), Some(shutdown.clone()));
+    invocation.is_dead_letter = admitted.is_dead_letter;
     if let Some(batch) = batch {
         invocation.set_deliveries(batch.to_vec());
     }

@@ -12,7 +12,7 @@ use corriere_templates::{ConversionError, TemplateError, requests};
 use super::ContainerSettings;
 use crate::listener::{FailedDelivery, Invocation, ListenerError};
 use crate::middleware::{ErrorHandler, HandlerPanic};
-use crate::settlement::{Custody, Failure};
+use crate::settlement::{Custody, Disposition, Failure};
 
 /// How long a full reply queue can delay a worker that reports a failure.
 const FAILURE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,6 +40,10 @@ pub(super) async fn resolve(
 ) -> (Failure, Refusal) {
     invocation.roll_back_participants();
     let is_interrupted = invocation.is_interrupted_by(&error);
+    if is_batch && error.is_duplicate() {
+        // Only smaller batches get rid of the duplicate.
+        error = error.with_disposition(Disposition::Redeliver { delay: None });
+    }
     if is_interrupted || is_batch {
         return describe(error, is_interrupted);
     }

@@ -8,6 +8,7 @@
 //! be discarded. Messages are acknowledged individually, even in `client` and `manual` mode.
 
 mod batcher;
+mod brake;
 mod chain;
 mod connection_source;
 mod connector;

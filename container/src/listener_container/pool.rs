@@ -124,16 +124,22 @@ impl Pool {
         Some(self.add())
     }
 
-    /// Adds a worker if none is available and the pool is below its maximum size. Returns the new worker's id.
-    pub(super) fn add_if_none_available(&mut self) -> Option<u64> {
+    /// Enlarges the pool by half if it [may grow](Self::may_grow), and returns the ids of the new workers.
+    pub(super) fn grow(&mut self) -> Vec<u64> {
         if !self.may_grow() {
-            return None;
+            return Vec::new();
         }
-        Some(self.add())
+        let size = self.workers.len();
+        let added = (size / 2).clamp(1, self.concurrency.upper() - size);
+        (0..added).map(|_| self.add()).collect()
     }
 
+    /// Returns whether the pool is below its maximum size, and at most a tenth of it is available. A large pool always has
+    /// some workers that are between two messages.
     pub(super) fn may_grow(&self) -> bool {
-        self.workers.len() < self.concurrency.upper() && !self.workers.values().any(Entry::is_available)
+        let size = self.workers.len();
+        size < self.concurrency.upper()
+            && self.workers.values().filter(|worker| worker.is_available()).count() <= size / 10
     }
 
     fn add(&mut self) -> u64 {
@@ -255,6 +261,20 @@ impl Pool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn occupied_pool_reaches_a_large_maximum_in_few_steps() {
+        let mut pool = Pool::new(Concurrency::new(1, 500));
+        let mut added = Vec::from_iter(pool.add_missing());
+        for _ in 0..16 {
+            assert!(!pool.may_grow(), "the new workers are idle");
+            for id in added {
+                pool.await_redelivery(id, None);
+            }
+            added = pool.grow();
+        }
+        assert_eq!(pool.summary().workers, 500);
+    }
 
     #[test]
     fn worker_count_stays_within_the_concurrency_limits() {

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{AckKind, Capability, CauseKind};
-use corriere_core::{Delivery, DiscardReason, RedeliveryPolicy};
+use corriere_core::{Delivery, DiscardReason, Session};
 #[cfg(feature = "metrics")]
 use corriere_templates::telemetry::metrics::SecondsSince;
 
@@ -119,29 +120,30 @@ fn log_failure(report: &DeliveryReport) {
 
 /// Tells the pool that the worker has released `delivery`. The broker may send the worker nothing during the redelivery
 /// delay, so it cannot see a backlog build up.
-pub(super) fn await_redelivery(shared: &Arc<Shared>, worker: u64, delivery: &Delivery) {
-    let blocker = if blocks_worker(shared, delivery) { BlockingRetry::of(delivery) } else { None };
+pub(super) fn await_redelivery(shared: &Arc<Shared>, worker: u64, delivery: &Delivery, cause: CauseKind) {
+    let blocker = if blocks_worker(shared, delivery, cause) { BlockingRetry::of(delivery) } else { None };
     shared.pool().await_redelivery(worker, blocker);
     shared.grow();
 }
 
-/// Returns whether a redelivery delay ends when its consumer closes, as on ActiveMQ. Our broker keeps delays itself,
-/// and the provider kit keeps them for all workers together.
-pub(super) fn delay_ends_with_consumer(shared: &Shared, delivery: &Delivery) -> bool {
-    !delivery.session().connection().capabilities().has(Capability::BrokerRedelivery)
-        && shared.settings.factory.provider().is_ok_and(|it| !it.keeps_redelivery_delays())
+/// Returns whether each consumer redelivers by itself, as on ActiveMQ. Closing it then ends its delays, and puts its
+/// messages behind those that were returned before. Our broker keeps delays and places itself, and the provider kit keeps
+/// them for all workers together.
+pub(super) fn redelivers_in_consumer(shared: &Shared, session: &Session) -> bool {
+    let keeps_delays = || shared.settings.factory.provider().is_ok_and(|it| it.keeps_redelivery_delays());
+    !session.connection().capabilities().has(Capability::BrokerRedelivery)
+        && !*shared.provider_keeps_delays.get_or_init(keeps_delays)
 }
 
 /// Tells the pool if the delay of a failed message runs in the worker's consumer.
 pub(super) fn note_local_delay(shared: &Shared, worker: u64, delivery: &Delivery, release: &AckKind) {
-    if !delay_ends_with_consumer(shared, delivery) {
+    if !redelivers_in_consumer(shared, delivery.session()) {
         return;
     }
     let delay = match release {
         AckKind::Redelivered { delay: Some(delay), .. } => *delay,
         AckKind::Redelivered { delay: None, .. } if !delivery.is_last_attempt() => {
-            let policy = shared.settings.redelivery().apply_to(&RedeliveryPolicy::default());
-            policy.delay_after(delivery.delivery_count())
+            delay_by_policy(shared, delivery)
         }
         _ => return,
     };
@@ -158,17 +160,22 @@ pub(super) fn note_retry(shared: &Shared, delivery: &Delivery, release: &AckKind
     // Our broker completes the listener's settings with a policy that the client does not know.
     let is_known = overrides.initial_delay.is_some()
         || !delivery.session().connection().capabilities().has(Capability::BrokerRedelivery);
-    let policy = overrides.apply_to(&RedeliveryPolicy::default());
-    let by_policy = is_known.then(|| policy.delay_after(delivery.delivery_count()));
+    let by_policy = is_known.then(|| delay_by_policy(shared, delivery));
     shared.recorder.on_retry(delivery, &cause.text, delay.or(by_policy));
 }
 
+fn delay_by_policy(shared: &Shared, delivery: &Delivery) -> Duration {
+    let policy = shared.settings.redelivery_policy();
+    policy.for_message(delivery.group_id().is_some()).delay_after(delivery.delivery_count())
+}
+
 /// Returns whether the worker receives nothing else until `delivery`, which it has released, comes back.
-fn blocks_worker(shared: &Shared, delivery: &Delivery) -> bool {
-    let (settings, message) = (&shared.settings, delivery.message());
-    let is_grouped = message.group_id().is_some();
-    let policy = settings.redelivery().apply_to(&RedeliveryPolicy::default());
-    !delivery.is_last_attempt() && policy.blocks_consumer(CauseKind::Failure, is_grouped)
+pub(super) fn blocks_worker(shared: &Shared, delivery: &Delivery, cause: CauseKind) -> bool {
+    let (policy, is_grouped) = (shared.settings.redelivery_policy(), delivery.group_id().is_some());
+    match cause {
+        CauseKind::Postponed => policy.blocks_consumer(cause, is_grouped),
+        _ => !delivery.is_last_attempt() && policy.blocks_consumer(CauseKind::Failure, is_grouped),
+    }
 }
 
 /// Records a delivery's outcome in the container's counters and reports it to the observer.

@@ -97,7 +97,8 @@ pub(super) async fn handle(
     let delivery = delivery.with_pipelined_ack();
     let settler = Settler::new(shared, chain, worker, &session);
     let handled = async {
-        let admitted = dispatch::admit(shared, &settler.window, &delivery, &None);
+        let mut admitted = dispatch::admit(shared, &settler.window, &delivery, &None);
+        admitted.is_dead_letter = true;
         if shared.offers.has_waiting() {
             shared.grow();
         }

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use corriere_core::provider::{Cursor, StartPosition, SubscriptionKind};
 use corriere_core::redelivery::RetryScope;
-use corriere_core::{Clock, ConnectionFactory, Destination, RedeliveryOverrides, Selector, SendOptions};
+use corriere_core::{
+    Clock, ConnectionFactory, Destination, RedeliveryOverrides, RedeliveryPolicy, Selector, SendOptions,
+};
 use corriere_templates::send_middleware::SendChain;
 use corriere_templates::{DestinationResolver, DynamicDestinationResolver, MessageConverter};
 use tokio_util::sync::CancellationToken;
@@ -150,19 +152,33 @@ impl ContainerSettings {
         }
     }
 
+    /// Returns whether the listener handles one message at a time.
+    pub(crate) fn is_sequential(&self) -> bool {
+        self.concurrency.upper() == 1 || self.destination.consumer_exclusive()
+    }
+
     /// Returns the redelivery settings of the listener and its URL, with the order that the listener promises.
     pub(crate) fn redelivery(&self) -> RedeliveryOverrides {
         let own = &self.options.redelivery;
         let mut overrides =
             self.factory.redelivery().map_or_else(|| own.clone(), |from_url| own.or(from_url));
-        let is_sequential = self.concurrency.upper() == 1 || self.destination.consumer_exclusive();
         if self.job.is_some() {
             // The occurrences of a job do not depend on each other, whatever it inherits from a container or a URL.
             overrides.non_blocking = Some(true);
         }
-        let keeps_order = is_sequential || overrides.non_blocking == Some(false);
-        overrides.scope = if keeps_order { RetryScope::GroupOrConsumer } else { RetryScope::Group };
+        overrides.scope = if self.destination.consumer_exclusive() {
+            RetryScope::Exclusive
+        } else if self.is_sequential() || overrides.non_blocking == Some(false) {
+            RetryScope::GroupOrConsumer
+        } else {
+            RetryScope::Group
+        };
         overrides
+    }
+
+    /// Returns [`Self::redelivery`] with its defaults. Our broker may have others, which the client does not know.
+    pub(crate) fn redelivery_policy(&self) -> RedeliveryPolicy {
+        self.redelivery().apply_to(&RedeliveryPolicy::default())
     }
 
     /// Returns [`Self::redelivery`] for a consumer of `listener`, with what the provider needs for its dead letters.

@@ -13,8 +13,7 @@ use std::time::Duration;
 
 use corriere_core::client::{Output, OwnedSession, Rejected, Rejection};
 use corriere_core::panic::catch_panic;
-use corriere_core::provider::{Capability, Cause};
-use corriere_core::redelivery::RetryScope;
+use corriere_core::provider::{AckKind, Capability, Cause, CauseKind};
 use corriere_core::{Clock, Delivery, Error, Session};
 use futures_util::future::{Either, select, try_join_all};
 use parking_lot::MutexGuard;
@@ -28,7 +27,8 @@ use super::{ContainerState, report};
 use crate::listener::{BoxFuture, ListenerError};
 use crate::middleware::HandlerPanic;
 use crate::settlement::{
-    self, Action, DeliveryOutcome, Ending, Release, Remedy, Report, Resolution, Run, Setup, Step, Transaction,
+    self, Action, DeliveryOutcome, Disposition, Ending, Failure, Release, Remedy, Report, Resolution, Run,
+    Setup, Step, Transaction,
 };
 
 pub(super) struct Settler<'a> {
@@ -81,6 +81,9 @@ impl<'a> Settler<'a> {
     /// Records that the handler has returned. Returns whether the worker should yield to the runtime.
     #[inline]
     pub(super) fn finish(&self, ending: Ending, call: Option<Box<Call>>, reply: Option<Output>) -> bool {
+        if matches!(ending, Ending::Succeeded { .. }) {
+            self.chain.brake.release();
+        }
         let mut machine = self.window.lock();
         if let Some(reply) = reply {
             let bytes = reply.size();
@@ -155,7 +158,7 @@ impl<'a> Settler<'a> {
             Report::Requeued(_) => self.has_requeued.store(true, Ordering::Relaxed),
             Report::Failed(failure) if failure.outcome == DeliveryOutcome::Redelivered => {
                 self.has_released.store(true, Ordering::Relaxed);
-                report::await_redelivery(self.shared, self.worker, &job.delivery);
+                report::await_redelivery(self.shared, self.worker, &job.delivery, job.cause);
             }
             Report::Handled(_) | Report::Failed(_) => {}
         }
@@ -185,7 +188,7 @@ impl<'a> Settler<'a> {
                 Some(Step::Resolve { rejection, is_alone }) => Box::pin(self.resolve(rejection, is_alone)),
                 Some(Step::BackOff(delay, error)) => Box::pin(self.back_off(delay, error)),
                 Some(Step::Release(release)) => Box::pin(self.release(*release)),
-                Some(Step::Recover(cause)) => Box::pin(self.recover(cause)),
+                Some(Step::Recover(cause, delay)) => Box::pin(self.recover(cause, delay)),
                 None => return,
             });
         }
@@ -298,16 +301,44 @@ impl<'a> Settler<'a> {
             Some((Rejected::Send | Rejected::Commit, error)) => error.into(),
             None => call.error.take().expect("a failed call has its error"),
         };
-        let (failure, refusal) = {
+        let (mut failure, refusal) = {
             let handler = self.chain.error_handler.as_deref();
             let resolve = pin!(failure::resolve(error, &mut call.invocation, is_batch, handler));
             let resolve = self.run_user_code(scope, resolve);
             if is_alone { resolve.await } else { self.session().handle_rejection(resolve).await }
         };
         call.refusal = refusal;
+        self.apply_brake(&delivery, &mut failure);
         let is_suspended = self.shared.state() != ContainerState::Running;
         let resolution = Resolution { failure, is_settled: delivery.is_settled(), is_suspended };
         self.return_call(call).on_resolved(resolution);
+    }
+
+    /// Tells the brake about a failure, and lets it stretch a postponement.
+    fn apply_brake(&self, delivery: &Delivery, failure: &mut Failure) {
+        let (brake, clock) = (&self.chain.brake, &self.shared.settings.clock);
+        let Some(delay) = failure.postponement() else { return brake.release() };
+        // In these cases, the listener does not go on to the next message anyway.
+        let is_held = delay.is_zero()
+            || report::blocks_worker(self.shared, delivery, CauseKind::Postponed)
+            || self.chain.pause(clock).is_some_and(|pause| pause.fault.is_some());
+        if !is_held {
+            let delay = brake.on_postponed(delivery.headers().jms_message_id(), delay, clock.steady());
+            failure.disposition = Disposition::Postpone { delay };
+        }
+    }
+
+    /// Records how the oldest message is about to be released.
+    fn note_release(&self, kind: &AckKind, is_final: bool) {
+        let note = |job: &mut Job| {
+            if let AckKind::Redelivered { cause, .. } = kind {
+                job.cause = cause.kind;
+            }
+            job.delivery.clone()
+        };
+        let Some(delivery) = self.with_oldest(note) else { return };
+        report::note_local_delay(self.shared, self.worker, &delivery, kind);
+        report::note_retry(self.shared, &delivery, kind, is_final);
     }
 
     async fn back_off(&self, delay: Duration, error: Box<Error>) {
@@ -326,8 +357,7 @@ impl<'a> Settler<'a> {
             (job.delivery.clone(), job.span.clone(), refusal)
         };
         let Some((delivery, span, refusal)) = self.with_oldest(parts) else { return };
-        report::note_local_delay(self.shared, self.worker, &delivery, &kind);
-        report::note_retry(self.shared, &delivery, &kind, is_final);
+        self.note_release(&kind, is_final);
         let result = self.session().release(&delivery, kind, rolls_back).await;
         match &result {
             Ok(()) if is_final => {
@@ -342,8 +372,11 @@ impl<'a> Settler<'a> {
         self.window.lock().on_released(result);
     }
 
-    async fn recover(&self, cause: Cause) {
-        let result = self.session().recover(cause).await;
+    async fn recover(&self, cause: Cause, delay: Duration) {
+        if cause.kind == CauseKind::Postponed {
+            self.note_release(&AckKind::Redelivered { delay: Some(delay), cause: cause.clone() }, false);
+        }
+        let result = self.session().recover_after(cause, delay).await;
         self.window.lock().on_released(result);
     }
 
@@ -440,7 +473,6 @@ fn deliveries(machine: &WorkerMachine, position: usize, len: usize) -> impl Iter
 fn setup(shared: &Shared, session: &OwnedSession) -> Setup {
     let Shared { listener, settings, .. } = shared;
     let provider = settings.factory.provider().ok();
-    let redelivery = settings.redelivery();
     let remedy = if !settings.can_release_prefetch() {
         None
     } else if session.session().connection().capabilities().has(Capability::BrokerRedelivery) {
@@ -455,8 +487,7 @@ fn setup(shared: &Shared, session: &OwnedSession) -> Setup {
         prefetch: settings.prefetch,
         waits_for_acks: session.waits_for_acks(),
         is_non_blocking: settings.options.redelivery.non_blocking == Some(true),
-        orders_ungrouped: redelivery.scope == RetryScope::GroupOrConsumer
-            && redelivery.non_blocking != Some(true),
+        orders_ungrouped: settings.redelivery_policy().orders_ungrouped(),
         has_atomic_commits: provider.as_ref().is_some_and(|it| it.has_atomic_transactions()),
         can_pipeline_outputs: provider.as_ref().is_some_and(|it| it.can_pipeline_outputs()),
         remedy,

@@ -8,7 +8,7 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use corriere_core::client::{Access, Output, OwnedSession, RunTransaction, SessionOwner};
-use corriere_core::provider::ConsumerProblem;
+use corriere_core::provider::{CauseKind, ConsumerProblem};
 use corriere_core::{Delivery, Error, MessageId, Session};
 use corriere_templates::telemetry::SendObservation;
 use futures_util::task::AtomicWaker;
@@ -44,6 +44,8 @@ pub(super) struct Job {
     pub(super) call: Option<Box<Call>>,
     /// The open transaction of the run that begins with this message.
     pub(super) transaction: Option<Box<RunTransaction>>,
+    /// Why the message was released for redelivery, if it was.
+    pub(super) cause: CauseKind,
 }
 
 impl Job {

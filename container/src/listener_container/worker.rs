@@ -204,7 +204,9 @@ impl ReceiveLoop<'_> {
             // A paused topic listener still subscribes, so that it misses no messages.
             None if !is_paused || !shared.settings.can_release_prefetch() => State::Subscribing,
             Some(open)
-                if !is_paused && self.worker.has_surplus(&open.consumer) && self.worker.may_rebalance() =>
+                if !is_paused
+                    && self.worker.has_surplus(&open.consumer)
+                    && self.worker.may_rebalance(self.window) =>
             {
                 State::Subscribing
             }
@@ -226,7 +228,8 @@ impl ReceiveLoop<'_> {
         self.window.flush().await;
         // Release prefetched queue messages to other consumers, unless the listener is only throttled. A topic
         // subscription must stay open.
-        let is_throttled = pause.is_some_and(|pause| pause.fault.is_none());
+        let is_throttled =
+            pause.is_some_and(|pause| pause.fault.is_none() || self.worker.would_reorder(self.window));
         let is_closed = self.consumer.as_ref().is_some_and(|open| open.consumer.is_closed());
         if (!is_throttled || is_closed) && settings.can_release_prefetch() {
             close_consumer(&mut self.consumer, self.window).await;
@@ -318,7 +321,7 @@ impl ReceiveLoop<'_> {
         let Worker { shared, id } = self.worker;
         let keep_last_idle = self.consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog);
         if !self.window.has_earlier()
-            && self.worker.may_rebalance()
+            && !shared.pool().has_local_delay(*id)
             && shared.update(|pool| pool.retire_idle(*id, keep_last_idle))
         {
             return State::Leaving(Next::Exit);
@@ -330,6 +333,7 @@ impl ReceiveLoop<'_> {
     fn take(&self, delivery: Delivery) -> State {
         let delivery = delivery.with_pipelined_ack();
         self.worker.shared.connector.on_received();
+        self.chain.brake.on_call(&self.worker.shared.settings.clock);
         if self.batcher.is_some() {
             // A batch is always alone in the window.
             return State::Gathering(delivery);
@@ -375,10 +379,13 @@ impl ReceiveLoop<'_> {
             shared.grow();
         }
         // If a retry failed again after its consumer had closed, it would get no delay.
-        let keeps_consumer = admitted.is_redelivered && report::delay_ends_with_consumer(shared, &delivery);
+        let keeps_consumer = admitted.is_redelivered && report::redelivers_in_consumer(shared, self.session);
+        if admitted.is_grouped {
+            shared.has_groups.store(true, Ordering::Relaxed);
+        }
         if admitted.is_grouped
             && !keeps_consumer
-            && self.worker.may_rebalance()
+            && self.worker.may_rebalance(self.window)
             && self.backlog.has_new_workers(shared.pool().summary())
         {
             // Groups stay with their consumer, so new workers would get none. Closing it redistributes them.
@@ -483,19 +490,30 @@ impl Worker {
     ) {
         if let Some(open) = consumer {
             // Most handlers finish at once, so the large future is created only when this one is polled.
-            Box::pin(self.wait_to_release_prefetch(&open.consumer, keeps_consumer)).await;
+            Box::pin(self.wait_to_release_prefetch(&open.consumer, window, keeps_consumer)).await;
             close_consumer(consumer, window).await;
         }
     }
 
     /// Returns whether the worker may close its consumer merely to spread the load.
-    fn may_rebalance(&self) -> bool {
-        !self.shared.pool().has_local_delay(self.id)
+    fn may_rebalance(&self, window: &Window) -> bool {
+        !self.would_reorder(window) && !self.shared.pool().has_local_delay(self.id)
+    }
+
+    /// Returns whether closing the consumer could break an order that the listener has been promised.
+    fn would_reorder(&self, window: &Window) -> bool {
+        let Shared { settings, has_groups, .. } = &*self.shared;
+        if !report::redelivers_in_consumer(&self.shared, window.session.session()) {
+            return false;
+        }
+        has_groups.load(Ordering::Relaxed)
+            || (settings.is_sequential() && settings.redelivery_policy().orders_ungrouped())
+            || window.session.has_prefetched_group()
     }
 
     /// Waits until this busy worker should return its prefetched messages to the broker, for example because
     /// the container is stopping or another worker is free to handle them.
-    async fn wait_to_release_prefetch(&self, consumer: &Consumer, keeps_consumer: bool) {
+    async fn wait_to_release_prefetch(&self, consumer: &Consumer, window: &Window, keeps_consumer: bool) {
         let can_release = self.shared.settings.can_release_prefetch();
         let mut state = self.shared.state.subscribe();
         let suspended = state.wait_for(|state| match state {
@@ -511,7 +529,7 @@ impl Worker {
                     && self.find_or_start_worker()
                     && can_release
                     && !keeps_consumer
-                    && self.may_rebalance()
+                    && self.may_rebalance(window)
                 {
                     return;
                 }
@@ -626,11 +644,9 @@ impl Worker {
             && !destination.consumer_exclusive()
     }
 
-    /// Returns `true` if the pool has an available worker. Otherwise tries to start a new worker, and returns
-    /// whether one was started.
+    /// Starts more workers if the pool needs them, and returns whether one is available.
     fn find_or_start_worker(&self) -> bool {
-        let available = self.shared.pool().summary().available;
-        available > 0 || self.shared.grow()
+        self.shared.grow() || self.shared.pool().summary().available > 0
     }
 }
 
@@ -680,7 +696,7 @@ impl Backlog {
     }
 
     /// Returns `true` if the prefetch buffer has been non-empty for `BACKLOG_THRESHOLD`. A `true` result
-    /// restarts the timer, so that workers are added one at a time.
+    /// restarts the timer, so that the pool grows in steps.
     fn is_sustained(&mut self, has_buffered: bool, now: Instant) -> bool {
         if !has_buffered {
             self.sustained_at = None;
@@ -714,17 +730,16 @@ impl Shared {
         }
     }
 
-    /// Starts another worker if all workers are busy and the pool is below its maximum size. Returns `true`
-    /// if a worker was started.
+    /// Starts more workers if the pool is busy and below its maximum size. Returns `true` if it has started any.
     pub(super) fn grow(self: &Arc<Self>) -> bool {
-        if self.is_stopping() {
+        if self.is_stopping() || !self.pool().may_grow() {
             return false;
         }
-        let added = self.update(Pool::add_if_none_available);
-        if let Some(id) = added {
-            self.spawn(id);
+        let added = self.update(Pool::grow);
+        for id in &added {
+            self.spawn(*id);
         }
-        added.is_some()
+        !added.is_empty()
     }
 
     fn spawn(self: &Arc<Self>, id: u64) {

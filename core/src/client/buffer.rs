@@ -280,6 +280,10 @@ impl Buffer {
         state.is_full_of_retries && state.close_reason.is_none()
     }
 
+    pub(super) fn has_group(&self) -> bool {
+        self.state.lock().queue.iter().any(|dispatch| dispatch.message.group_id().is_some())
+    }
+
     pub(super) fn problem(&self) -> Option<ConsumerProblem> {
         let state = self.state.lock();
         // A failed consumer keeps its problem, because a worker may be too busy to learn of the failure.

@@ -233,8 +233,11 @@ const NON_BLOCKING: &str = "nonBlockingRedelivery";
 const LISTENER_ID: &str = "listener";
 const DEAD_LETTER_QUEUE: &str = "deadLetterQueue";
 const RETRY_SCOPE: &str = "retryScope";
-const RETRY_SCOPES: [(RetryScope, &str); 2] =
-    [(RetryScope::Group, "group"), (RetryScope::GroupOrConsumer, "groupOrConsumer")];
+const RETRY_SCOPES: [(RetryScope, &str); 3] = [
+    (RetryScope::Group, "group"),
+    (RetryScope::GroupOrConsumer, "groupOrConsumer"),
+    (RetryScope::Exclusive, "exclusive"),
+];
 
 /// The option value that disables a redelivery limit or the backoff multiplier.
 const NONE: &str = "-1";
@@ -334,7 +337,7 @@ impl ConsumerExtensions {
             }
             RETRY_SCOPE => {
                 let scope = RETRY_SCOPES.iter().find(|(_, name)| *name == value);
-                overrides.scope = scope.ok_or("group or groupOrConsumer")?.0;
+                overrides.scope = scope.ok_or("group, groupOrConsumer or exclusive")?.0;
             }
             _ => {
                 return Err(

@@ -417,6 +417,9 @@ impl<L: Link> Task<L> {
     }
 
     fn has_surplus(&self) -> bool {
+        if self.window.must_keep_ready() {
+            return false;
+        }
         (self.window.backlog.has_ready() && self.window.prefetch() == 0)
             || self.receiver.has_surplus(&self.window)
     }

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use corriere_core::provider::{AcceptorCommand, AckKind, Cause, CauseKind, Command, Credit};
-use corriere_core::{Destination, RedeliveryPolicy};
+use corriere_core::redelivery::RetryScope;
+use corriere_core::{Destination, RedeliveryOverrides, RedeliveryPolicy};
 
 use super::harness::*;
 use corriere_broker::machine::Input;
@@ -575,4 +576,26 @@ fn only_consumer_inherits_the_wait_for_a_requeued_failure() {
     assert!(harness.received(consumer).is_empty());
     harness.advance(SECOND);
     assert_eq!(delivery_counts(&harness.received(consumer)), [(1, 3), (2, 1)]);
+}
+
+#[test]
+fn exclusive_listener_that_takes_over_waits_for_the_delay_of_its_predecessor() {
+    for kind in [CauseKind::Failure, CauseKind::Postponed] {
+        let mut harness = Harness::new();
+        let (connection, orders) = (harness.connect(), queue("orders"));
+        let [active, standby] = [(); 2].map(|()| {
+            harness.custom_consumer(connection, &orders, window(5), |it| {
+                it.is_exclusive = true;
+                it.redelivery.insert(RedeliveryOverrides::default()).scope = RetryScope::Exclusive;
+            })
+        });
+        harness.send(connection, message(&orders, 1));
+        harness.send(connection, message(&orders, 2));
+        let cause = Cause::failure("not now").with_kind(kind);
+        harness.ack(active, 1, 1, AckKind::Redelivered { delay: Some(SECOND), cause });
+        harness.close_session(active);
+        assert!(harness.received(standby).is_empty(), "{kind:?}");
+        harness.advance(SECOND);
+        assert_eq!(sequences(&harness.received(standby)), [1, 2], "{kind:?}");
+    }
 }

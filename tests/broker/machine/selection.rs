@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input};
-use corriere_core::message::{GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE};
+use corriere_core::message::{GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE, REPLACE_KEY};
 use corriere_core::provider::{AckKind, Command, Credit, Dispatch};
 use corriere_core::{Message, RedeliveryPolicy, Selector};
 use proptest::prelude::*;
@@ -403,5 +403,26 @@ proptest! {
     #[ignore = "repeats a smaller test at scale; run `cargo xtask soak --only-slow`"]
     fn many_random_operation_sequences_never_reorder_or_starve_messages(history in histories(), spills in any::<bool>()) {
         check_history(history, spills);
+    }
+}
+
+#[test]
+fn replacement_keeps_the_place_of_its_key_unless_it_has_a_group() {
+    for (group, expected) in [("", [1, 6, 3, 5]), ("g", [1, 3, 5, 6])] {
+        let mut harness = Harness::new();
+        let connection = harness.connect();
+        // Its cursor passes the place before the last replacement arrives.
+        let picky = selective(&mut harness, connection, "n = 6", window(1));
+        for n in 1..=6 {
+            let mut message = numbered(n, group);
+            if n % 2 == 0 {
+                message.set_property(REPLACE_KEY, "even").unwrap();
+            }
+            harness.send(connection, message);
+        }
+        assert_eq!(sequences(&harness.received(picky)), [6]);
+        harness.close(picky, 0);
+        let consumer = selective(&mut harness, connection, "", window(10));
+        assert_eq!(sequences(&harness.received(consumer)), expected);
     }
 }

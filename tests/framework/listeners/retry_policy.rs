@@ -116,3 +116,54 @@ fn job_cannot_choose_blocking_redelivery() {
     assert!(error.contains("never delays the next one"), "{error}");
     check("listener_containers.default").unwrap();
 }
+
+#[jms_listener(queue = "in")]
+async fn awaits_order(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
+    log.add(&text);
+    if log.all().iter().any(|it| it == "order") {
+        Ok(())
+    } else {
+        Err(ListenerError::postpone(secs(1), "not ready"))
+    }
+}
+
+#[tokio::test]
+async fn listener_that_postpones_everything_slows_down_and_still_reaches_untried_messages() {
+    for (concurrency, prefetch) in [("1", None), ("1", Some(0)), ("4-4", None)] {
+        let fixture = Fixture::new().await;
+        for text in ["update"; 30].into_iter().chain(["order"]) {
+            fixture.send("in", text).await;
+        }
+        let configure = |settings: &mut ContainerSettings| {
+            (settings.concurrency, settings.prefetch) = (concurrency.parse().unwrap(), prefetch);
+        };
+        let container = fixture.start_with(awaits_order::DEF, configure).await;
+        let has_order = || fixture.log.all().iter().any(|it| it == "order");
+        for seconds in 0.. {
+            wait_until("the listener rests", || {
+                has_order() || (!container.is_receiving() && container.status().busy == 0)
+            })
+            .await;
+            let calls = fixture.log.all().iter().take_while(|it| *it == "update").count();
+            assert!(calls <= 14 + seconds && seconds < 200, "{concurrency}: {calls} calls in {seconds} s");
+            if has_order() {
+                break;
+            }
+            fixture.clock.advance(secs(1));
+        }
+        fixture.clock.advance(secs(60));
+        fixture.wait_until_empty("in").await;
+    }
+}
+
+#[corriere::test]
+async fn single_worker_keeps_its_order_when_the_embedded_broker_restarts_during_a_retry(app: TestApp) {
+    let app = app.listeners([plain::DEF]).bean(Log::default()).start().await;
+    let log = app.bean_by_type::<Bean<Log>>();
+    app.send("in", "down").await;
+    app.send("in", "up").await;
+    app.idle().await;
+    let app = app.restart().await;
+    app.idle().await.advance(secs(1));
+    assert_eq!(log.wait_for(2).await, ["down", "down"]);
+}

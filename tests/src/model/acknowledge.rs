@@ -2,6 +2,7 @@
 
 use corriere_broker::machine::ConnectionKey;
 use corriere_core::provider::{Ack, AckKind, Cause, CauseKind, Credit};
+use corriere_core::redelivery::RetryScope;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -128,6 +129,7 @@ impl Model {
                 subscription.granted += 1;
             }
             if self.is_dlq(&self.entries[index].queue_key) {
+                self.entries[index].is_postponed = false;
                 let delay = policy.delay_after(1).max(Duration::from_secs(60));
                 let not_before = Some(self.now.saturating_add(delay));
                 let requeue =
@@ -144,8 +146,12 @@ impl Model {
         let Some(subscription) = self.subscription(key) else { return };
         let policy = subscription.policy.clone();
         let is_open = subscription.is_open;
+        let blocks = blocks_consumer(&policy, cause.kind == CauseKind::Postponed);
+        let mut released = Vec::new();
         while let Some(index) = self.position_in_range(key, ack) {
             let entry = &mut self.entries[index];
+            released.push((entry.queue_key.clone(), entry.position));
+            entry.is_postponed = cause.kind == CauseKind::Postponed;
             // The first conversion failure is recorded but neither counted nor delayed. A resource failure is
             // never counted and uses the initial redelivery delay.
             let (is_counted, failures) = match cause.kind {
@@ -169,7 +175,7 @@ impl Model {
                 policy: policy.clone(),
                 not_before,
                 // Blocking redelivery reserves the message for the consumer that failed it.
-                reserved_for: (is_open && !policy.non_blocking).then_some(*key),
+                reserved_for: (is_open && blocks).then_some(*key),
             };
             self.requeue(index, requeue);
         }
@@ -179,6 +185,36 @@ impl Model {
             self.recall(key);
             if let Some(subscription) = self.subscription_mut(key) {
                 subscription.epoch += 1;
+            }
+        }
+        // A reserved message must not overtake one that has returned to the queue.
+        let leaders =
+            self.entries.iter().filter(|it| released.contains(&(it.queue_key.clone(), it.position)));
+        if !blocks && let Some(first) = leaders.map(|it| it.position).min() {
+            for entry in self.entries.iter_mut().filter(|it| it.position > first) {
+                entry.reserved_for.take_if(|holder| holder == key);
+            }
+        }
+    }
+
+    /// Reserves a queue's retries for a new listener with one worker, unless the queue has another consumer.
+    pub(super) fn inherit_retries(&mut self, key: &SubscriptionKey) {
+        let Some(heir) = self.subscription(key).cloned() else { return };
+        let holds_messages = |key| {
+            self.entries.iter().any(|entry| entry.holder.as_ref().is_some_and(|it| it.subscription == key))
+        };
+        let has_rival = self.subscriptions.iter().any(|other| {
+            other.key != *key
+                && other.queue_key == heir.queue_key
+                && (other.is_open || holds_messages(other.key))
+        });
+        if has_rival || heir.policy.scope == RetryScope::Consumer {
+            return;
+        }
+        for entry in self.entries.iter_mut().filter(|it| it.queue_key == heir.queue_key) {
+            let waits = entry.is_queued() && entry.is_delayed(self.now) && !entry.is_parked();
+            if waits && blocks_consumer(&heir.policy, entry.is_postponed || entry.failed_deliveries == 0) {
+                entry.reserved_for = Some(*key);
             }
         }
     }
@@ -211,6 +247,11 @@ impl Model {
             |subscription| subscription.policy.clone(),
         )
     }
+}
+
+fn blocks_consumer(policy: &corriere_core::RedeliveryPolicy, is_postponed: bool) -> bool {
+    let waits_for_postponed = policy.scope == RetryScope::Consumer || policy.is_blocking_chosen;
+    !policy.non_blocking && (waits_for_postponed || !is_postponed)
 }
 
 fn is_in_range(ack: &Ack, number: u64) -> bool {

@@ -341,6 +341,7 @@ impl Model {
             last_delivered: 0,
             individually_delivered: BTreeSet::new(),
         });
+        self.inherit_retries(&key);
         self.window_coverage[0] += u64::from(self.adopt_prefetch(&key));
     }
 

@@ -95,6 +95,8 @@ pub struct Entry {
     pub not_before: Option<Timestamp>,
     /// The end of the latest delay for back pressure. Such a delay is not stored, and ends with its consumer.
     pub backoff_until: Option<Timestamp>,
+    /// Whether the latest release was a postponement. A restart forgets that.
+    pub is_postponed: bool,
     /// The subscription that the message is reserved for during blocking redelivery. No other subscription
     /// may receive the message.
     pub reserved_for: Option<SubscriptionKey>,

@@ -51,6 +51,7 @@ impl Model {
             possibly_delivered: false,
             not_before: None,
             backoff_until: None,
+            is_postponed: false,
             reserved_for: None,
             holder: None,
             dead_letter,

@@ -102,6 +102,7 @@ impl Model {
             possibly_delivered: recovered.state.possibly_delivered,
             not_before: self.store.delayed_until(recovered.stored),
             backoff_until: None,
+            is_postponed: false,
             reserved_for: None,
             holder: None,
             dead_letter: None,

@@ -462,6 +462,10 @@ impl Consumer {
         self.reserved.first().copied()
     }
 
+    pub(crate) fn reserved(&self) -> impl Iterator<Item = EntryKey> {
+        self.reserved.iter().copied()
+    }
+
     pub(crate) fn reserve(&mut self, at: EntryKey, backlog: &mut Backlog) {
         backlog.reserve(at.position, self.key);
         self.reserved.insert(at);

@@ -84,12 +84,17 @@ impl Machine {
                 let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
                 consumer.begin_redelivery();
                 let is_open = !consumer.is_closed();
+                let mut unreserved = Vec::new();
                 self.settle_each(key, range, |machine, at| {
                     let policy = &machine.redelivery_policy(key, at);
                     let reserve_for = (is_open && machine.blocks_consumer(at, policy, cause)).then_some(key);
+                    if reserve_for.is_none() {
+                        unreserved.push(at);
+                    }
                     machine.requeue_failed(at, &Failure { cause, policy, delay: *delay }, reserve_for);
                 });
                 self.recall_prefetched(key);
+                self.unreserve_followers(key, &unreserved);
             }
             AckKind::Expired => self.settle_each(key, range, |machine, at| {
                 machine.clear_attempt(key, at);

@@ -137,13 +137,16 @@ impl Machine {
 
     fn leave_queue(&mut self, key: ConsumerKey, queue_key: QueueKey) {
         let Some(queue) = self.destinations.queue_mut(queue_key) else { return };
-        if queue.dispatcher_mut().remove(key) {
+        let was_exclusive = queue.dispatcher_mut().remove(key);
+        if was_exclusive {
             self.context.schedule_queue(queue);
         }
         queue.shrink_if_empty();
         // The count still includes the consumer, because a subscriber has one queue and never detaches from it early.
         if matches!(queue.kind(), QueueKind::NonDurable(..)) && queue.usage().consumers() == 1 {
             self.delete_queue(queue_key, DiscardReason::SubscriberClosed);
+        } else if was_exclusive {
+            self.hand_over_retries(queue_key);
         }
     }
 

@@ -65,7 +65,7 @@ impl Machine {
         store_charge: Option<&Arc<Debit>>,
     ) {
         let is_expired = message.is_expired(self.context.wall()) && !self.destinations.is_being_replaced(key);
-        let Some(queue) = self.destinations.queue_mut(key) else {
+        let Some(mut queue) = self.destinations.queue_mut(key) else {
             // A destination that awaits a message can be deleted only if it is temporary.
             match message.body().and_then(|body| body.headers().destination.as_ref()) {
                 Some(to) if to.is_temporary() => self.report_discard(to, DiscardReason::TemporaryDeleted),
@@ -74,10 +74,18 @@ impl Machine {
             }
             return self.cache.release(message);
         };
+        let mut inherited_place = None;
+        if queue.backlog().has_last_values() && !is_expired {
+            inherited_place = self.vacate_place_for(key, &message);
+            let Some(same_queue) = self.destinations.queue_mut(key).expected() else {
+                return self.cache.release(message);
+            };
+            queue = same_queue;
+        }
         let (expiration, is_paged_out) = (message.expiration(), message.body().is_none());
         let (id, spill_state) = (message.id(), message.spill_state());
         let is_shed = reason == EnqueueReason::Sent && queue.sheds(&message, self.cache.shedding_threshold());
-        let at = key.at(queue.push(message, reason, self.context.now()));
+        let at = key.at(queue.push(message, reason, inherited_place, self.context.now()));
         if let Some(charge) = store_charge {
             queue.keep_store_charge(at.position, charge);
         }

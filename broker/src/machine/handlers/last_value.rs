@@ -3,11 +3,25 @@
 use corriere_core::DiscardReason;
 
 use crate::internal;
-use crate::machine::ids::QueueKey;
+use crate::machine::cache::MessageRef;
+use crate::machine::ids::{Position, QueueKey};
 use crate::machine::queue::{Backlog, EntryState};
 use crate::machine::state::Machine;
 
 impl Machine {
+    /// Discards the message whose place `message` takes, and returns that place. The store does not record it, so after a
+    /// restart the message is where it was sent.
+    pub(super) fn vacate_place_for(&mut self, key: QueueKey, message: &MessageRef) -> Option<Position> {
+        let queue = self.destinations.queue(key)?;
+        if queue.policy().job_target.is_some() || self.destinations.is_being_replaced(key) {
+            return None;
+        }
+        let position = queue.backlog().place_to_inherit(message)?;
+        self.discard(key.at(position), DiscardReason::Superseded);
+        self.admission.recheck();
+        Some(position)
+    }
+
     /// Discards the superseded messages of a last-value queue. Returns `false` if dispatch must wait until
     /// the last-value keys of some paged-out messages have been read from the store.
     pub(super) fn discard_superseded(&mut self, key: QueueKey) -> bool {

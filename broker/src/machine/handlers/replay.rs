@@ -274,7 +274,7 @@ impl Machine {
     /// and the store must number their messages alike.
     fn discard_outdated_copy(&mut self, key: QueueKey, routed: RoutedMessage) {
         let Some(queue) = self.destinations.queue_mut(key) else { return self.cache.release_routed(routed) };
-        let position = queue.push(routed.message, EnqueueReason::Copied, self.context.now());
+        let position = queue.push(routed.message, EnqueueReason::Copied, None, self.context.now());
         self.discard(key.at(position), DiscardReason::Superseded);
     }
 }

@@ -1,5 +1,6 @@
 //! Handlers that requeue and remove messages.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use corriere_core::provider::{Cause, CauseKind, Confirmation};
@@ -83,6 +84,36 @@ impl Machine {
         }
     }
 
+    /// Returns to their queues the reserved messages that come after one of `leaders` in its group, such as the rest of a
+    /// failed batch. The leaders wait there, and a reserved message is dispatched without regard to its queue.
+    pub(super) fn unreserve_followers(&mut self, key: ConsumerKey, leaders: &[EntryKey]) {
+        let Some(consumer) = self.clients.consumer(key).expected() else { return };
+        if leaders.is_empty() || consumer.first_reserved().is_none() {
+            return;
+        }
+        let group_of = |at: EntryKey| Some((at.queue, self.destinations.entry(at)?.group()));
+        let mut first_leaders = BTreeMap::new();
+        for leader in leaders {
+            if let Some(group) = group_of(*leader) {
+                let first = first_leaders.entry(group).or_insert(leader.position);
+                *first = leader.position.min(*first);
+            }
+        }
+        let follows = |at: &EntryKey| {
+            group_of(*at)
+                .and_then(|group| first_leaders.get(&group))
+                .is_some_and(|first| *first < at.position)
+        };
+        let followers: Vec<_> = consumer.reserved().filter(follows).collect();
+        for at in followers {
+            self.cancel_reservation(at, Some(key));
+            if let Some(queue) = self.destinations.queue_mut(at.queue).expected() {
+                queue.backlog_mut().make_available(at.position, self.context.now());
+                self.context.schedule_queue(queue);
+            }
+        }
+    }
+
     /// Removes a message if it has expired, a newer value has replaced it, or its subscription is closed.
     /// Returns `true` if the message was removed.
     fn remove_if_obsolete(&mut self, at: EntryKey) -> bool {
@@ -112,6 +143,32 @@ impl Machine {
         {
             self.context.schedule_queue(queue);
         }
+    }
+
+    /// Makes a listener that has a queue to itself wait for the retries that its predecessor has left, so that a restart,
+    /// a pause or a failover keeps the order.
+    pub(super) fn hand_over_retries(&mut self, queue_key: QueueKey) {
+        let Some(queue) = self.destinations.queue_mut(queue_key) else { return };
+        let Some(key) = queue.dispatcher().sole_consumer() else { return };
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
+        let Some(policy) = consumer.policy(queue_key) else { return };
+        if consumer.is_closed() || !policy.orders_ungrouped() {
+            return;
+        }
+        let mut positions = Vec::new();
+        for (position, entry) in queue.backlog().unreserved_delays() {
+            let is_selected = match entry.body() {
+                Some(body) => entry.matches(consumer.selector(), body),
+                None => consumer.selector().is_none(),
+            };
+            if is_selected && entry.would_block(policy) {
+                positions.push(position);
+            }
+        }
+        for position in positions {
+            consumer.reserve(queue_key.at(position), queue.backlog_mut());
+        }
+        self.schedule_consumer(key);
     }
 
     /// Makes the only consumer of a queue wait for the messages that its predecessor was waiting for. A client that

@@ -69,6 +69,7 @@ impl Machine {
         self.clients.add_consumer(Consumer::new(key, subscribe, charge))?;
         for queue in queues {
             self.attach(key, queue);
+            self.hand_over_retries(queue);
         }
         self.inherit_delays(key, destination);
         if !subscribe.kind.is_durable() {

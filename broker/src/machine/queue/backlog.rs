@@ -19,7 +19,7 @@ use super::entry::{Entry, EntryState, Outgoing};
 use super::groups::{Access, Groups, Skipped};
 use super::last_values::LastValues;
 use super::pages::{MAX_PAGE_SPAN, Pages};
-use crate::machine::cache::{MessageCache, MessageRef};
+use crate::machine::cache::{MessageCache, MessageRef, SpillState};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, Location, Position};
 use crate::machine::sequence_map::SequenceMap;
@@ -316,6 +316,28 @@ impl Backlog {
         }
     }
 
+    /// Returns the position of the waiting message that `message` replaces, if `message` should take it over. At the back,
+    /// a key that is sent often would never get its turn. A grouped message goes there anyway, to stay behind its group.
+    pub(crate) fn place_to_inherit(&self, message: &MessageRef) -> Option<Position> {
+        let (index, body) = (self.last_values.as_ref()?, message.body()?);
+        let position = index.replaced_by(body)?;
+        let replaced = self.get(position)?;
+        if !replaced.is_waiting() || group_key(body).is_some() {
+            return None;
+        }
+        let is_alike = self.position(message.priority(), position.sequence()) == position
+            && replaced.message.is_persistent() == message.is_persistent();
+        // An index page and a spill in progress would take the position for that of the replaced message.
+        let is_referenced = self.pages.count() > 0 || replaced.message.spill_state() == SpillState::Writing;
+        (is_alike && !is_referenced && self.len() > 1).then_some(position)
+    }
+
+    /// Inserts an ungrouped entry at the position of one that has just been removed.
+    pub(super) fn push_at(&mut self, position: Position, entry: Entry) {
+        self.restore(position, entry);
+        self.requeued.push(position);
+    }
+
     #[inline]
     pub(super) fn push(&mut self, mut entry: Entry) -> Position {
         entry.group = entry.body().filter(|_| self.has_groups).and_then(|body| group_key(body));
@@ -552,6 +574,13 @@ impl Backlog {
                 .is_some_and(|it| it.state() == EntryState::Delayed && !it.is_parked() && it.group.is_none())
         });
         positions
+    }
+
+    /// Returns the delayed messages for which no consumer waits, as far as one can inherit them.
+    pub(crate) fn unreserved_delays(&self) -> impl Iterator<Item = (Position, &Entry)> {
+        let positions = self.scheduled.iter().take(MAX_ABANDONED).map(|(_, position)| *position);
+        let entries = positions.filter_map(|position| Some((position, self.get(position)?)));
+        entries.filter(|(_, entry)| entry.state == EntryState::Delayed && !entry.is_parked())
     }
 
     /// Makes a message available to any consumer. If the message has a redelivery delay, it becomes ready

@@ -212,6 +212,11 @@ impl Dispatcher {
         self.exclusive.first().map(|rank| rank.key)
     }
 
+    /// Returns the consumer that gets all of the queue's messages: the exclusive one, or the only one.
+    pub(crate) fn sole_consumer(&self) -> Option<ConsumerKey> {
+        if self.members.len() == 1 { self.consumers().next() } else { self.exclusive_consumer() }
+    }
+
     fn is_locked_out(&self, key: ConsumerKey) -> bool {
         self.is_paused || self.exclusive_consumer().is_some_and(|exclusive| exclusive != key)
     }

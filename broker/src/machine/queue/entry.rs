@@ -54,12 +54,26 @@ impl<'a> Failure<'a> {
         Self { cause, policy, delay: Some(Duration::ZERO) }
     }
 
-    /// Returns whether the delay is a backoff: it slows down the consumer of a healthy message, and ends with that
-    /// consumer. A delay that outlasts its consumer lets later messages overtake.
-    fn is_backoff(&self, is_grouped: bool) -> bool {
-        matches!(self.cause.kind, CauseKind::Resource | CauseKind::Overtaken)
-            && self.policy.blocks_consumer(self.cause.kind, is_grouped)
+    fn delay_kind(&self, is_grouped: bool) -> DelayKind {
+        match self.cause.kind {
+            CauseKind::Resource | CauseKind::Overtaken
+                if self.policy.blocks_consumer(self.cause.kind, is_grouped) =>
+            {
+                DelayKind::Backoff
+            }
+            CauseKind::Postponed => DelayKind::Postponement,
+            _ => DelayKind::Retry,
+        }
     }
+}
+
+/// Why a message waits for its redelivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DelayKind {
+    Retry,
+    Postponement,
+    /// The delay slows down the consumer of a healthy message. It ends with that consumer, and is not stored.
+    Backoff,
 }
 
 /// What a consumer needs to know about a message that is being dispatched to it.
@@ -85,8 +99,8 @@ pub(crate) struct Entry {
     /// The earliest delivery time. It must not change in the `Delayed` and `Reserved` states, because the
     /// backlog then uses it as an index key. It is a wall-clock time for a scheduled job, and otherwise a steady time.
     pub(super) not_before: Timestamp,
-    /// Whether `not_before` ends a [backoff](Failure::is_backoff), which is not stored.
-    is_backoff: bool,
+    /// The reason for `not_before`. The store does not keep it.
+    delay_kind: DelayKind,
     /// Whether the body is being paged in.
     pub(super) is_loading: bool,
     /// Whether the message was recovered from the store and has not been dispatched since.
@@ -113,7 +127,7 @@ impl Entry {
             group: None,
             store_sequence: 0,
             not_before: Timestamp(0),
-            is_backoff: false,
+            delay_kind: DelayKind::Retry,
             is_loading: false,
             is_recovered: false,
             is_body_released: false,
@@ -279,6 +293,22 @@ impl Entry {
         self.group.is_some()
     }
 
+    pub(crate) fn group(&self) -> Option<GroupKey> {
+        self.group
+    }
+
+    fn is_backoff(&self) -> bool {
+        self.delay_kind == DelayKind::Backoff
+    }
+
+    /// Returns whether a consumer with `policy` would be waiting for this delayed message if it had released it. After a
+    /// restart, only a message that has never failed is known to be postponed.
+    pub(crate) fn would_block(&self, policy: &RedeliveryPolicy) -> bool {
+        let is_postponed = self.delay_kind == DelayKind::Postponement || self.failed_deliveries == 0;
+        let cause = if is_postponed { CauseKind::Postponed } else { CauseKind::Failure };
+        policy.blocks_consumer(cause, self.is_grouped())
+    }
+
     pub(crate) fn count_failure(&mut self) {
         self.failed_deliveries = self.failed_deliveries.saturating_add(1);
     }
@@ -296,18 +326,19 @@ impl Entry {
     ) -> bool {
         let mut attempts =
             Attempts::resume(self.failed_deliveries, self.conversion_failed, self.possibly_delivered);
+        let policy = failure.policy.for_message(self.is_grouped());
         let outcome =
-            attempts.record_failure(failure.cause.kind, failure.delay, failure.policy, self.message.id().0);
+            attempts.record_failure(failure.cause.kind, failure.delay, &policy, self.message.id().0);
         (self.failed_deliveries, self.conversion_failed) =
             (attempts.failures(), attempts.has_failed_conversion());
         if attempts.delivery_count() > 1 {
             self.flag_redelivered();
         }
-        self.is_backoff = failure.is_backoff(self.is_grouped());
+        self.delay_kind = failure.delay_kind(self.is_grouped());
         self.not_before = match outcome.delay() {
             // A stored delay would postpone the dead letter after a crash.
             None => now,
-            Some(_) if self.is_backoff && !is_reserved => now,
+            Some(_) if self.is_backoff() && !is_reserved => now,
             Some(delay) => now.saturating_add(delay),
         };
         outcome == FailureOutcome::Exhausted
@@ -318,13 +349,13 @@ impl Entry {
     pub(crate) fn delay_undeliverable(&mut self, policy: &RedeliveryPolicy, now: Timestamp) {
         let earliest = now.saturating_add(MIN_UNDELIVERABLE_DELAY);
         self.not_before = policy.next_delivery(now, 1, self.message.id().0).max(earliest);
-        self.is_backoff = false;
+        self.delay_kind = DelayKind::Retry;
     }
 
     /// Delays the message indefinitely, until an admin request retries, moves or purges it.
     pub(crate) fn park(&mut self) {
         self.not_before = DeliveryState::PARKED;
-        self.is_backoff = false;
+        self.delay_kind = DelayKind::Retry;
     }
 
     pub(crate) fn is_parked(&self) -> bool {
@@ -339,7 +370,7 @@ impl Entry {
 
     /// Returns the failure count and the redelivery time in the form in which they are persisted.
     pub(crate) fn delivery_state(&self, now: Moment) -> DeliveryState {
-        let not_before = if self.is_due(now.steady) || self.is_backoff || self.is_parked() {
+        let not_before = if self.is_due(now.steady) || self.is_backoff() || self.is_parked() {
             None
         } else {
             Some(now.to_wall(self.not_before))
@@ -368,7 +399,7 @@ impl Entry {
     /// delay after the first failure does if `ends_first_delay`. Later delays remain, or a client that closes its
     /// consumer after each rollback would use up all attempts at once.
     pub(crate) fn delay_ends_on_close(&self, ends_first_delay: bool, now: Timestamp) -> bool {
-        !self.is_due(now) && (self.is_backoff || (ends_first_delay && self.failed_deliveries <= 1))
+        !self.is_due(now) && (self.is_backoff() || (ends_first_delay && self.failed_deliveries <= 1))
     }
 
     /// Ends the redelivery delay of a message that has been made ready.

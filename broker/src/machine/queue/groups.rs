@@ -18,7 +18,7 @@ use crate::machine::ids::{ConsumerKey, Position};
 const MAX_IDLE_GROUPS: usize = 4_096;
 
 /// The hash of a group id. Groups whose hashes collide are treated as one group.
-pub(super) type GroupKey = u32;
+pub(crate) type GroupKey = u32;
 
 /// Specifies which consumers may receive the next message of a JMS message group.
 #[derive(Clone, Copy, Debug, PartialEq)]

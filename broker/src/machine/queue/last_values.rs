@@ -24,6 +24,14 @@ pub(crate) fn set_send_order(message: &mut Message, last: StoredId) {
     message.properties_mut_unchecked().set_unchecked(SEND_ORDER, order);
 }
 
+/// Returns the index key and the send order of a message that has a replace key.
+fn replace_key(message: &Message) -> Option<(Arc<str>, i64)> {
+    let key = message.properties().get(REPLACE_KEY).and_then(Value::as_str)?;
+    let order = message.property::<i64>(SEND_ORDER).ok().flatten().unwrap_or(0);
+    // The prefix keeps these keys apart from those of the policy.
+    Some((format!("\0{key}").into(), order))
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct LastValues {
     property: Option<String>,
@@ -52,10 +60,7 @@ impl LastValues {
             self.unknown.insert(position);
             return;
         };
-        let (key, order) = if let Some(key) = body.properties().get(REPLACE_KEY).and_then(Value::as_str) {
-            let order = body.property::<i64>(SEND_ORDER).ok().flatten().unwrap_or(0);
-            // The prefix keeps these keys apart from those of the policy.
-            let key = Arc::<str>::from(format!("\0{key}"));
+        let (key, order) = if let Some((key, order)) = replace_key(body) {
             self.new_replace_keys.push((Arc::clone(&key), order));
             (key, order)
         } else if let Some(key) = self.policy_key(body) {
@@ -70,6 +75,13 @@ impl LastValues {
         } else if newest.1 != position {
             self.superseded.push(position);
         }
+    }
+
+    /// Returns the position of the earlier send with the replace key of `message`.
+    pub(super) fn replaced_by(&self, message: &Message) -> Option<Position> {
+        let (key, order) = replace_key(message)?;
+        let (earlier_order, position) = *self.newest.get(&key)?;
+        (earlier_order <= order).then_some(position)
     }
 
     fn policy_key(&self, message: &Message) -> Option<Arc<str>> {

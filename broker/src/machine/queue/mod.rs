@@ -426,7 +426,13 @@ impl Queue {
 
     /// Appends a message that is ready for dispatch, and updates the statistics.
     #[inline]
-    pub(crate) fn push(&mut self, message: MessageRef, reason: EnqueueReason, now: Timestamp) -> Position {
+    pub(crate) fn push(
+        &mut self,
+        message: MessageRef,
+        reason: EnqueueReason,
+        inherited_place: Option<Position>,
+        now: Timestamp,
+    ) -> Position {
         match reason {
             EnqueueReason::Sent => {
                 self.stats.enqueued += 1;
@@ -442,6 +448,10 @@ impl Queue {
         {
             *last += 1;
             entry.store_sequence = *last;
+        }
+        if let Some(position) = inherited_place {
+            self.backlog.push_at(position, entry);
+            return position;
         }
         let position = self.backlog.push(entry);
         self.arrivals.get_or_insert_default().record(position.sequence(), now);

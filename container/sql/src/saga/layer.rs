@@ -28,7 +28,12 @@ impl SagaLayer {
             destination: settings.destination.clone(),
             resolver: Arc::clone(&settings.destination_resolver),
             send_chain: settings.send_chain.clone(),
-            policy: settings.options.redelivery.apply_to(&RedeliveryPolicy::default()),
+            policy: settings
+                .options
+                .redelivery
+                .apply_to(&RedeliveryPolicy::default())
+                .with_default_backoff()
+                .into_owned(),
             clock: settings.clock.clone(),
         })))
     }

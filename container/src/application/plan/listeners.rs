@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use corriere_core::nearest::nearest;
 use corriere_core::provider::SubscriptionKind;
-use corriere_core::{Destination, RedeliveryPolicy, Selector};
+use corriere_core::{Destination, Selector};
 use corriere_templates::MessageConverter;
 
 use super::beans::{PlannedConverter, converter_dependency};
@@ -161,8 +161,8 @@ impl Planner<'_> {
         let Ok(provider) = factory.provider() else { return };
         // A saga's failed messages wait in its database.
         if planned.listener.saga.is_none()
-            && let Err(reason) = provider
-                .check_redelivery(&planned.settings.redelivery().apply_to(&RedeliveryPolicy::default()))
+            && let Err(reason) =
+                provider.check_redelivery(&planned.settings.redelivery_policy().for_message(false))
         {
             let reason = format!("listener `{}`: {reason}", planned.listener.id);
             self.problems.push(ConfigError::Invalid { location: table.location.clone(), reason });

@@ -27,6 +27,8 @@ pub struct Invocation {
     participants: Vec<Box<dyn Participant>>,
     /// Whether the handler was skipped, because its message had already been processed.
     pub(crate) was_duplicate: bool,
+    /// Whether the message is a dead letter that an operator retries.
+    pub(crate) is_dead_letter: bool,
     converter: Arc<dyn MessageConverter>,
     beans: Arc<Beans>,
     /// Tells the container whether a blocking handler is still running.
@@ -56,6 +58,7 @@ impl Invocation {
             holds_key_locks: false,
             participants: Vec::new(),
             was_duplicate: false,
+            is_dead_letter: false,
             converter,
             beans,
             thread: None,

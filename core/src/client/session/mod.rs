@@ -294,7 +294,7 @@ impl Session {
         self.inner.check_usable("requeue")?;
         self.inner.take_turn("requeue", Access::Undo).await?;
         let cause = Cause { kind: CauseKind::Resource, ..Cause::failure("the session requeued the message") };
-        self.inner.requeue(cause).await
+        self.inner.requeue(cause, Duration::ZERO).await
     }
 
     /// Commits all sends and receives since the last commit or rollback.
@@ -366,8 +366,8 @@ impl SessionInner {
     }
 
     /// Releases all unsettled messages for immediate redelivery, and rolls back the transaction, if any.
-    async fn requeue(&self, cause: Cause) -> Result<(), Error> {
-        let kind = AckKind::Redelivered { delay: Some(Duration::ZERO), cause: cause.clone() };
+    async fn requeue(&self, cause: Cause, delay: Duration) -> Result<(), Error> {
+        let kind = AckKind::Redelivered { delay: Some(delay), cause: cause.clone() };
         let receipts = self.settle_all(&kind, None);
         if self.mode == AcknowledgeMode::Transacted {
             self.rollback(cause).await?;

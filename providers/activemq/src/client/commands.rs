@@ -309,6 +309,11 @@ impl State {
         if closing.is_done() {
             return Ok(self.remove_subscription(subscription, true).unwrap_or_else(done));
         }
+        if closing.is_listener() {
+            // It would otherwise take what other stopping workers return, and return that behind the rest of its group.
+            drop(self.set_prefetch(subscription, 0, Some(0))?);
+            return Ok(done());
+        }
         // The session may still settle some deliveries. Corriere allows that after `RemoveInfo`, but ActiveMQ
         // would requeue them, so with ActiveMQ the removal is deferred.
         if !closing.broker_redelivers() || std::mem::replace(&mut closing.is_removed, true) {

@@ -27,7 +27,7 @@ impl State {
         if let Some(last) = last {
             return Ok(self.send_delivered_ack(id, last, count, wants_response));
         }
-        self.extend_window(id);
+        self.refresh_subscription(id);
         // ActiveMQ counts a crash against every unacknowledged message, so earlier acks must reach it first.
         Ok(if wants_response { self.round_trip() } else { done() })
     }
@@ -115,12 +115,10 @@ impl State {
             }
             self.effects.deliveries.push(dispatch);
         }
-        let was_full = subscription.is_full_of_retries();
-        let has_waiting = subscription.count_waiting();
-        if subscription.is_full_of_retries() != was_full {
-            self.effects.events.push(Event::RetryWindowChanged { subscription: id, is_full: !was_full });
+        if let Some(is_full) = subscription.take_overflow_change() {
+            self.effects.events.push(Event::RetryWindowChanged { subscription: id, is_full });
         }
-        if has_waiting {
+        if subscription.waiting() > 0 {
             self.extend_window(id);
         }
         // ActiveMQ sends more messages only after an ack. Corriere uses explicit credit instead.

@@ -191,7 +191,11 @@ async fn long_backlog_behind_a_failing_or_slow_key_lets_other_keys_pass_and_keep
             Ok(())
         };
         let listener = ListenerDef::new("hot", handler).queue(topic).set("concurrency", concurrency);
-        let app = start(&url("&jms.redeliveryPolicy.maximumRedeliveries=-1"), listener).await;
+        let app = start(
+            &url("&jms.redeliveryPolicy.maximumRedeliveries=-1&jms.redeliveryPolicy.redeliveryDelay=1000"),
+            listener,
+        )
+        .await;
         // The failing key's own partition continues too, because that wait can last for hours.
         let partitions: &[i32] = if is_slow { &[1] } else { &[0, 1] };
         for (round, &partition) in (1..).zip(partitions) {

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use corriere_core::provider::{Command, LagGauge, ProviderError, Receipt, Subscribe, SubscriptionKind};
-use corriere_core::redelivery::RetryScope;
+use corriere_core::redelivery::RedeliveryPolicy;
 use corriere_core::{Destination, SessionId, SubscriptionId};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -137,9 +137,10 @@ impl<L: Link> Subscriptions<L> {
                 .redelivery
                 .as_ref()
                 .is_some_and(|policy| policy.non_blocking == Some(true)),
-            is_ordered: subscribe.redelivery.as_ref().is_some_and(|policy| {
-                policy.scope == RetryScope::GroupOrConsumer && policy.non_blocking != Some(true)
-            }),
+            is_ordered: subscribe
+                .redelivery
+                .as_ref()
+                .is_some_and(|policy| policy.apply_to(&RedeliveryPolicy::default()).orders_ungrouped()),
             selector: subscribe.selector.clone(),
             no_local: subscribe.no_local,
             lag: LagGauge::register(&subscribe.destination, &subscribe.kind),

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::mem::{replace, take};
 
 use corriere_core::SubscriptionId;
-use corriere_core::attempts::Attempts;
+use corriere_core::attempts::{Attempts, MAX_WAITING_BYTES, MIN_WAITING_MESSAGE_BYTES};
 use corriere_core::provider::Cause;
 use tokio::time::Instant;
 
 use super::Incoming;
 
-/// The number of waiting messages at which the receiver stops asking for more.
-const MAX_WAITING_MESSAGES: usize = 1_000;
-const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
+/// The number of ready and rejected messages at which the receiver stops asking for more. Each of them causes work while
+/// it waits, whereas a delayed one takes only memory.
+const MAX_UNDELAYED_MESSAGES: usize = 1_000;
 
 /// A message that the broker has delivered and that the receiver has not acknowledged.
 #[derive(Debug)]
@@ -120,11 +120,12 @@ impl<T> Backlog<T> {
     fn relocate(&mut self, mut entry: Entry<T>, place: Place) -> Option<Entry<T>> {
         let place = if entry.is_revoked { Place::Outside } else { place };
         let previous = replace(&mut entry.place, place);
+        let bytes = entry.bytes.max(MIN_WAITING_MESSAGE_BYTES);
         if matches!(previous, Place::Ready | Place::Failed) {
-            self.waiting_bytes -= entry.bytes;
+            self.waiting_bytes -= bytes;
         }
         if matches!(place, Place::Ready | Place::Failed) {
-            self.waiting_bytes += entry.bytes;
+            self.waiting_bytes += bytes;
         }
         if let Some(key) = entry.incoming.key {
             self.update_key(key, previous, place);
@@ -345,7 +346,11 @@ impl<T> Backlog<T> {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.waiting() >= MAX_WAITING_MESSAGES || self.waiting_bytes >= MAX_WAITING_BYTES
+        self.ready.len() + self.rejected.len() >= MAX_UNDELAYED_MESSAGES || self.is_out_of_memory()
+    }
+
+    pub(super) fn is_out_of_memory(&self) -> bool {
+        self.waiting_bytes >= MAX_WAITING_BYTES
     }
 
     pub(crate) fn has_ready(&self) -> bool {

@@ -219,6 +219,13 @@ impl<T> Window<T> {
         for (id, consumer) in &mut self.consumers {
             consumer.is_active = consumer.is_open && exclusive.is_none_or(|exclusive| exclusive == *id);
         }
+        // A listener that resumes or takes over waits for the same retry as before.
+        let mut active = self.consumers.values_mut().filter(|consumer| consumer.is_active);
+        if let (Some(only), None) = (active.next(), active.next())
+            && only.policy.orders_ungrouped()
+        {
+            only.blocked_until = only.blocked_until.max(self.ordered_retry_at);
+        }
     }
 
     fn update(&mut self, subscription: SubscriptionId, change: impl FnOnce(&mut Consumer<T>)) {
@@ -314,6 +321,8 @@ impl<T> Window<T> {
                         consumer.blocked_until = consumer.blocked_until.max(Some(due));
                         if is_throttle {
                             consumer.throttled.push((due, entry.arrival));
+                        } else if consumer.policy.orders_ungrouped() {
+                            self.ordered_retry_at = self.ordered_retry_at.max(Some(due));
                         }
                     } else if may_wait_at_broker {
                         self.backlog.retries.push((due, entry.arrival));
@@ -329,6 +338,7 @@ impl<T> Window<T> {
     /// Ends the delays that are due, and assigns the ready messages to consumers.
     pub(crate) fn dispatch(&mut self, now: Instant) {
         self.backlog.end_delays(now);
+        self.ordered_retry_at.take_if(|due| *due <= now);
         for consumer in self.consumers.values_mut() {
             if consumer.blocked_until.take_if(|until| *until <= now).is_some() {
                 consumer.throttled.clear();
@@ -340,7 +350,9 @@ impl<T> Window<T> {
 
     /// Tells the consumers and the log if retries have filled the window.
     fn report_overflow(&mut self) {
-        let has_overflowed = self.backlog.is_full() && self.backlog.next_redelivery().is_some();
+        // Many retries that become due together fill the window too, but keep the consumers busy.
+        let is_stalled = self.backlog.is_out_of_memory() || (self.backlog.is_full() && self.has_credit());
+        let has_overflowed = is_stalled && self.backlog.next_redelivery().is_some();
         for (subscription, consumer) in &mut self.consumers {
             // A blocked consumer would receive nothing anyway.
             let is_full = has_overflowed && consumer.blocked_until.is_none();
@@ -421,6 +433,9 @@ impl<T> Window<T> {
         if let Some(due) = entry.incoming.retry_at {
             if consumer.policy.blocks_consumer(CauseKind::Failure, entry.incoming.key.is_some()) {
                 consumer.blocked_until = consumer.blocked_until.max(Some(due));
+                if consumer.policy.orders_ungrouped() {
+                    self.ordered_retry_at = self.ordered_retry_at.max(Some(due));
+                }
             } else {
                 self.backlog.retries.push((due, entry.arrival));
             }
@@ -474,7 +489,7 @@ impl<T> Window<T> {
     /// Returns the next time at which a delay ends.
     pub(crate) fn next_wakeup(&self) -> Option<Instant> {
         let blocked = self.consumers.values().filter_map(|consumer| consumer.blocked_until);
-        blocked.chain(self.backlog.next_redelivery()).min()
+        blocked.chain(self.backlog.next_redelivery()).chain(self.ordered_retry_at).min()
     }
 }
 
@@ -483,10 +498,9 @@ fn record_failure<T>(entry: &mut Entry<T>, kind: CauseKind, policy: &RedeliveryP
         // The broker does not record that a conversion has failed, so any earlier failure may have been one.
         CauseKind::Conversion if entry.attempts.failures() > 0 => (CauseKind::Failure, None),
         // The kit flags the message as redelivered in these cases, and applies no jitter.
-        CauseKind::Resource | CauseKind::Postponed | CauseKind::Overtaken => {
-            (CauseKind::Overtaken, Some(policy.initial_delay))
-        }
+        CauseKind::Resource | CauseKind::Overtaken => (CauseKind::Overtaken, Some(policy.initial_delay)),
         _ => (kind, None),
     };
-    entry.attempts.record_failure(kind, delay, policy, entry.arrival)
+    let policy = policy.for_message(entry.incoming.key.is_some());
+    entry.attempts.record_failure(kind, delay, &policy, entry.arrival)
 }

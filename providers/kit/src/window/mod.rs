@@ -97,6 +97,8 @@ pub struct Window<T> {
     consumers: BTreeMap<SubscriptionId, Consumer<T>>,
     /// Whether the oldest ready message must run alone, and waits for earlier ones. No message may pass it.
     is_held_up: bool,
+    /// The end of the delay for which a listener waits to keep its order. It outlasts the listener's consumer.
+    ordered_retry_at: Option<Instant>,
     /// Whether a message has been dead-lettered for its requeues. It explains those of the messages behind it.
     has_removed_suspect: bool,
     /// The consumer and the delivery number of the latest suspect.
@@ -126,6 +128,7 @@ impl<T> Window<T> {
             skipped_sender: no_local.then(|| connection.clone()),
             consumers: BTreeMap::new(),
             is_held_up: false,
+            ordered_retry_at: None,
             has_removed_suspect: false,
             suspect: None,
             unreported_overflow: Some(subscribe.destination.clone()),
@@ -160,8 +163,8 @@ impl<T> Window<T> {
         self.backlog.reject(entry, cause);
     }
 
-    /// Returns how many more messages the consumers can take now. The result is 0 while 1,000 messages or 64 MiB wait
-    /// in the window for their key, a redelivery or the dead-letter queue.
+    /// Returns how many more messages the consumers can take now. The result is 0 while 64 MiB wait in the window, or
+    /// 1,000 messages wait for something other than their own redelivery delay.
     #[must_use]
     pub fn room(&self) -> usize {
         if self.is_held_up || self.backlog.is_full() {
@@ -289,6 +292,14 @@ impl<T> Window<T> {
         }
         self.backlog.revoke(is_revoked);
         self.assign_ready();
+    }
+
+    /// Returns whether the ready messages must stay, because an earlier message of an ordered listener may still return
+    /// to a broker that redelivers in the order of the returns.
+    pub(crate) fn must_keep_ready(&self) -> bool {
+        let may_return =
+            |consumer: &Consumer<T>| consumer.policy.orders_ungrouped() && !consumer.delivered.is_empty();
+        !self.stores_attempts && (self.ordered_retry_at.is_some() || self.consumers.values().any(may_return))
     }
 
     pub(crate) fn is_full(&self) -> bool {

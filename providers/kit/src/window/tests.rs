@@ -90,7 +90,7 @@ fn consumers_learn_when_retries_fill_the_window_and_when_they_no_longer_do() {
     for consumer in [1, 2] {
         window.consumers.get_mut(&SubscriptionId(consumer)).unwrap().policy.non_blocking = true;
     }
-    push(&mut window, &["a"; 999]);
+    push(&mut window, &["a"; 1_000]);
     settle(&mut window, 1, 1, retry_in_an_hour());
     assert_eq!(changes(&mut window), []);
     push(&mut window, &["a"]);
@@ -187,4 +187,17 @@ fn second_exclusive_consumer_waits_until_the_first_closes() {
     window.apply(Command::CloseSession { session: SessionId(1) }, Instant::now());
     window.dispatch(Instant::now());
     assert_eq!(dispatched(&mut window), ["1:a", "1:b", "2:a", "2:b"]);
+}
+
+#[test]
+fn delayed_messages_are_limited_by_their_size_and_not_by_their_number() {
+    let mut window = window(true);
+    window.consumers.get_mut(&SubscriptionId(1)).unwrap().policy.non_blocking = true;
+    let message = Message::from_bytes(vec![0; 16 * 1024 - Message::from_bytes(Vec::new()).size()]);
+    for number in 1..=4_096 {
+        assert!(window.has_demand(), "{number}");
+        window.push(Incoming::new("down", message.clone()));
+        settle(&mut window, 1, number, retry_in_an_hour());
+    }
+    assert!(!window.has_demand());
 }

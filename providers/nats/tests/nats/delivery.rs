@@ -1,5 +1,6 @@
 //! Tests slow handlers, delays, size limits and outages.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -242,4 +243,27 @@ async fn more_retries_than_a_process_can_hold_do_not_stop_the_healthy_messages()
     let health = wait_for_health(&app, "hooks", HealthStatus::Degraded).await;
     assert!(health.contains("`max_ack_pending` of 1000"), "{health}");
     or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn single_worker_keeps_its_order_if_it_restarts_during_a_retry() {
+    static CALLS: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+    async fn post(number: u32) -> Result<(), ListenerError> {
+        let mut calls = CALLS.lock().unwrap();
+        calls.push(number);
+        if calls.len() == 1 { Err(ListenerError::redeliver("down")) } else { Ok(()) }
+    }
+
+    let nats = Nats::start(1, "");
+    let listener = ListenerDef::new("postings", post).queue("postings").set("redelivery.initial_delay", "3s");
+    let app = start(&nats.url(), [listener.clone()]).await;
+    for number in 1..=3 {
+        app.template().unwrap().to("postings").convert_and_send(&number).await.unwrap();
+    }
+    wait_until(async || !CALLS.lock().unwrap().is_empty()).await;
+    app.stop().await;
+    let _app = start(&nats.url(), [listener]).await;
+    wait_until(async || CALLS.lock().unwrap().len() >= 4).await;
+    assert_eq!(*CALLS.lock().unwrap(), [1, 1, 2, 3]);
 }

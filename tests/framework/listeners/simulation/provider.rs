@@ -27,6 +27,7 @@ pub(super) struct Provider<'a> {
 struct Message {
     place: Place,
     attempts: Attempts,
+    is_postponed: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,7 +58,11 @@ impl<'a> Provider<'a> {
     pub(super) fn new(scenario: &'a Scenario) -> Self {
         let delay = Duration::from_millis(50);
         let policy = RedeliveryPolicy::default().with_initial_delay(delay).with_delay(delay);
-        let message = |_| Message { place: Place::Queued(Duration::ZERO), attempts: Attempts::new(0) };
+        let message = |_| Message {
+            place: Place::Queued(Duration::ZERO),
+            attempts: Attempts::new(0),
+            is_postponed: false,
+        };
         Self {
             scenario,
             policy: policy.with_maximum_redeliveries(Some(MAX_ATTEMPTS - 1)),
@@ -101,7 +106,7 @@ impl<'a> Provider<'a> {
             if due <= self.now {
                 return Some(number);
             }
-            if group.is_some() || self.scenario.setup.orders_ungrouped {
+            if group.is_some() || (self.scenario.setup.orders_ungrouped && !message.is_postponed) {
                 waiting_groups.push(group);
             }
         }
@@ -212,7 +217,8 @@ impl<'a> Provider<'a> {
     fn fail(&mut self, message: usize, kind: CauseKind, delay: Option<Duration>) {
         let outcome = self.messages[message].attempts.record_failure(kind, delay, &self.policy, 0);
         let is_counted = !matches!(outcome, FailureOutcome::NotCounted(_));
-        self.trace.push(Event::Returned { message, is_counted });
+        self.trace.push(Event::Returned { message, is_counted, kind });
+        self.messages[message].is_postponed = kind == CauseKind::Postponed;
         match outcome.delay() {
             Some(delay) => self.messages[message].place = Place::Queued(self.now + delay),
             None => self.remove(message, Fate::DeadLettered),

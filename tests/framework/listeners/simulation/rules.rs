@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use corriere::listener_container::DeliveryOutcome;
 use corriere_container::settlement::{MAX_MESSAGES_AHEAD, MAX_RETAINED_BYTES, SLOW_THRESHOLD};
+use corriere_core::provider::CauseKind;
 
 use super::scenario::{Failure, MESSAGE_BYTES, Scenario};
 use super::trace::{CallResult, Event, Fate, Fault, Output, Trace};
@@ -38,6 +39,8 @@ struct Message {
     call: Option<usize>,
     fate: Option<Fate>,
     has_succeeded: bool,
+    /// Whether it has been postponed, which gives up its place unless it has a group.
+    was_postponed: bool,
 }
 
 #[derive(Default)]
@@ -81,7 +84,9 @@ impl Judge<'_> {
             }
             Event::Accepted(output) => self.on_accepted(*output)?,
             Event::Removed { message, fate } => self.on_removed(*message, *fate)?,
-            Event::Returned { message, is_counted } => self.on_returned(*message, *is_counted)?,
+            Event::Returned { message, is_counted, kind } => {
+                self.on_returned(*message, *is_counted, *kind)?
+            }
             Event::Overtaken { calls } => {
                 let is_justified = calls.iter().all(|call| self.calls[*call].is_disturbed);
                 ensure(is_justified, || format!("the calls {calls:?} must run again for no reason"))?;
@@ -182,12 +187,17 @@ impl Judge<'_> {
         }
     }
 
-    /// Only a message's own failure costs it an attempt, and a batch's failure is nobody's.
-    fn on_returned(&mut self, message: usize, is_counted: bool) -> Verdict {
+    /// Only a message's own failure costs it an attempt, and a batch's failure is nobody's. A postponed batch is not split.
+    fn on_returned(&mut self, message: usize, is_counted: bool, kind: CauseKind) -> Verdict {
         let (group, orders_ungrouped) =
             (self.scenario.scripts[message].group, self.scenario.setup.orders_ungrouped);
         self.disturb(|other| other == group && (group.is_some() || orders_ungrouped));
         let call = self.messages[message].call.take().map(|call| &self.calls[call]);
+        let is_postponed = call.is_some_and(|call| call.result == Some(CallResult::Postponed));
+        ensure(!is_postponed || kind != CauseKind::Resource, || {
+            format!("message {message} has lost its postponement")
+        })?;
+        self.messages[message].was_postponed |= kind == CauseKind::Postponed;
         let is_own = call.is_some_and(|call| call.is_at_fault() && call.messages.len() == 1);
         // Back pressure on the message's own output flags nothing, because the broker has seen no effect.
         self.messages[message].has_succeeded =
@@ -231,6 +241,8 @@ impl Judge<'_> {
         let is_exempt = !setup.has_atomic_commits && (setup.can_pipeline_outputs || setup.is_non_blocking);
         let has_order = !is_exempt && (group.is_some() || setup.orders_ungrouped);
         let earlier = self.messages[..message].iter().enumerate();
-        earlier.filter(move |(earlier, _)| has_order && scripts[*earlier].group == group)
+        earlier.filter(move |(number, earlier)| {
+            has_order && scripts[*number].group == group && (group.is_some() || !earlier.was_postponed)
+        })
     }
 }

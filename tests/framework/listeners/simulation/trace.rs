@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use corriere::listener_container::DeliveryOutcome;
+use corriere_core::provider::CauseKind;
 
 pub(super) type Trace = Vec<Event>;
 
@@ -41,6 +42,7 @@ pub(super) enum Event {
     Returned {
         message: usize,
         is_counted: bool,
+        kind: CauseKind,
     },
     /// The machine has asked to return these calls' messages, because of an earlier one.
     Overtaken {
@@ -79,8 +81,9 @@ pub(super) enum CallResult {
     Succeeded,
     /// The handler or its participant has failed by its own fault, or has crashed the process.
     Failed,
-    /// The handler has met back pressure, a stop or an earlier message's redelivery, or has postponed its message.
+    /// The handler has met back pressure, a stop or an earlier message's redelivery.
     Hindered,
+    Postponed,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -167,7 +167,11 @@ impl Worker<'_> {
     }
 
     fn requeue(&mut self, messages: &[usize], cause: &Cause) {
-        let kind = AckKind::Redelivered { delay: Some(Duration::ZERO), cause: cause.clone() };
+        self.requeue_after(messages, cause, Duration::ZERO);
+    }
+
+    fn requeue_after(&mut self, messages: &[usize], cause: &Cause, delay: Duration) {
+        let kind = AckKind::Redelivered { delay: Some(delay), cause: cause.clone() };
         for message in messages {
             // A lost connection has returned the message.
             _ = self.provider.settle(*message, &kind);
@@ -375,8 +379,11 @@ impl Worker<'_> {
         let scripts = &self.scenario.scripts;
         let failing = handler.messages.iter().copied().find(|it| self.failures[*it] < scripts[*it].failures);
         let scripted = failing.map(|message| scripts[message].failure);
-        if let [message] = handler.messages[..] {
-            self.failures[message] += u32::from(scripted.is_some());
+        let is_postponed = matches!(scripted, Some(Failure::Error(Disposition::Postpone { .. })));
+        if let Some(message) = failing
+            && (is_postponed || handler.messages.len() == 1)
+        {
+            self.failures[message] += 1;
         }
         match scripted {
             Some(Failure::Crash) => {
@@ -385,8 +392,7 @@ impl Worker<'_> {
                 return self.replace_session();
             }
             Some(Failure::Error(disposition)) => {
-                let is_postponed = matches!(disposition, Disposition::Postpone { .. });
-                let result = if is_postponed { CallResult::Hindered } else { CallResult::Failed };
+                let result = if is_postponed { CallResult::Postponed } else { CallResult::Failed };
                 let failure = settlement::Failure { disposition, ..failure(CauseKind::Failure) };
                 return self.fail(&mut handler, failure, result);
             }
@@ -463,9 +469,9 @@ impl Worker<'_> {
                 let message = self.messages_of_oldest(1)[0];
                 answer.error = self.provider.settle(message, &release.kind).err();
             }
-            Step::Recover(cause) => {
+            Step::Recover(cause, delay) => {
                 self.transaction = None;
-                self.requeue(&self.provider.delivered(), cause);
+                self.requeue_after(&self.provider.delivered(), cause, *delay);
             }
             Step::Prepare | Step::Resolve { .. } | Step::BackOff(..) => {}
         }
@@ -530,7 +536,7 @@ impl Worker<'_> {
             Step::Confirm => self.machine.on_acknowledged(result),
             Step::Resolve { rejection, .. } => self.resolve(rejection.as_deref()),
             Step::BackOff(..) => self.machine.on_backed_off(),
-            Step::Release(_) | Step::Recover(_) => self.machine.on_released(result),
+            Step::Release(_) | Step::Recover(..) => self.machine.on_released(result),
         }
     }
 

@@ -160,6 +160,12 @@ impl OwnedSession {
         self.inner().state.lock().subscriptions.values().any(|tracker| tracker.buffer.is_full_of_retries())
     }
 
+    /// Returns whether a prefetched message belongs to a group.
+    #[must_use]
+    pub fn has_prefetched_group(&self) -> bool {
+        self.inner().state.lock().subscriptions.values().any(|tracker| tracker.buffer.has_group())
+    }
+
     /// Returns what the provider reports about the health of the session's consumers.
     #[must_use]
     pub fn problem(&self) -> Option<ConsumerProblem> {
@@ -305,8 +311,16 @@ impl OwnedSession {
     /// # Errors
     /// Fails if the broker does not confirm that.
     pub async fn recover(&self, cause: Cause) -> Result<(), Error> {
+        self.recover_after(cause, Duration::ZERO).await
+    }
+
+    /// Like [`Self::recover`], but the deliveries come back after `delay`.
+    ///
+    /// # Errors
+    /// Fails if the broker does not confirm that.
+    pub async fn recover_after(&self, cause: Cause, delay: Duration) -> Result<(), Error> {
         self.inner().check_usable("requeue")?;
-        self.inner().requeue(cause).await
+        self.inner().requeue(cause, delay).await
     }
 
     /// Closes the consumer of `delivery`, which returns its prefetched messages to the broker.

@@ -61,7 +61,9 @@ impl UnackedMessage {
         cause: &Cause,
         now: Instant,
     ) -> FailureOutcome {
-        let outcome = self.attempts.record_failure(cause.kind, delay, policy, jitter_seed(&self.id));
+        let is_grouped = self.message.group_id().is_some();
+        let policy = policy.for_message(is_grouped);
+        let outcome = self.attempts.record_failure(cause.kind, delay, &policy, jitter_seed(&self.id));
         self.not_before = match outcome.delay() {
             Some(delay) if !delay.is_zero() => {
                 Some(now.checked_add(delay).unwrap_or_else(|| now + FAR_FUTURE))
@@ -69,7 +71,7 @@ impl UnackedMessage {
             _ => None,
         };
         self.is_spared = self.earlier_failures > 0 && self.attempts.failures() == self.earlier_failures;
-        self.blocks_consumer = policy.blocks_consumer(cause.kind, self.message.group_id().is_some());
+        self.blocks_consumer = policy.blocks_consumer(cause.kind, is_grouped);
         outcome
     }
 }

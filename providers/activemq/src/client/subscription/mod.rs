@@ -9,8 +9,9 @@
 //! or redelivers the message.
 
 mod entry;
+mod retries;
 
-use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,13 +24,13 @@ use corriere_core::{Message, RedeliveryPolicy};
 use tokio::time::Instant;
 
 use self::entry::UnackedMessage;
+use self::retries::Retries;
 use super::pull::Pull;
 use crate::codec::structures::{ConsumerId, Destination, MessageId};
 use crate::number_map::NumberMap;
 
-/// The number of messages that may wait in a listener's consumer for a retry, beyond its prefetch window.
-const MAX_WAITING_MESSAGES: usize = 1_000;
-const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
+/// How far a listener's buffer may exceed its prefetch size when many retries are due. Each failure recalls all of it.
+const MAX_EXCESS_DELIVERIES: usize = 1_000;
 
 /// The client-side state of a consumer or queue browser.
 #[derive(Debug)]
@@ -48,6 +49,7 @@ pub(super) struct Subscription {
     arrivals: u64,
     /// The arrival numbers of the buffered messages that are ready for delivery.
     ready: BTreeSet<u64>,
+    retries: Retries,
     /// The arrival numbers of the messages for which the client has yet to send a dead letter.
     rejected: Vec<u64>,
     /// Maps the delivery number of each unsettled delivery to its arrival number.
@@ -55,12 +57,12 @@ pub(super) struct Subscription {
     last_number: u64,
     /// The number of the last delivery that reached the application.
     delivered_up_to: u64,
+    /// The number of unsettled deliveries after that one.
+    prefetched: usize,
     /// Number of messages that the application has received and the broker still considers unacknowledged.
     in_progress: usize,
     /// The number of messages by which DELIVERED acks have extended the prefetch window on the broker.
     extended: usize,
-    /// The number of messages that wait for a retry, their own or their group's, and must not use up the window.
-    waiting: usize,
     /// Whether more messages have waited than the limits allow, which is logged once.
     has_overflowed: bool,
     /// Whether that is so at present.
@@ -150,13 +152,14 @@ impl Subscription {
             unacked: NumberMap::default(),
             arrivals: 0,
             ready: BTreeSet::new(),
+            retries: Retries::default(),
             rejected: Vec::new(),
             numbers: NumberMap::default(),
             last_number: 0,
             delivered_up_to: 0,
+            prefetched: 0,
             in_progress: 0,
             extended: 0,
-            waiting: 0,
             has_overflowed: false,
             is_full: false,
             epoch: 0,
@@ -197,11 +200,11 @@ impl Subscription {
 
     /// Returns the next delivery, if a message is due and the consumer has credit.
     pub(super) fn next(&mut self, now: impl Fn() -> Instant) -> Option<Dispatch> {
-        if self.is_closed || !self.flow.has_credit() {
+        if self.is_closed || !self.flow.has_credit() || self.is_buffer_full() {
             return None;
         }
-        let arrival = self.next_ready(now)?;
-        self.ready.remove(&arrival);
+        let arrival = self.take_ready(now)?;
+        self.prefetched += 1;
         self.flow.use_credit();
         self.last_number += 1;
         let entry = self.unacked.get_mut(arrival)?;
@@ -222,62 +225,51 @@ impl Subscription {
         })
     }
 
-    fn next_ready(&self, now: impl Fn() -> Instant) -> Option<u64> {
-        let mut waiting_groups = HashSet::new();
-        for arrival in &self.ready {
-            let entry = self.unacked.get(*arrival)?;
-            if entry.not_before.is_none_or(|deadline| deadline <= now()) {
-                if waiting_groups.is_empty()
-                    || !entry.message.group_id().is_some_and(|it| waiting_groups.contains(it))
-                {
-                    return Some(*arrival);
-                }
-            } else if entry.blocks_consumer {
-                return None;
-            } else if self.is_listener() {
-                waiting_groups.extend(entry.message.group_id());
-            }
-        }
-        None
+    fn is_buffer_full(&self) -> bool {
+        let Flow::Window { prefetch, .. } = self.flow else { return false };
+        self.is_listener() && self.prefetched >= prefetch as usize + MAX_EXCESS_DELIVERIES
     }
 
-    fn is_listener(&self) -> bool {
+    /// Removes the oldest message that may be delivered, and moves those that it passes to `retries`.
+    fn take_ready(&mut self, now: impl Fn() -> Instant) -> Option<u64> {
+        self.retries.end_delays(&now, &mut self.ready);
+        loop {
+            let arrival = *self.ready.first()?;
+            let entry = self.unacked.get(arrival)?;
+            let delayed_until = entry.not_before.filter(|due| *due > now());
+            if delayed_until.is_some() && entry.blocks_consumer {
+                return None;
+            }
+            self.ready.pop_first();
+            if let Some(due) = delayed_until {
+                let group = if self.is_listener() { entry.message.group_id() } else { None };
+                self.retries.delay(arrival, &entry.message, group, due);
+            } else if !self.retries.hold_back(arrival, &entry.message) {
+                return Some(arrival);
+            }
+        }
+    }
+
+    pub(super) fn is_listener(&self) -> bool {
         matches!(&self.redelivery, Redelivery::Client(policy) if policy.scope != RetryScope::Consumer)
     }
 
-    /// Counts the messages that a listener's other messages may pass. Call it after taking all deliveries. Returns
-    /// whether there are any.
-    pub(super) fn count_waiting(&mut self) -> bool {
-        (self.waiting, self.is_full) = (0, false);
-        if self.ready.is_empty() || !self.is_listener() {
-            return false;
-        }
-        let mut bytes = 0;
-        for entry in self.ready.iter().filter_map(|arrival| self.unacked.get(*arrival)) {
-            if entry.blocks_consumer {
-                self.waiting = 0;
-                break;
-            }
-            if self.waiting == MAX_WAITING_MESSAGES || bytes >= MAX_WAITING_BYTES {
-                self.is_full = true;
-                if !std::mem::replace(&mut self.has_overflowed, true) {
-                    tracing::warn!(
-                        destination = ?self.destination,
-                        waiting = self.waiting,
-                        "too many messages wait for retries in this process; the others now wait behind them"
-                    );
-                }
-                break;
-            }
-            self.waiting += 1;
-            bytes += entry.message.size();
-        }
-        self.waiting > 0
+    /// Returns the number of messages that wait for a retry, and must not use up a listener's window.
+    pub(super) fn waiting(&self) -> usize {
+        if self.is_listener() && !self.retries.is_full() { self.retries.count() } else { 0 }
     }
 
-    /// Returns whether the last count has found more waiting messages than the limits allow.
-    pub(super) fn is_full_of_retries(&self) -> bool {
-        self.is_full
+    /// Returns whether a listener's retries have used up their memory, if that has changed since the last call.
+    pub(super) fn take_overflow_change(&mut self) -> Option<bool> {
+        let is_full = self.retries.is_full() && self.is_listener();
+        if is_full && !std::mem::replace(&mut self.has_overflowed, true) {
+            tracing::warn!(
+                destination = ?self.destination,
+                waiting = self.retries.count(),
+                "too many messages wait for retries in this process; the others now wait behind them"
+            );
+        }
+        (std::mem::replace(&mut self.is_full, is_full) != is_full).then_some(is_full)
     }
 
     fn is_non_blocking(&self) -> bool {
@@ -292,7 +284,7 @@ impl Subscription {
     /// many wait already.
     pub(super) fn is_blocked(&self) -> bool {
         if self.is_listener() {
-            return self.ready.len() > self.waiting;
+            return !self.ready.is_empty() || self.retries.is_full();
         }
         !self.is_non_blocking() && !self.ready.is_empty()
     }
@@ -313,6 +305,7 @@ impl Subscription {
         }
         self.delivered_up_to = number;
         self.in_progress += count;
+        self.prefetched = self.prefetched.saturating_sub(count);
         count
     }
 
@@ -321,14 +314,15 @@ impl Subscription {
     pub(super) fn extend_window(&mut self) -> Option<(MessageId, usize)> {
         let Flow::Window { prefetch, extension } = self.flow else { return None };
         let bound = extension.map_or(usize::MAX, |bound| usize::try_from(bound).unwrap_or(usize::MAX));
-        let missing = (self.in_progress.min(bound) + self.waiting).saturating_sub(self.extended);
+        let missing = (self.in_progress.min(bound) + self.waiting()).saturating_sub(self.extended);
         // Extend the window only by at least half the prefetch at a time, as ActiveMQ's client does.
         let is_due =
             missing > 0 && missing.saturating_mul(2) >= usize::try_from(prefetch).unwrap_or(usize::MAX);
         if !is_due {
             return None;
         }
-        let first_waiting = || Some(self.unacked.get(*self.ready.first()?)?.id.clone());
+        let first_waiting =
+            || Some(self.unacked.get(self.retries.first().or(self.ready.first().copied())?)?.id.clone());
         let last = self.last_in_progress().or_else(first_waiting)?;
         self.extended += missing;
         Some((last, missing))
@@ -502,6 +496,7 @@ impl Subscription {
     pub(super) fn close(&mut self) {
         self.is_closed = true;
         self.ready.clear();
+        self.retries = Retries::default();
         self.remove_numbers(self.delivered_up_to + 1, u64::MAX);
     }
 
@@ -551,6 +546,8 @@ impl Subscription {
             arrivals.push(*arrival);
             if number <= self.delivered_up_to {
                 self.in_progress = self.in_progress.saturating_sub(1);
+            } else {
+                self.prefetched = self.prefetched.saturating_sub(1);
             }
             true
         });
