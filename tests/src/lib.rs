@@ -21,6 +21,8 @@ pub mod log_capture;
 pub mod model;
 pub mod nats;
 pub mod network_namespace;
+#[cfg(unix)]
+pub mod pgbouncer;
 pub mod process;
 pub mod rabbitmq;
 pub mod random;

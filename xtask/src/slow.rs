@@ -28,6 +28,8 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "runs_with_a_fault_are_bounded_unless_all_are_asked_for",
     "service_with_sixty_steps_passes_with_faults",
     "test_that_a_fault_makes_hang_is_reported",
+    // A minute of faults in PostgreSQL.
+    "jobs_of_25_seconds_run_once_while_a_session_is_terminated_every_two_seconds",
     // Comparisons with ActiveMQ.
     "activemq_5_client_passes_its_part_of_the_suite_against_both_brokers",
     "activemq_passes_every_stomp_scenario",

@@ -295,7 +295,9 @@ impl ListenerContainer {
             _ => None,
         };
         let (outage, stuck) = match problem {
-            Some(ConsumerProblem::Down(reason)) => (Some(reason.to_string()), None),
+            Some(ConsumerProblem::Down(reason) | ConsumerProblem::Suspended(reason)) => {
+                (Some(reason.to_string()), None)
+            }
             Some(ConsumerProblem::Degraded(reason)) => (None, Some(reason.to_string())),
             None => (None, None),
         };

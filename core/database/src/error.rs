@@ -19,7 +19,7 @@ pub enum SqlError {
     #[error("this database URL {}", cargo_feature::required(.0))]
     FeatureDisabled(&'static str),
     /// The database is unreachable or rejected an operation.
-    #[error("cannot {operation} database `{database}`: {source}")]
+    #[error("cannot {operation} database `{database}`: {source}{}", pooler_advice(.source))]
     Database {
         /// The operation as it appears in the error message, such as `connect to`.
         operation: &'static str,
@@ -53,4 +53,22 @@ pub enum SqlError {
         /// The latest version that this program supports.
         supported: usize,
     },
+}
+
+/// Returns the end of a message that names the setting of a PostgreSQL pooler that has caused `error`, or else nothing.
+#[doc(hidden)]
+#[must_use]
+pub fn pooler_advice(error: &sqlx::Error) -> &'static str {
+    let Some(error) = error.as_database_error() else { return "" };
+    match error.code().as_deref() {
+        // A prepared statement exists already, or does not exist.
+        Some("42P05" | "26000") => {
+            "; a pooler in transaction mode must track prepared statements: set `max_prepared_statements = 200` in \
+             PgBouncer 1.21 or later, or use session mode"
+        }
+        Some("08P01") if error.message().contains("extra_float_digits") => {
+            "; set `ignore_startup_parameters = extra_float_digits` in PgBouncer"
+        }
+        _ => "",
+    }
 }

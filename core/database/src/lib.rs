@@ -13,7 +13,7 @@ pub use data_source::DataSource;
 pub use dialect::Dialect;
 #[doc(hidden)]
 pub use dialect::column;
-pub use error::SqlError;
+pub use error::{SqlError, pooler_advice};
 pub use namespace::DEFAULT_SCHEMA;
 #[doc(hidden)]
 pub use namespace::Namespace;

@@ -146,6 +146,7 @@ impl DeliverySink for Sink {
                 let buffers = self.buffers.read();
                 if let Some(buffer) = buffers.get(&subscription) {
                     buffer.state.lock().problem = problem;
+                    buffer.wake_all();
                 }
             }
             Event::SlowConsumer { destination, unacknowledged, .. } => {
@@ -189,6 +190,13 @@ struct BufferState {
     /// See [`Event::HealthChanged`].
     problem: Option<ConsumerProblem>,
     close_reason: Option<CloseReason>,
+}
+
+impl BufferState {
+    #[inline]
+    fn is_suspended(&self) -> bool {
+        matches!(self.problem, Some(ConsumerProblem::Suspended(_)))
+    }
 }
 
 /// The reason a buffer stopped accepting deliveries.
@@ -242,13 +250,16 @@ impl Buffer {
         was_empty && !state.queue.is_empty()
     }
 
-    /// Removes the next delivery. Returns `Ok(None)` if the buffer is empty, or if the next delivery is a
+    /// Removes the next delivery. Returns `Ok(None)` if the buffer is empty or suspended, or if the next delivery is a
     /// redelivery and `takes_redelivery` is not set. Returns `Err` if the buffer is closed.
     #[inline]
     pub(super) fn pop(&self, takes_redelivery: bool) -> Result<Option<Dispatch>, CloseReason> {
         let mut state = self.state.lock();
         if let Some(reason) = &state.close_reason {
             return Err(reason.clone());
+        }
+        if state.is_suspended() {
+            return Ok(None);
         }
         if !takes_redelivery && state.queue.front().is_some_and(|next| next.delivery_count > 1) {
             return Ok(None);
@@ -288,6 +299,10 @@ impl Buffer {
         let state = self.state.lock();
         // A failed consumer keeps its problem, because a worker may be too busy to learn of the failure.
         if matches!(state.close_reason, Some(CloseReason::Closed)) { None } else { state.problem.clone() }
+    }
+
+    pub(super) fn is_suspended(&self) -> bool {
+        self.state.lock().is_suspended()
     }
 
     pub(super) fn close_reason(&self) -> Option<CloseReason> {

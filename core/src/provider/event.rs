@@ -35,6 +35,8 @@ pub struct Dispatch {
 pub enum ConsumerProblem {
     /// The consumer cannot receive, for this reason.
     Down(Arc<str>),
+    /// The consumer is down, and its prefetched messages are withheld, because another consumer may have them by now.
+    Suspended(Arc<str>),
     /// Some messages are stuck, for this reason, and the others flow.
     Degraded(Arc<str>),
 }

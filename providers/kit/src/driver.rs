@@ -120,7 +120,8 @@ pub trait Link: Send + Sync + 'static {
     type Receiver: Receiver;
 
     /// Whether the broker applies all records of a [`Batch`] or none, including those of [`Self::encode_ack`]. Such a
-    /// link must report an unknown outcome as [`ProviderError::ConnectionLost`], by the batch's deadline. Default: `false`.
+    /// link applies the deadline to its [`Confirm`] itself. It must find out an unknown outcome, or else report it as
+    /// [`ProviderError::ConnectionLost`]. Default: `false`.
     const HAS_ATOMIC_COMMITS: bool = false;
 
     /// Encodes a message on the sender's task.

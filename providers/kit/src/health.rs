@@ -50,6 +50,7 @@ struct State {
     /// The error that ended the previous receiver. It stands until this one has been confirmed.
     refusal: Option<String>,
     blocked: Option<String>,
+    suspended: Option<String>,
     stuck: Option<String>,
     dead_letters: Option<ConsumerProblem>,
 }
@@ -92,6 +93,12 @@ impl Health {
     /// Sets or clears the reason why nothing can be received. The listener is down meanwhile.
     pub fn set_blocked(&self, reason: Option<String>) {
         self.update(|state| state.blocked = reason);
+    }
+
+    /// Sets or clears the reason why the broker may have given the receiver's messages to another. The listener is down
+    /// meanwhile, and starts none that it has prefetched. Running handlers continue.
+    pub fn set_suspended(&self, reason: Option<String>) {
+        self.update(|state| state.suspended = reason);
     }
 
     /// Sets or clears the reason why some messages cannot be received or settled. The listener is degraded meanwhile.
@@ -158,7 +165,10 @@ impl Health {
         // A reason that only changes its wording is not worth another line.
         match (&state.reported, &problem) {
             (None, Some(ConsumerProblem::Degraded(reason)))
-            | (None | Some(ConsumerProblem::Degraded(_)), Some(ConsumerProblem::Down(reason))) => {
+            | (
+                None | Some(ConsumerProblem::Degraded(_)),
+                Some(ConsumerProblem::Down(reason) | ConsumerProblem::Suspended(reason)),
+            ) => {
                 tracing::warn!(%destination, reason = &**reason, "a consumer is not healthy");
             }
             (_, None) => tracing::info!(%destination, "a consumer has recovered"),
@@ -171,6 +181,9 @@ impl Health {
     }
 
     fn problem(&self, state: &State) -> Option<ConsumerProblem> {
+        if let Some(reason) = &state.suspended {
+            return Some(ConsumerProblem::Suspended(self.cannot_receive(Some(reason)).into()));
+        }
         let outage = if let Some(reason) = state.blocked.as_deref().or(state.refusal.as_deref()) {
             Some(reason)
         } else if state.unconfirmed_ticks >= TICKS_UNTIL_DOWN || state.ticks_in_call >= TICKS_UNTIL_DOWN {

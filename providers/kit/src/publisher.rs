@@ -162,7 +162,7 @@ async fn run<L: Link>(
         }
         tokio::select! {
             biased;
-            started = &mut starting, if !starting.is_terminated() => in_flight.push_back(wait(&context, started)),
+            started = &mut starting, if !starting.is_terminated() => in_flight.push_back(wait::<L>(&context, started)),
             // Starting the waiting batches back to back lets the link put them into one request.
             Some(job) = jobs.recv() => queue.push(job),
             Some((waiter, result)) = in_flight.next() => queue.complete(waiter, result),
@@ -206,10 +206,12 @@ async fn publish<L: Link>(
     link.publish(batch).await
 }
 
-async fn wait(context: &Context, started: Started) -> (Waiter, Result<(), ProviderError>) {
-    let Started { confirm, deadline, waiter } = started;
-    let result = match timeout_at(deadline, confirm).await {
+async fn wait<L: Link>(context: &Context, started: Started) -> (Waiter, Result<(), ProviderError>) {
+    let Started { mut confirm, deadline, waiter } = started;
+    let result = match timeout_at(deadline, &mut confirm).await {
         Ok(result) => result,
+        // A timeout would claim that the transaction has been rolled back.
+        Err(_) if L::HAS_ATOMIC_COMMITS => confirm.await,
         Err(_) => Err(timed_out(context.broker, &waiter.destination)),
     };
     if let Err(error) = &result {

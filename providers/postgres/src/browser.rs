@@ -32,7 +32,7 @@ impl Snapshot {
         let list = "SELECT ARRAY (SELECT id FROM corriere.queue_contents($1) WHERE state <> 'scheduled' \
                     ORDER BY priority DESC, id)";
         let row =
-            instance.database.fetch_one(instance.database.statement(list).bind(queue.to_string())).await;
+            instance.fetch_one(&client, instance.database.statement(list).bind(queue.to_string())).await;
         let row = row.map_err(|failure| client.error(failure))?;
         let ids: Vec<i64> = row.try_get(0).map_err(|error| client.error(error))?;
         Ok(Self { instance, client, ids: ids.into() })
@@ -44,7 +44,7 @@ impl Snapshot {
             .statement("SELECT id, queue, failures, flags, headers, body FROM corriere.queue_read($1)")
             .bind(ids);
         let mut messages = Vec::new();
-        for row in database.fetch_all(statement).await? {
+        for row in self.instance.fetch_all(&self.client, statement).await? {
             let (failures, flags): (i32, i16) = (row.try_get("failures")?, row.try_get("flags")?);
             let delivery_count = failures.unsigned_abs().max((flags & IS_REDELIVERED != 0).into()) + 1;
             // A consumer dead-letters a damaged message.

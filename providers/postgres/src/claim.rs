@@ -28,7 +28,7 @@ impl Claim {
 
 /// The claims of one connection by message id, which is all that the application's transaction knows of a row.
 #[derive(Debug, Default)]
-pub(crate) struct Claims(Mutex<HashMap<MessageId, Vec<Arc<Claim>>>>);
+pub(crate) struct Claims(Mutex<HashMap<Option<MessageId>, Vec<Arc<Claim>>>>);
 
 impl Claims {
     pub(crate) fn add(
@@ -39,15 +39,31 @@ impl Claims {
         message: Option<MessageId>,
     ) -> Tag {
         let claim = Arc::new(Claim { id, consumer, is_deleted: AtomicBool::new(false) });
-        if let Some(message) = &message {
-            self.0.lock().entry(message.clone()).or_default().push(Arc::clone(&claim));
-        }
+        self.0.lock().entry(message.clone()).or_default().push(Arc::clone(&claim));
         Tag { claim, group, message, claims: Arc::clone(self) }
     }
 
     /// Returns the claim on a message. Returns `None` also if the connection has two copies, as two subscriptions can.
     pub(crate) fn find(&self, message: &MessageId) -> Option<Arc<Claim>> {
-        if let [claim] = self.0.lock().get(message)?.as_slice() { Some(Arc::clone(claim)) } else { None }
+        match self.0.lock().get(&Some(message.clone()))?.as_slice() {
+            [claim] => Some(Arc::clone(claim)),
+            _ => None,
+        }
+    }
+
+    /// Returns the rows of a consumer that the kit has.
+    pub(crate) fn ids_of(&self, consumer: i64) -> Vec<i64> {
+        self.0
+            .lock()
+            .values()
+            .flatten()
+            .filter(|claim| claim.consumer == consumer)
+            .map(|claim| claim.id)
+            .collect()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
     }
 }
 
@@ -62,7 +78,7 @@ pub(crate) struct Tag {
 
 impl Drop for Tag {
     fn drop(&mut self) {
-        let Some(message) = self.message.take() else { return };
+        let message = self.message.take();
         let mut claims = self.claims.0.lock();
         let mut copies = claims.remove(&message).unwrap_or_default();
         copies.retain(|claim| !Arc::ptr_eq(claim, &self.claim));

@@ -1,6 +1,7 @@
 //! One provider connection, as the database knows it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use corriere_core::provider::ProviderError;
 use corriere_provider_kit::Context;
@@ -14,10 +15,32 @@ pub(crate) struct Client {
     pub(crate) id: i64,
     pub(crate) context: Arc<Context>,
     pub(crate) claims: Arc<Claims>,
+    /// Whether it has had a consumer that waits for messages, as a listener does.
+    is_listening: AtomicBool,
+    last_request: AtomicI64,
 }
 
 impl Client {
-    /// Converts the failure of a statement. An outage also ends the connection.
+    pub(crate) fn new(id: i64, context: Arc<Context>) -> Self {
+        let (claims, is_listening, last_request) = Default::default();
+        Self { id, context, claims, is_listening, last_request }
+    }
+
+    /// Returns a number from 1 on, by which the database recognises a statement that is repeated.
+    pub(crate) fn next_request(&self) -> i64 {
+        self.last_request.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    pub(crate) fn mark_listening(&self) {
+        self.is_listening.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether ending the connection would cost it messages or a subscription, unlike that of a template.
+    pub(crate) fn waits_out_outages(&self) -> bool {
+        !self.context.is_closing() && (self.is_listening.load(Ordering::Relaxed) || !self.claims.is_empty())
+    }
+
+    /// Converts the failure of a statement that is not repeated. An outage also ends the connection.
     pub(crate) fn error(&self, failure: impl Into<Failure>) -> ProviderError {
         let failure = failure.into();
         let reason = failure.to_string();

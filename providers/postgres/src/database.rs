@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use corriere_core::provider::ConnectOptions;
 use parking_lot::Mutex;
-use sqlx::error::BoxDynError;
 use sqlx::postgres::{PgArguments, PgConnectOptions, PgRow};
 use sqlx::{Arguments, Connection, Encode, PgConnection, Postgres, SqlStr, Type};
-use tokio::sync::{Mutex as AsyncMutex, Semaphore};
-use tokio::time::{Instant, timeout};
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::failure::Failure;
 use crate::settings::Settings;
@@ -25,23 +24,29 @@ const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_UNTESTED_IDLE: Duration = Duration::from_secs(5);
 /// The time for that test, after which a new connection is opened.
 const TEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that a statement has left once its connection is likely to be dead.
+const STALE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_DEADLOCK_RETRIES: u32 = 3;
 
 /// A statement with its arguments.
 pub(crate) struct Statement {
     sql: SqlStr,
-    arguments: Result<PgArguments, BoxDynError>,
+    arguments: Result<PgArguments, String>,
 }
 
 impl Statement {
     pub(crate) fn bind<'q>(mut self, value: impl Encode<'q, Postgres> + Type<Postgres>) -> Self {
-        self.arguments = self.arguments.and_then(|mut arguments| arguments.add(value).map(|()| arguments));
+        if let Ok(arguments) = &mut self.arguments
+            && let Err(error) = arguments.add(value)
+        {
+            self.arguments = Err(error.to_string());
+        }
         self
     }
 
     /// Runs the statement in a transaction of its own, and returns when that has committed.
-    async fn run_on(self, connection: &mut PgConnection) -> Result<Vec<PgRow>, Failure> {
-        let arguments = self.arguments.map_err(sqlx::Error::Encode)?;
+    pub(crate) async fn run_on(&self, connection: &mut PgConnection) -> Result<Vec<PgRow>, Failure> {
+        let arguments = self.arguments.as_ref().map_err(|error| sqlx::Error::Encode(error.clone().into()))?;
         let mut retries = 0;
         loop {
             let query = sqlx::query_with(self.sql.clone(), arguments.clone());
@@ -60,14 +65,14 @@ pub(crate) struct Database {
     permits: Semaphore,
     /// The unused connections, each with the time of its last use. The most recent one is last.
     idle: Mutex<Vec<(PgConnection, Instant)>>,
-    /// The connection that renews the leases, so that they never wait for one.
-    reserved: AsyncMutex<Option<PgConnection>>,
+    /// Signals that the connections in use may lead to a server that is gone.
+    stale: Notify,
 }
 
 impl Database {
     pub(crate) fn new(settings: Arc<Settings>, login: ConnectOptions) -> Self {
         let permits = Semaphore::new(MAX_CONNECTIONS);
-        Self { settings, login, permits, idle: Mutex::default(), reserved: AsyncMutex::default() }
+        Self { settings, login, permits, idle: Mutex::default(), stale: Notify::new() }
     }
 
     pub(crate) fn is_for(&self, settings: &Arc<Settings>, login: &ConnectOptions) -> bool {
@@ -82,52 +87,57 @@ impl Database {
         Statement { sql: self.settings.sql(sql), arguments: Ok(PgArguments::default()) }
     }
 
-    pub(crate) async fn fetch_all(&self, statement: Statement) -> Result<Vec<PgRow>, Failure> {
+    /// Runs a statement once. If the failure ends the session, the statement may have committed, or may still do so.
+    pub(crate) async fn fetch_within(
+        &self,
+        limit: Duration,
+        statement: &Statement,
+    ) -> Result<Vec<PgRow>, Failure> {
         // The semaphore is never closed.
         let _permit = self.permits.acquire().await;
-        let result = within(STATEMENT_TIMEOUT, async {
+        let run = Box::pin(async {
             let mut connection = self.acquire().await?;
             let result = statement.run_on(&mut connection).await;
             if !result.as_ref().is_err_and(Failure::ends_session) {
                 self.release(connection);
             }
             result
-        })
-        .await;
+        });
+        let result = within(limit, self.unless_stale(run)).await;
         if result.as_ref().is_err_and(Failure::ends_session) {
             self.close_idle();
         }
         result
     }
 
+    pub(crate) async fn fetch_all(&self, statement: Statement) -> Result<Vec<PgRow>, Failure> {
+        self.fetch_within(STATEMENT_TIMEOUT, &statement).await
+    }
+
     pub(crate) async fn fetch_one(&self, statement: Statement) -> Result<PgRow, Failure> {
         only_row(self.fetch_all(statement).await?)
     }
 
-    /// Makes sure that [`Self::fetch_reserved`] has a connection. Call this before a lease begins, because a login can take
-    /// longer than a renewal may: SCRAM yields to every other task of a busy runtime hundreds of times.
-    pub(crate) async fn reserve(&self) -> Result<(), Failure> {
-        let mut reserved = self.reserved.lock().await;
-        if let Some(mut connection) = reserved.take()
-            && is_alive(&mut connection).await
-        {
-            *reserved = Some(connection);
-        } else {
-            *reserved = Some(self.acquire().await?);
-        }
-        Ok(())
+    /// Gives up on the existing connections, because a new one has answered where an old one has not.
+    pub(crate) fn mark_stale(&self) {
+        self.close_idle();
+        self.stale.notify_waiters();
     }
 
-    /// Runs a statement on the reserved connection, which is dropped unless the statement succeeds.
-    pub(crate) async fn fetch_reserved(&self, statement: Statement) -> Result<PgRow, Failure> {
-        let mut reserved = self.reserved.lock().await;
-        let mut connection = match reserved.take() {
-            Some(connection) => connection,
-            None => self.acquire().await?,
+    /// Runs `work`, but only briefly beyond the next [`Self::mark_stale`].
+    pub(crate) async fn unless_stale<T>(
+        &self,
+        work: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let stale = async {
+            self.stale.notified().await;
+            sleep(STALE_TIMEOUT).await;
         };
-        let rows = statement.run_on(&mut connection).await?;
-        *reserved = Some(connection);
-        only_row(rows)
+        tokio::select! {
+            biased;
+            result = work => result,
+            () = stale => Err(Failure::Timeout(STALE_TIMEOUT)),
+        }
     }
 
     async fn acquire(&self) -> Result<PgConnection, Failure> {
@@ -140,7 +150,7 @@ impl Database {
     }
 
     /// Keeps a healthy connection for the next statement.
-    pub(crate) fn release(&self, connection: PgConnection) {
+    fn release(&self, connection: PgConnection) {
         let mut idle = self.idle.lock();
         if idle.len() < MAX_CONNECTIONS {
             idle.push((connection, Instant::now()));
@@ -170,7 +180,8 @@ impl Database {
 
     /// Returns the options for one connection attempt.
     pub(crate) async fn options(&self) -> Result<PgConnectOptions, Failure> {
-        let mut options = self.settings.options.clone();
+        // A pooler may refuse this parameter, and the queues have no floats.
+        let mut options = self.settings.options.clone().extra_float_digits(None);
         if let Some(user) = &self.login.user {
             options = options.username(user);
         }
@@ -195,7 +206,7 @@ async fn connect_if_read_committed(options: &PgConnectOptions) -> Result<Option<
     Ok((isolation == "read committed").then_some(connection))
 }
 
-fn only_row(mut rows: Vec<PgRow>) -> Result<PgRow, Failure> {
+pub(crate) fn only_row(mut rows: Vec<PgRow>) -> Result<PgRow, Failure> {
     rows.pop().ok_or(Failure::Sql(sqlx::Error::RowNotFound))
 }
 

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use corriere_core::provider::ProviderError;
+use corriere_database::pooler_advice;
 use thiserror::Error;
 
 /// The broker's name in errors and logs.
@@ -16,7 +17,7 @@ const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 #[derive(Debug, Error)]
 pub(crate) enum Failure {
-    #[error(transparent)]
+    #[error("{}{}", .0, pooler_advice(.0))]
     Sql(#[from] sqlx::Error),
     #[error("the database did not answer within {0:?}")]
     Timeout(Duration),
@@ -40,15 +41,26 @@ impl Failure {
 
     /// Returns whether the session is of no further use, and the outcome of the statement unknown.
     pub(crate) fn ends_session(&self) -> bool {
-        // The classes are those of connections, logins, missing databases and schemas, and shutdowns. 53300 is "too
-        // many connections".
-        self.code().is_none() || self.has_code(&["08", "28", "3D", "3F", "57P", "53300", READ_ONLY])
+        match self {
+            Self::Sql(sqlx::Error::Encode(_)) => false,
+            // The classes are those of connections, logins, missing databases, shutdowns and prepared statements. 53300
+            // is "too many connections".
+            Self::Sql(sqlx::Error::Database(_)) => {
+                self.has_code(&["08", "28", "3D", "57P", "26", "42P05", "53300", READ_ONLY])
+            }
+            _ => true,
+        }
     }
 
-    /// Returns whether the client must connect again. No message is at fault.
+    /// Returns whether the database has confirmed that the client no longer has its messages.
+    pub(crate) fn ends_lease(&self) -> bool {
+        // The other codes mean that the schema, a table or a function has been dropped.
+        self.has_code(&[LEASE_ENDED, "3F", "42P01", "42883"])
+    }
+
+    /// Returns whether a client that does not repeat the statement must connect again. No message is at fault.
     pub(crate) fn is_outage(&self) -> bool {
-        // The other two codes mean that a table or a function has been dropped.
-        self.ends_session() || self.has_code(&[LEASE_ENDED, "42P01", "42883"])
+        self.ends_session() || self.ends_lease()
     }
 
     /// Returns whether the statement was rolled back to resolve a deadlock.

@@ -9,6 +9,7 @@
 //! - A `link` is one provider connection. It is a row with a lease, not a database connection.
 //! - Its `writer` commits sends in groups, and each `receiver` settles and claims in one round trip.
 //! - The links of a process share an `instance`, which has the database connections, renews the leases and polls.
+//! - A lost socket ends no link. Its statements are repeated, and `lease` has the rules for the time in between.
 //! - [`Queues`] lets the application send and acknowledge in its own transactions.
 
 mod browser;
@@ -17,6 +18,7 @@ mod client;
 mod database;
 mod failure;
 mod instance;
+mod lease;
 mod link;
 mod migrations;
 mod queues;

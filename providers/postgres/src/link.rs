@@ -37,7 +37,7 @@ impl PostgresLink {
     }
 
     async fn fetch_one(&self, statement: Statement) -> Result<PgRow, ProviderError> {
-        self.instance.database.fetch_one(statement).await.map_err(|failure| self.client.error(failure))
+        self.instance.fetch_one(&self.client, statement).await.map_err(|failure| self.client.error(failure))
     }
 
     fn column<'r, T>(&self, row: &'r PgRow, index: usize) -> Result<T, ProviderError>
@@ -96,8 +96,9 @@ impl Link for PostgresLink {
         let Subscription { destination, kind, selector, no_local, .. } = subscription;
         let selector = selector.as_ref().map_or("", |selector| selector.as_str());
         let statement = self
-            .statement("SELECT * FROM corriere.queue_open_consumer($1, $2, $3, $4, $5, $6, $7, $8)")
+            .statement("SELECT * FROM corriere.queue_open_consumer($1, $2, $3, $4, $5, $6, $7, $8, $9)")
             .bind(self.client.id)
+            .bind(self.client.next_request())
             .bind(destination.to_string())
             .bind(destination.is_topic().then(|| self.subscription_name(kind)))
             .bind(destination.is_wildcard().then(|| pattern(destination)))
@@ -158,7 +159,7 @@ impl Link for PostgresLink {
     async fn close(&self) {
         // The process may exit next.
         self.instance.flush_announcements().await;
-        if let Err(failure) = self.instance.close_client(self.client.id).await {
+        if let Err(failure) = self.instance.close_client(&self.client).await {
             tracing::debug!(%failure, "cannot close a connection; its lease will lapse");
         }
     }

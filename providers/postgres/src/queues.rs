@@ -165,6 +165,31 @@ impl Queues {
         Ok(())
     }
 
+    /// Marks a transaction as the one that handles `deliveries`, so that their next consumer ends it instead of waiting
+    /// for its locks. Call it before the transaction takes any. It writes nothing.
+    ///
+    /// # Errors
+    /// Returns [`QueueError::LeaseLost`], or fails if the statement fails.
+    pub async fn enlist(
+        &self,
+        mut connection: Connection<'_>,
+        deliveries: &[Delivery],
+    ) -> Result<(), QueueError> {
+        // One lock for each message of a batch could fill the server's lock table.
+        let Some(first) = deliveries.first() else { return Ok(()) };
+        let client =
+            self.instance().client_of(first.session().connection().id()).ok_or(QueueError::LeaseLost)?;
+        let claim = first.headers().message_id.as_ref().and_then(|id| client.claims.find(id));
+        let (id, consumer) = claim.map_or((0, 0), |claim| (claim.id, claim.consumer));
+        let sql = self.0.settings.sql("SELECT corriere.queue_enlist($1, nullif($2, 0), $3)");
+        let (is_held,) = fetch_one!(&mut connection, (bool,), sql, [client.id, id, consumer])?;
+        if !is_held {
+            client.context.fail("its lease on a message has ended");
+            return Err(QueueError::LeaseLost);
+        }
+        Ok(())
+    }
+
     /// Deletes the messages of `deliveries`, provided that this process still has their lease. Call it just before the
     /// commit, because nobody can take the messages over while their rows are locked.
     ///

@@ -2,7 +2,11 @@
 //!
 //! The receiver collects what the kit tells it. In `adjust`, one *exchange* stores all of that and claims more messages.
 //! The handlers work on their prefetched messages meanwhile, so batches grow with the load and no timer delays them.
+//!
+//! An exchange whose answer is lost may have claimed messages, or may still do so. A *recovery* undoes and prevents that,
+//! and then the exchange is repeated.
 
+use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::mem::{replace, take};
 use std::sync::Arc;
@@ -20,8 +24,9 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::claim::Tag;
 use crate::client::Client;
+use crate::database::only_row;
 use crate::failure::Failure;
-use crate::instance::{Instance, Watch};
+use crate::instance::{Instance, Retries, Watch};
 use crate::record::{
     HAS_FAILED_CONVERSION, IS_REDELIVERED, IS_RUNNING, WAS_IN_CRASH, decode, duration, error_text, millis,
     report_discarded,
@@ -30,6 +35,8 @@ use crate::record::{
 const MAX_CLAIM_MESSAGES: usize = 1_000;
 /// The limit for one group in a claim if there are several workers, because only one of them can work on it.
 const MAX_GROUP_MESSAGES: usize = 32;
+/// The most messages that a claim reads beyond those that it wants.
+const MAX_LOOKAHEAD_MESSAGES: i32 = 2_000;
 /// If an exchange deletes and claims this many messages each, two server processes share the work.
 const MIN_PARALLEL_MESSAGES: usize = 100;
 /// The time until a delay is looked at again that is over, but whose row another transaction has locked.
@@ -43,6 +50,8 @@ pub(crate) struct PostgresReceiver {
     watch: Arc<Watch>,
     /// The row in `queue_consumers`.
     consumer: i64,
+    /// The number of recoveries. The database refuses an exchange from before the latest.
+    epoch: i64,
     is_exclusive: bool,
     pending: Pending,
     /// The groups of which the last exchange has not wanted all messages.
@@ -51,6 +60,12 @@ pub(crate) struct PostgresReceiver {
     floor_id: i64,
     /// Whether the receiver has met a group, and therefore takes turns with the queue's other receivers.
     has_groups: bool,
+    /// How far a claim reads beyond the messages that it wants. It follows the number that had to be parked lately.
+    lookahead: i32,
+    /// Whether the next claim serves the groups in turn, before the oldest messages. With a backlog, every other one does.
+    is_rotation_due: bool,
+    /// The group that has had the latest turn.
+    rotation: i64,
     /// Whether a claim may find a message.
     has_more: bool,
     /// The end of the queue's next delay.
@@ -70,6 +85,13 @@ struct Pending {
     freed_groups: HashSet<i64>,
 }
 
+impl Pending {
+    /// Returns whether a second statement deletes the consumed messages.
+    fn deletes_aside(&self, demand: &Demand) -> bool {
+        self.consumed.len().min(demand.messages) >= MIN_PARALLEL_MESSAGES
+    }
+}
+
 /// The new state of a row.
 struct Change {
     state: &'static str,
@@ -85,14 +107,17 @@ struct Demand {
     messages: usize,
     per_group: usize,
     busy_groups: HashSet<i64>,
+    /// Whether there are several workers, so that different groups have no mutual order.
+    may_rotate: bool,
 }
 
 impl Demand {
     fn of(window: &Window<Tag>) -> Self {
         let messages = window.room().min(MAX_CLAIM_MESSAGES);
-        let limit = if window.has_competing_consumers() { MAX_GROUP_MESSAGES } else { MAX_CLAIM_MESSAGES };
+        let may_rotate = window.has_competing_consumers();
+        let limit = if may_rotate { MAX_GROUP_MESSAGES } else { MAX_CLAIM_MESSAGES };
         let busy_groups = window.busy_keys().map(u64::cast_signed).collect();
-        Self { messages, per_group: window.room_for_key().min(limit), busy_groups }
+        Self { messages, per_group: window.room_for_key().min(limit), busy_groups, may_rotate }
     }
 }
 
@@ -104,18 +129,22 @@ impl PostgresReceiver {
         queue: String,
         subscription: &Subscription,
     ) -> Self {
-        let watch = Arc::new(Watch::new(subscription.destination.clone(), queue, subscription.lag.clone()));
+        let watch = Arc::new(Watch::new(subscription, queue));
         instance.add_watch(&watch);
         Self {
             instance,
             client,
             watch,
             consumer,
+            epoch: 0,
             is_exclusive: subscription.is_exclusive,
             pending: Pending::default(),
             busy_groups: HashSet::new(),
             floor_id: 0,
             has_groups: false,
+            lookahead: 0,
+            is_rotation_due: false,
+            rotation: i64::MIN,
             has_more: true,
             next_due: None,
             largest_room: 0,
@@ -155,7 +184,7 @@ impl PostgresReceiver {
     }
 
     fn can_claim(&self, window: &Window<Tag>) -> bool {
-        window.has_demand() && (self.has_more || self.has_freed_group(window))
+        window.has_demand() && !self.watch.is_suspended() && (self.has_more || self.has_freed_group(window))
     }
 
     fn has_pending(&self) -> bool {
@@ -188,29 +217,69 @@ impl PostgresReceiver {
     }
 
     /// Stores what is pending, and returns the claimed rows.
-    async fn exchange(&mut self, demand: Demand) -> Result<PgRow, Failure> {
-        let Pending { mut consumed, changes, mut freed_groups } = take(&mut self.pending);
-        let mut deleted_aside = Vec::new();
-        if consumed.len().min(demand.messages) >= MIN_PARALLEL_MESSAGES {
-            deleted_aside = take(&mut consumed);
+    async fn exchange(&mut self, mut demand: Demand) -> Result<PgRow, Failure> {
+        let mut pending = take(&mut self.pending);
+        if pending.deletes_aside(&demand) {
             // Until that deletion commits, another receiver may park more of these groups.
-            self.pending.freed_groups.clone_from(&freed_groups);
+            self.pending.freed_groups.clone_from(&pending.freed_groups);
         }
         // A busy group would only be parked again. It continues as soon as it is no longer busy.
-        freed_groups.extend(replace(&mut self.busy_groups, demand.busy_groups));
-        freed_groups.retain(|group| !self.busy_groups.contains(group));
+        pending.freed_groups.extend(replace(&mut self.busy_groups, take(&mut demand.busy_groups)));
+        pending.freed_groups.retain(|group| !self.busy_groups.contains(group));
+        let mut retries = Retries::new();
+        loop {
+            let failure = match self.try_exchange(&pending, &demand, retries.timeout).await {
+                Ok(row) => return Ok(row),
+                Err(failure) => failure,
+            };
+            self.watch.health.doubt(failure.to_string());
+            self.watch.request_recovery();
+            retries.pause(&self.instance, &self.client, failure).await?;
+        }
+    }
+
+    async fn recover(&mut self, pending: &Pending, timeout: Duration) -> Result<(), Failure> {
+        self.epoch += 1;
+        self.floor_id = 0;
+        let database = &self.instance.database;
+        let statement = database
+            .statement("SELECT corriere.queue_recover($1, $2, $3, $4, $5)")
+            .bind(&self.watch.queue)
+            .bind(self.consumer)
+            .bind(self.epoch)
+            .bind(self.client.claims.ids_of(self.consumer))
+            .bind(Vec::from_iter(pending.consumed.iter().chain(pending.changes.keys()).copied()));
+        database.fetch_within(timeout, &statement).await?;
+        self.watch.health.confirm();
+        Ok(())
+    }
+
+    async fn try_exchange(
+        &mut self,
+        pending: &Pending,
+        demand: &Demand,
+        timeout: Duration,
+    ) -> Result<PgRow, Failure> {
+        if self.watch.take_recovery() {
+            self.recover(pending, timeout).await?;
+        }
+        let (consumed, deleted_aside): (&[i64], &[i64]) =
+            if pending.deletes_aside(demand) { (&[], &pending.consumed) } else { (&pending.consumed, &[]) };
+        let rotates = self.is_rotation_due && demand.may_rotate;
         let now = Instant::now();
-        let (ids, changes): (Vec<i64>, Vec<Change>) = changes.into_iter().unzip();
-        let delay = |change: &Change| change.retry_at.map(|due| millis(due.saturating_duration_since(now)));
+        let (ids, changes): (Vec<i64>, Vec<&Change>) = pending.changes.iter().unzip();
+        let delay = |change: &&Change| change.retry_at.map(|due| millis(due.saturating_duration_since(now)));
         // Read before the claim, which therefore sees every message up to this id.
         let final_id = self.instance.final_id();
         let database = &self.instance.database;
         let statement = database
             .statement(
-                "CALL corriere.queue_exchange($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15)",
+                "CALL corriere.queue_exchange($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, \
+                 $11, $12, $13, $14, $15, $16, $17, $18)",
             )
             .bind(&self.watch.queue)
             .bind(self.consumer)
+            .bind(self.epoch)
             .bind(consumed)
             .bind(ids)
             .bind(Vec::from_iter(changes.iter().map(|change| change.state)))
@@ -219,19 +288,30 @@ impl PostgresReceiver {
             ))
             .bind(Vec::from_iter(changes.iter().map(|change| change.flags)))
             .bind(Vec::from_iter(changes.iter().map(delay)))
-.bind(Vec::from_iter(changes.iter().map(|change| change.error.as_deref())))
-            .bind(Vec::from_iter(freed_groups))
+            .bind(Vec::from_iter(changes.iter().map(|change| change.error.as_deref())))
+            .bind(Vec::from_iter(pending.freed_groups.iter().copied()))
             .bind(Vec::from_iter(self.busy_groups.iter().copied()))
             .bind(demand.messages as i32)
             .bind(demand.per_group.max(1) as i32)
+            .bind(self.lookahead)
+            .bind(rotates.then_some(self.rotation))
             .bind(self.floor_id.min(self.watch.take_lowest_id()))
             .bind(self.has_groups);
-        let (row, ()) =
-            tokio::try_join!(database.fetch_one(statement), Box::pin(self.delete(deleted_aside)))?;
+        let (rows, ()) = tokio::try_join!(
+            database.fetch_within(timeout, &statement),
+            self.delete(deleted_aside, timeout)
+        )?;
+        let row = only_row(rows)?;
 
         self.floor_id = row.try_get::<Option<i64>, _>("floor_id")?.unwrap_or(i64::MAX).min(final_id + 1);
         self.has_groups = row.try_get("has_groups")?;
         self.has_more = row.try_get("has_more")?;
+        if demand.messages > 0 {
+            let parked: i32 = row.try_get("parked")?;
+            self.lookahead = (self.lookahead / 2 + 2 * parked).min(MAX_LOOKAHEAD_MESSAGES);
+            self.rotation = row.try_get::<Option<i64>, _>("rotation")?.unwrap_or(self.rotation);
+            self.is_rotation_due = self.has_groups && self.has_more && !rotates;
+        }
         let next_delay: Option<i64> = row.try_get("next_delay_ms")?;
         self.next_due = next_delay
             .map(|delay| Instant::now() + if delay > 0 { duration(delay) } else { OVERDUE_INTERVAL });
@@ -239,14 +319,14 @@ impl PostgresReceiver {
         Ok(row)
     }
 
-    async fn delete(&self, consumed: Vec<i64>) -> Result<(), Failure> {
+    async fn delete(&self, consumed: &[i64], timeout: Duration) -> Result<(), Failure> {
         if consumed.is_empty() {
             return Ok(());
         }
         let database = &self.instance.database;
         let statement =
             database.statement("SELECT corriere.queue_settle($1, $2, '{}', '{}', '{}', '{}', '{}', '{}')");
-        database.fetch_one(statement.bind(self.consumer).bind(consumed)).await.map(drop)
+        database.fetch_within(timeout, &statement.bind(self.consumer).bind(consumed)).await.map(drop)
     }
 
     /// Returns the group of each message.
@@ -260,8 +340,11 @@ impl PostgresReceiver {
         let flags: Vec<i16> = row.try_get("flag_sets")?;
         let delays: Vec<Option<i64>> = row.try_get("delays_ms")?;
         let bodies: Vec<Vec<u8>> = row.try_get("bodies")?;
+        let priorities: Vec<i16> = row.try_get("priorities")?;
         let headers: Vec<String> = row.try_get("header_sets")?;
-        for (index, (headers, body)) in headers.into_iter().zip(bodies).enumerate() {
+        let mut contents = Vec::from_iter(headers.into_iter().zip(bodies).enumerate());
+        contents.sort_by_key(|(index, _)| (Reverse(priorities[*index]), ids[*index]));
+        for (index, (headers, body)) in contents {
             let stored = Stored { headers, body: Bytes::from(body) };
             let decoded = decode(&stored);
             let is_damaged = decoded.is_none();
@@ -293,7 +376,7 @@ impl PostgresReceiver {
         let database = &self.instance.database;
         let statement =
             database.statement("SELECT corriere.queue_end_consumer($1, 'closed')").bind(self.consumer);
-        let discarded = database.fetch_one(statement).await?.try_get(0)?;
+        let discarded = self.instance.fetch_one(&self.client, statement).await?.try_get(0)?;
         report_discarded(DiscardReason::SubscriberClosed, &self.watch.destination, discarded);
         if has_returns {
             self.instance.announce_returns();
@@ -375,9 +458,13 @@ impl Receiver for PostgresReceiver {
     }
 
     async fn adjust(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        let destination = &self.watch.destination;
+        if !destination.is_temporary() && (destination.is_topic() || window.prefetch() > 0) {
+            self.client.mark_listening();
+        }
         let is_due = self.next_due.take_if(|due| *due <= Instant::now()).is_some();
         self.has_more |= self.watch.take_wakeup() || is_due;
-        if !self.has_pending() && !self.should_claim(window) {
+        if !self.has_pending() && !self.watch.needs_recovery() && !self.should_claim(window) {
             return Ok(());
         }
         let has_returns = self.pending.changes.values().any(|change| change.state == "ready");

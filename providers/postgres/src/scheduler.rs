@@ -4,20 +4,24 @@ use corriere_core::schedule::{NEXT_TIME, SchedulerAction, SchedulerRequest};
 use corriere_core::{Destination, DiscardReason, Message, Value};
 use sqlx::Row;
 
-use crate::database::{Database, Statement};
+use crate::client::Client;
+use crate::database::Statement;
 use crate::failure::Failure;
+use crate::instance::Instance;
 use crate::record::{report_discarded, set_job_id, stored};
 
 /// Returns the messages that `request` selects, addressed to `reply_to`.
 pub(crate) async fn list(
-    database: &Database,
+    instance: &Instance,
+    client: &Client,
     request: &SchedulerRequest,
     reply_to: &Destination,
 ) -> Result<Vec<Message>, Failure> {
-    let statement =
-        database.statement("SELECT due_ms, headers, body FROM corriere.queue_scheduled($1, $2, $3, $4)");
+    let statement = instance
+        .database
+        .statement("SELECT due_ms, headers, body FROM corriere.queue_scheduled($1, $2, $3, $4)");
     let mut messages = Vec::new();
-    for row in database.fetch_all(bind_selection(statement, request)).await? {
+    for row in instance.fetch_all(client, bind_selection(statement, request)).await? {
         let Some(mut message) = stored(&row)?.decode() else { continue };
         set_job_id(&mut message);
         message.properties_mut_unchecked().set_unchecked(NEXT_TIME, Value::Long(row.try_get("due_ms")?));
@@ -30,9 +34,13 @@ pub(crate) async fn list(
 }
 
 /// Returns whether `request` has cancelled any message.
-pub(crate) async fn cancel(database: &Database, request: &SchedulerRequest) -> Result<bool, Failure> {
-    let statement = database.statement("SELECT corriere.queue_cancel($1, $2, $3, $4)");
-    let count: i64 = database.fetch_one(bind_selection(statement, request)).await?.try_get(0)?;
+pub(crate) async fn cancel(
+    instance: &Instance,
+    client: &Client,
+    request: &SchedulerRequest,
+) -> Result<bool, Failure> {
+    let statement = instance.database.statement("SELECT corriere.queue_cancel($1, $2, $3, $4)");
+    let count: i64 = instance.fetch_one(client, bind_selection(statement, request)).await?.try_get(0)?;
     let from =
         request.destination.as_ref().map_or_else(|| "all destinations".to_owned(), ToString::to_string);
     report_discarded(DiscardReason::Purged, from, count);

@@ -10,10 +10,11 @@ use parking_lot::Mutex;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{AssertSqlSafe, ConnectOptions, SqlSafeStr, SqlStr};
 
+use crate::lease::renewal_interval;
+
 pub(crate) const SCHEMES: [&str; 2] = ["postgres", "postgresql"];
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(10);
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The parsed addresses. A factory opens its provider for each consumer, and parsing reads the password file of `libpq`.
 static PARSED: Mutex<Vec<(String, Arc<Settings>)>> = Mutex::new(Vec::new());
@@ -89,7 +90,7 @@ impl Settings {
 
     /// Returns the time between two renewals of the lease, and between two polls.
     pub(crate) fn poll_interval(&self) -> Duration {
-        (self.lease / 5).min(MAX_POLL_INTERVAL)
+        renewal_interval(self.lease)
     }
 
     pub(crate) fn namespace(&self) -> &Namespace {

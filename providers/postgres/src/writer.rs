@@ -3,6 +3,7 @@
 use std::slice;
 use std::sync::Arc;
 
+use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{SchedulerAction, SchedulerRequest};
 use corriere_provider_kit::{Batch, Confirm};
@@ -12,8 +13,9 @@ use tokio::time::timeout_at;
 
 use crate::claim::Claim;
 use crate::client::Client;
+use crate::database::only_row;
 use crate::failure::{Failure, rejected};
-use crate::instance::Instance;
+use crate::instance::{Instance, Retries};
 use crate::record::{Outgoing, report};
 use crate::scheduler;
 
@@ -54,7 +56,9 @@ pub(crate) struct Writer {
 impl Writer {
     pub(crate) fn start(instance: Arc<Instance>, client: Arc<Client>) -> Self {
         let (jobs, receiver) = mpsc::unbounded_channel();
-        client.context.spawn(Task { instance, client: Arc::clone(&client) }.run(receiver));
+        client
+            .context
+            .spawn(Task { instance, client: Arc::clone(&client), spent_receipt: None }.run(receiver));
         Self { client, jobs }
     }
 
@@ -79,21 +83,27 @@ impl Writer {
             )));
         }
         let is_atomic = is_transaction || !changes.acks.is_empty();
-        let (result, receiver) = oneshot::channel();
+        let destination = changes.sends.first().map(|message| message.destination.clone());
+        let (result, mut receiver) = oneshot::channel();
         self.jobs
             .send(Job { changes, requests, is_transaction, result })
             .map_err(|_| ProviderError::ConnectionLost)?;
-        let confirm = async { receiver.await.unwrap_or(Err(ProviderError::ConnectionLost)) };
-        if !is_atomic {
-            return Ok(Box::pin(confirm));
-        }
-        // Any other error would claim that the transaction has been rolled back.
         let client = Arc::clone(&self.client);
         Ok(Box::pin(async move {
-            timeout_at(deadline, confirm).await.unwrap_or_else(|_| {
-                client.context.fail("the database did not confirm a commit within the send timeout");
-                Err(ProviderError::ConnectionLost)
-            })
+            let result = match timeout_at(deadline, &mut receiver).await {
+                Ok(result) => result,
+                Err(_) if !is_atomic => {
+                    let reason = "PostgreSQL did not confirm the message within the send timeout, but may still deliver it";
+                    return Err(exhausted(destination.as_ref(), reason.to_owned()));
+                }
+                Err(_) if client.waits_out_outages() => receiver.await,
+                // Any other error would claim that the transaction has been rolled back.
+                Err(_) => {
+                    client.context.fail("the database did not confirm a commit within the send timeout");
+                    return Err(ProviderError::ConnectionLost);
+                }
+            };
+            result.unwrap_or(Err(ProviderError::ConnectionLost))
         }))
     }
 }
@@ -101,10 +111,12 @@ impl Writer {
 struct Task {
     instance: Arc<Instance>,
     client: Arc<Client>,
+    /// The receipt of the previous commit, which the next one deletes, unless an attempt may still be on its way.
+    spent_receipt: Option<i64>,
 }
 
 impl Task {
-    async fn run(self, mut jobs: mpsc::UnboundedReceiver<Job>) {
+    async fn run(mut self, mut jobs: mpsc::UnboundedReceiver<Job>) {
         while let Some(first) = jobs.recv().await {
             let group = take_group(first, &mut jobs);
             let changes: Vec<_> = group.iter().map(|job| &job.changes).collect();
@@ -133,15 +145,21 @@ impl Task {
     }
 
     /// Returns the outcome of each send.
-    async fn commit(&self, group: &[&Changes]) -> Result<Vec<String>, Failure> {
+    async fn commit(&mut self, group: &[&Changes]) -> Result<Vec<String>, Failure> {
         let acks: Vec<&Claim> = group.iter().flat_map(|changes| &changes.acks).map(Arc::as_ref).collect();
         let sends: Vec<&Outgoing> = group.iter().flat_map(|changes| &changes.sends).collect();
         if acks.is_empty() && sends.is_empty() {
             return Ok(Vec::new());
         }
-        let database = &self.instance.database;
+        let (database, receipt) = (&self.instance.database, self.client.next_request());
         let statement = database
-            .statement("SELECT corriere.queue_commit($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)")
+            .statement(
+                "SELECT CASE WHEN corriere.queue_add_receipt($1, $2, $3) \
+                 THEN corriere.queue_commit($4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14) END",
+            )
+            .bind(self.client.id)
+            .bind(receipt)
+            .bind(self.spent_receipt)
             .bind(column(&acks, |claim| claim.id))
             .bind(column(&acks, |claim| claim.consumer))
             .bind(column(&sends, |message| message.destination.to_string()))
@@ -153,7 +171,12 @@ impl Task {
             .bind(column(&sends, |message| message.placement.duplicate_id.as_slice()))
             .bind(column(&sends, |message| message.placement.delay_ms))
             .bind(column(&sends, |message| message.job_id.as_str()));
-        let outcomes = database.fetch_one(statement).await?.try_get(0)?;
+        let mut retries = Retries::new();
+        let row = only_row(retries.fetch_all(&self.instance, &self.client, &statement).await?)?;
+        self.spent_receipt = if retries.has_failed() { None } else { Some(receipt) };
+        // If an earlier attempt has committed, the outcomes were lost with its answer.
+        let outcomes =
+            row.try_get::<Option<_>, _>(0)?.unwrap_or_else(|| vec!["stored".to_owned(); sends.len()]);
         for claim in acks {
             claim.mark_deleted();
         }
@@ -165,20 +188,11 @@ impl Task {
         Ok(outcomes)
     }
 
-    async fn finish(&self, job: Job, outcomes: Result<Vec<String>, Failure>) {
+    async fn finish(&mut self, job: Job, outcomes: Result<Vec<String>, Failure>) {
         let result = match outcomes {
             Ok(outcomes) => self.complete(&job, outcomes).await,
             Err(failure) if failure.is_back_pressure() && !failure.is_outage() => {
-                Err(ProviderError::ResourceExhausted {
-                    message_id: "a message".to_owned(),
-                    destination: job
-                        .changes
-                        .sends
-                        .first()
-                        .map(|it| it.destination.to_string())
-                        .unwrap_or_default(),
-                    reason: failure.to_string(),
-                })
+                Err(exhausted(job.changes.sends.first().map(|it| &it.destination), failure.to_string()))
             }
             Err(failure) => Err(self.client.error(failure)),
         };
@@ -187,7 +201,7 @@ impl Task {
     }
 
     /// Reports the outcomes of a committed batch, and executes its requests.
-    async fn complete(&self, job: &Job, outcomes: Vec<String>) -> Result<(), ProviderError> {
+    async fn complete(&mut self, job: &Job, outcomes: Vec<String>) -> Result<(), ProviderError> {
         for (message, outcome) in job.changes.sends.iter().zip(outcomes) {
             let result = report(&message.destination, &outcome);
             if !job.is_transaction {
@@ -205,20 +219,23 @@ impl Task {
     }
 
     /// Returns `false` if the request names a message that is not scheduled.
-    async fn execute(&self, request: &SchedulerRequest) -> Result<bool, Failure> {
-        let database = &self.instance.database;
+    async fn execute(&mut self, request: &SchedulerRequest) -> Result<bool, Failure> {
         let SchedulerAction::Browse(reply_to) = &request.action else {
-            return Ok(
-                scheduler::cancel(database, request).await? || request.action == SchedulerAction::RemoveAll
-            );
+            return Ok(scheduler::cancel(&self.instance, &self.client, request).await?
+                || request.action == SchedulerAction::RemoveAll);
         };
-        let messages = scheduler::list(database, request, reply_to).await?;
+        let messages = scheduler::list(&self.instance, &self.client, request, reply_to).await?;
         for page in messages.chunks(MAX_GROUP_MESSAGES) {
             let sends = page.iter().map(|message| Outgoing::listing(reply_to, message)).collect();
             self.commit(&[&Changes { sends, ..Changes::default() }]).await?;
         }
         Ok(true)
     }
+}
+
+fn exhausted(destination: Option<&Destination>, reason: String) -> ProviderError {
+    let destination = destination.map(ToString::to_string).unwrap_or_default();
+    ProviderError::ResourceExhausted { message_id: "a message".to_owned(), destination, reason }
 }
 
 /// Returns `first` and the waiting jobs that can commit with it.

@@ -70,6 +70,28 @@ async fn slow_group_does_not_keep_the_other_workers_from_the_messages_behind_it(
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn busy_groups_leave_a_turn_to_a_later_one_and_keep_their_order() {
+    let peer = Schema("turns").process("");
+    let busy = (0..1_450).map(|number| format!("{} {number:04}", number % 8));
+    send(&peer, busy.chain(["ninth 1".to_owned()])).await;
+    let session = peer.session(AcknowledgeMode::Individual).await;
+    let mut workers = Vec::new();
+    for _ in 0..4 {
+        workers.push(session.create_consumer_with_prefetch(&jobs(), 1).await.unwrap());
+    }
+    let mut seen = Vec::new();
+    for worker in workers.iter().cycle().take(100) {
+        let Some(delivery) = worker.receive_no_wait().await.unwrap() else { continue };
+        seen.push(text(&delivery).to_owned());
+        delivery.acknowledge().await.unwrap();
+    }
+    assert!(seen.iter().any(|text| text == "ninth 1"), "{seen:?}");
+    seen.sort_by_key(|text| text.chars().next());
+    assert!(seen.is_sorted(), "{seen:?}");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn transaction_receives_more_of_a_group_than_one_claim_takes() {
     let peer = Schema("long_group").process("");
     let session = peer.session(AcknowledgeMode::Transacted).await;
@@ -132,7 +154,7 @@ enum Obstacle {
     HotGroup,
     GroupInBackoff,
     Delayed,
-    /// Consumed messages that an old snapshot keeps from being removed.
+    /// Consumed messages that an open transaction, which has written but not sent, keeps from being removed.
     DeadRows,
 }
 
@@ -178,7 +200,10 @@ async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) ->
         Obstacle::DeadRows => {
             fill(backlog, 0, 0);
             let connection = snapshot.insert(PgConnection::connect(&database.url()).await.unwrap());
-            connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await.unwrap();
+            connection
+                .execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT pg_current_xact_id()")
+                .await
+                .unwrap();
             sql("DELETE FROM queue_messages WHERE id > 1");
         }
     }

@@ -138,3 +138,20 @@ async fn login_that_takes_longer_than_a_renewal_may_does_not_end_the_lease() {
     schema.wait_for(&renewed, "t").await;
     assert!(connection.is_open());
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn lease_is_renewed_while_the_only_thread_of_the_runtime_is_blocked() {
+    let schema = Schema("blocked_runtime");
+    let peer = schema.process(SHORT_LEASE);
+    send(&peer, ["job"]).await;
+    let holder = consumer(&peer, 0).await;
+    let delivery = next(&holder).await;
+    let has_outlived =
+        format!("SELECT bool_or(renewed_at - lease > '{}') FROM queue_clients", schema.sql("SELECT now()"));
+    assert!((0..300).any(|_| {
+        std::thread::sleep(Duration::from_millis(200));
+        schema.sql(&has_outlived) == "t"
+    }));
+    delivery.acknowledge().await.unwrap();
+}

@@ -3,6 +3,8 @@
 mod claims;
 mod guest;
 mod leases;
+mod outages;
+mod poolers;
 mod transactions;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,10 +42,14 @@ impl Schema {
 
     /// Returns a process with a short lease, which dies for the database when its proxy goes offline.
     async fn mortal_process(self) -> (Peer, FaultProxy) {
+        self.process_behind_proxy(SHORT_LEASE).await
+    }
+
+    async fn process_behind_proxy(self, options: &str) -> (Peer, FaultProxy) {
         let (url, address) = (shared_postgres().url(), format!("127.0.0.1:{}", shared_postgres().port()));
         let proxy = FaultProxy::start(&format!("tcp://{address}")).await;
         let url = url.replace(&address, proxy.url().trim_start_matches("tcp://"));
-        (self.process_at(&url, SHORT_LEASE), proxy)
+        (self.process_at(&url, options), proxy)
     }
 
     /// Runs SQL as the superuser, with this schema's tables in the search path.
@@ -129,8 +135,12 @@ fn listen(peer: &Peer, options: &str, concurrency: &str) -> (ListenerContainer, 
             if text(&delivery).starts_with("fail") { Err(ListenerError::redeliver("failed")) } else { Ok(()) }
         }
     });
+    (start(listener, peer, options, concurrency), calls)
+}
+
+fn start(listener: ListenerDef, peer: &Peer, options: &str, concurrency: &str) -> ListenerContainer {
     let mut settings = ContainerSettings::new(peer.factory(options), jobs(), Arc::new(JsonConverter::new()));
     settings.concurrency = concurrency.parse().unwrap();
     settings.shutdown_timeout = Duration::ZERO;
-    (ListenerContainer::start(listener, settings).unwrap(), calls)
+    ListenerContainer::start(listener, settings).unwrap()
 }

@@ -103,6 +103,41 @@ async fn group_continues_after_a_transaction_has_settled_its_head_and_the_proces
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn takeover_ends_the_transaction_of_a_silent_process() {
+    let schema = Schema("dead_transaction");
+    let (process, proxy) = schema.mortal_process().await;
+    send(&process, ["job"]).await;
+    let (holder, queues) = (consumer(&process, 0).await, queues(&process).await);
+    let (deliveries, mut dead) = ([next(&holder).await], begin().await);
+    queues.enlist((&mut dead).into(), &deliveries).await.unwrap();
+    let _settled = queues.settle((&mut dead).into(), &deliveries).await.unwrap();
+    proxy.blackhole();
+
+    let survivor = consumer(&schema.process(""), 0).await;
+    assert_eq!(DeliverySummary::of(&next(&survivor).await), nth("job", 2));
+    dead.execute("COMMIT").await.unwrap_err();
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn process_ends_its_own_transactions_whose_connections_it_has_lost() {
+    let schema = Schema("orphaned_transaction");
+    let (process, proxy) = schema.process_behind_proxy("").await;
+    send(&process, ["job"]).await;
+    let (holder, queues) = (consumer(&process, 0).await, queues(&process).await);
+    let (deliveries, mut orphans) = ([next(&holder).await], [begin().await, begin().await]);
+    for orphan in &mut orphans {
+        or_timeout(queues.enlist((&mut *orphan).into(), &deliveries)).await.unwrap();
+        let _settled = or_timeout(queues.settle(orphan.into(), &deliveries)).await.unwrap();
+    }
+    // The second one still locks the row.
+    proxy.cut();
+    or_timeout(deliveries[0].acknowledge()).await.unwrap();
+    assert_eq!(schema.sql("SELECT count(*) FROM queue_messages"), "0");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn transaction_cannot_settle_a_message_that_has_been_taken_over() {
     let schema = Schema("fence");
     let peer = schema.process("");

@@ -162,7 +162,7 @@ impl Receiver {
                     tracing::error!(%error, "message listener stopped");
                     return false;
                 }
-                None if is_started && self.buffer.len() > 0 => return true,
+                None if is_started && self.buffer.len() > 0 && !self.buffer.is_suspended() => return true,
                 None => {
                     if let Some(session) = session.upgrade() {
                         session.before_wait(self.subscription);

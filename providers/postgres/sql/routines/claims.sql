@@ -4,26 +4,24 @@
 -- decides about a group holds the exclusive lock of its queue, so parking cannot race with unparking. A queue without
 -- groups needs only the shared lock, which keeps a consumer from ending during its claim.
 
-CREATE OR REPLACE FUNCTION corriere.queue_lock(p_queue text, p_is_exclusive boolean) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    v_key bigint := hashtextextended('corriere' || p_queue, 0);
-BEGIN
-    IF p_is_exclusive THEN
-        PERFORM pg_advisory_xact_lock(v_key);
-    ELSE
-        PERFORM pg_advisory_xact_lock_shared(v_key);
-    END IF;
-END $$;
+CREATE OR REPLACE FUNCTION corriere.queue_lock_key(p_name text) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
+    SELECT hashtextextended('corriere' || p_name, 0)
+$$;
 
--- Fails if a consumer has ended. Returns false if it must leave the queue to another one for now.
-CREATE OR REPLACE FUNCTION corriere.queue_has_turn(p_consumer bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_lock(p_name text, p_is_exclusive boolean) RETURNS void LANGUAGE sql AS $$
+    SELECT CASE WHEN p_is_exclusive THEN pg_advisory_xact_lock(corriere.queue_lock_key(p_name))
+        ELSE pg_advisory_xact_lock_shared(corriere.queue_lock_key(p_name)) END
+$$;
+
+-- Fails if a consumer or its epoch has ended. Returns false if it must leave the queue to another one for now.
+CREATE OR REPLACE FUNCTION corriere.queue_has_turn(p_consumer bigint, p_epoch bigint) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     v_me record;
     v_other record;
 BEGIN
     SELECT consumer.*, client.process INTO v_me
     FROM corriere.queue_consumers AS consumer JOIN corriere.queue_clients AS client ON client.id = consumer.client
-    WHERE consumer.id = p_consumer AND NOT client.has_ended;
+    WHERE consumer.id = p_consumer AND consumer.epoch = p_epoch AND NOT client.has_ended;
     IF NOT FOUND THEN
         RAISE 'the lease of consumer % has ended', p_consumer USING ERRCODE = 'CQ001';
     END IF;
@@ -131,8 +129,14 @@ BEGIN
         UNION ALL
         SELECT head.id
         FROM (
-            SELECT key, array_agg(id) AS ids FROM unnest(p_ids, p_groups) AS candidate (id, key)
-            WHERE key IS NOT NULL AND key NOT IN (SELECT unnest(p_busy_groups))
+            SELECT key, array_agg(id) AS ids
+            FROM (
+                SELECT id, key, min(id) OVER (PARTITION BY key ORDER BY place DESC ROWS UNBOUNDED PRECEDING) AS lowest_from_here
+                FROM unnest(p_ids, p_groups) WITH ORDINALITY AS candidate (id, key, place)
+                WHERE key IS NOT NULL AND key NOT IN (SELECT unnest(p_busy_groups))
+            ) AS candidate
+            -- A priority may have put a message before an earlier one of its group.
+            WHERE id = lowest_from_here
             GROUP BY key
         ) AS candidates,
         LATERAL (
@@ -148,132 +152,175 @@ BEGIN
                 ORDER BY group_key, id LIMIT least(cardinality(ids), p_group_limit)
             ) AS waiting
         ) AS head
-        -- Any other waiting message would shift the places of all that follow it.
-        WHERE head.id = ids[head.place]
+        -- `ids` has the latest first. Any other waiting message would shift the places of all that follow it.
+        WHERE head.id = ids[cardinality(ids) + 1 - head.place]
     );
 END $$;
 
 -- Returns the lowest id from `p_floor` on of each priority that has ready messages.
 CREATE OR REPLACE FUNCTION corriere.queue_heads(p_queue text, p_floor bigint)
-RETURNS TABLE (level smallint, first_id bigint) LANGUAGE plpgsql AS $$
-BEGIN
-    RETURN QUERY
-        SELECT wanted::smallint, head.id FROM generate_series(9, 0, -1) AS wanted, LATERAL (
-            SELECT id FROM corriere.queue_messages
-            WHERE queue = p_queue AND state = 'ready' AND (priority, id) >= (wanted, p_floor) AND priority <= wanted
-            ORDER BY priority, id LIMIT 1
-        ) AS head;
-END $$;
+RETURNS TABLE (level smallint, first_id bigint) LANGUAGE sql STABLE AS $$
+    SELECT wanted::smallint, head.id FROM generate_series(9, 0, -1) AS wanted, LATERAL (
+        SELECT id FROM corriere.queue_messages
+        WHERE queue = p_queue AND state = 'ready' AND (priority, id) >= (wanted, p_floor) AND priority <= wanted
+        ORDER BY priority, id LIMIT 1
+    ) AS head
+$$;
 
--- Claims up to `p_limit` messages or about 4 MiB, and parks the messages that it has to pass. `lowest` is the lowest
--- id that may be ready afterwards. Without `has_groups`, it stops at the first group that it meets.
-CREATE OR REPLACE FUNCTION corriere.queue_claim(
-    p_queue text, p_consumer bigint, p_floor bigint, p_limit integer, p_busy_groups bigint[], p_group_limit integer,
-    INOUT has_groups boolean, OUT has_more boolean, OUT lowest bigint, OUT replaced bigint,
-    OUT ids bigint[], OUT group_keys bigint[], OUT failure_counts integer[], OUT flag_sets smallint[],
-    OUT delays_ms bigint[], OUT header_sets text[], OUT bodies bytea[]
+-- Visits the `p_count` groups whose keys follow `rotation`, and returns those of their first messages that are ready and
+-- have the priority `p_level`. Each visit is one look into an index, however many groups and messages wait.
+CREATE OR REPLACE FUNCTION corriere.queue_rotate(
+    p_queue text, p_floor bigint, p_level smallint, p_count integer, INOUT rotation bigint, OUT ids bigint[]
 ) LANGUAGE plpgsql AS $$
 DECLARE
-    v_head record;
-    v_next bigint;
-    v_span integer;
-    v_passed integer := 0;
-    v_bytes_left bigint := 4 * 1024 * 1024;
-    v_ids bigint[];
+    v_first record;
+BEGIN
+    ids := '{}';
+    -- The floor saves reading dead rows, but a visit would then pass each parked message below it.
+    IF EXISTS (SELECT FROM corriere.queue_messages WHERE queue = p_queue AND state = 'parked') THEN
+        p_floor := 0;
+    END IF;
+    FOR visit IN 1 .. p_count LOOP
+        SELECT id, group_key, state, priority INTO v_first FROM corriere.queue_messages
+        WHERE queue = p_queue AND group_key > rotation AND id >= p_floor AND state IN ('ready', 'parked')
+        ORDER BY group_key, id LIMIT 1;
+        -- After the last group, the next call starts over.
+        rotation := coalesce(v_first.group_key, -9223372036854775808);
+        EXIT WHEN NOT FOUND;
+        IF v_first.state = 'ready' AND v_first.priority = p_level THEN
+            ids := ids || v_first.id;
+        END IF;
+    END LOOP;
+END $$;
+
+-- Locks and returns ready messages in the order of delivery: `p_first`, and then the oldest of each priority in `p_levels`.
+-- A locked row stays at its address, which saves a look into the index.
+CREATE OR REPLACE FUNCTION corriere.queue_candidates(
+    p_queue text, p_floor bigint, p_first bigint[], p_levels smallint[], p_count integer,
+    OUT ids bigint[], OUT addresses tid[], OUT groups bigint[], OUT sizes integer[], OUT has_groups boolean,
+    OUT replaceable bigint[]
+) LANGUAGE plpgsql AS $$
+BEGIN
+    SELECT coalesce(array_agg(id), '{}'), array_agg(ctid), array_agg(group_key), array_agg(size), count(group_key) > 0,
+        array_agg(id) FILTER (WHERE replace_key IS NOT NULL)
+    INTO ids, addresses, groups, sizes, has_groups, replaceable
+    FROM (
+        SELECT * FROM (
+            SELECT id, ctid, group_key, replace_key, octet_length(headers) + octet_length(body) AS size
+            FROM corriere.queue_messages
+            WHERE id = ANY (p_first) FOR UPDATE SKIP LOCKED
+        ) AS first
+        UNION ALL
+        SELECT oldest.* FROM unnest(p_levels) AS level, LATERAL (
+            SELECT id, ctid, group_key, replace_key, octet_length(headers) + octet_length(body) AS size
+            FROM corriere.queue_messages
+            WHERE queue = p_queue AND state = 'ready' AND (priority, id) >= (level, p_floor) AND priority <= level
+                AND id <> ALL (p_first)
+            ORDER BY priority, id FOR UPDATE SKIP LOCKED
+        ) AS oldest
+        LIMIT p_count
+    ) AS candidate;
+END $$;
+
+-- Parks the messages that a claim has passed without taking them. Returns their number, and the lowest id that has
+-- become ready instead.
+CREATE OR REPLACE FUNCTION corriere.queue_park(
+    p_queue text, p_passed bigint[], p_taken bigint[], p_busy_groups bigint[], OUT parked integer, OUT lowest bigint
+) LANGUAGE plpgsql AS $$
+DECLARE
     v_groups bigint[];
-    v_sizes integer[];
-    -- The rows are locked, so they stay where they are. That saves a look into the index for each.
-    v_rows tid[];
-    v_keyed bigint[];
-    v_is_grouped boolean;
+BEGIN
+    WITH message AS (
+        UPDATE corriere.queue_messages SET state = 'parked'
+        WHERE id = ANY (ARRAY (SELECT id FROM unnest(p_passed) AS id WHERE id NOT IN (SELECT unnest(p_taken))))
+        RETURNING group_key
+    )
+    SELECT count(*), array_agg(DISTINCT group_key) FILTER (WHERE group_key NOT IN (SELECT unnest(p_busy_groups)))
+    INTO parked, v_groups FROM message;
+    -- Nobody else would restart a group whose holder has gone, such as a message that was deleted by hand.
+    lowest := corriere.queue_unpark(p_queue, 0, v_groups, 1);
+END $$;
+
+-- Claims up to `p_limit` messages or about 4 MiB, in one pass over that many and `p_lookahead` more. With `has_more`,
+-- another call may find more. `lowest` is the lowest id that may be ready afterwards. With a `rotation`, the next groups in
+-- turn come before the oldest messages. The caller sorts the result by priority and id.
+CREATE OR REPLACE FUNCTION corriere.queue_claim(
+    p_queue text, p_consumer bigint, p_floor bigint, p_limit integer, p_lookahead integer, p_busy_groups bigint[],
+    p_group_limit integer, INOUT rotation bigint, INOUT has_groups boolean,
+    OUT has_more boolean, OUT lowest bigint, OUT replaced bigint, OUT parked integer,
+    OUT ids bigint[], OUT priorities smallint[], OUT group_keys bigint[], OUT failure_counts integer[],
+    OUT flag_sets smallint[], OUT delays_ms bigint[], OUT header_sets text[], OUT bodies bytea[]
+) LANGUAGE plpgsql AS $$
+DECLARE
+    v_levels smallint[];
+    v_first bigint[] := '{}';
+    v_found record;
     v_dropped bigint[];
     v_claimable bigint[];
     v_taken bigint[];
-    v_last bigint;
-    v_parked_groups bigint[];
+    v_addresses tid[];
+    v_passed bigint[];
     v_unparked bigint;
 BEGIN
-    ids := '{}';
-    replaced := 0;
-    has_more := false;
-    FOR v_head IN SELECT * FROM corriere.queue_heads(p_queue, p_floor) LOOP
-        lowest := least(lowest, v_head.first_id);
-        v_next := v_head.first_id;
-        WHILE NOT has_more LOOP
-            -- The more messages it has had to pass, the further it looks.
-            v_span := p_limit - cardinality(ids) + 2 * v_passed;
-            SELECT array_agg(id), array_agg(group_key), array_agg(size), array_agg(ctid),
-                bool_or(group_key IS NOT NULL), array_agg(id) FILTER (WHERE replace_key IS NOT NULL)
-            INTO v_ids, v_groups, v_sizes, v_rows, v_is_grouped, v_keyed
-            FROM (
-                SELECT id, ctid, group_key, replace_key, octet_length(headers) + octet_length(body) AS size
-                FROM corriere.queue_messages
-                WHERE queue = p_queue AND state = 'ready'
-                    AND (priority, id) >= (v_head.level, v_next) AND priority <= v_head.level
-                ORDER BY priority, id LIMIT v_span FOR UPDATE SKIP LOCKED
-            ) AS candidate;
-            EXIT WHEN v_ids IS NULL;
-            IF v_is_grouped AND NOT has_groups THEN
-                has_groups := true;
-                has_more := true;
-                EXIT;
-            END IF;
+    parked := 0;
 
-            IF v_keyed IS NOT NULL THEN
-                v_dropped := corriere.queue_drop_replaced(v_keyed);
-                IF cardinality(v_dropped) > 0 THEN
-                    replaced := replaced + cardinality(v_dropped);
-                    lowest := least(lowest, corriere.queue_unpark(p_queue, p_consumer, v_dropped, 1));
-                    has_more := true;
-                    EXIT;
-                END IF;
-            END IF;
+    -- 1. Find candidates.
+    SELECT array_agg(level), min(first_id) INTO v_levels, lowest FROM corriere.queue_heads(p_queue, p_floor);
+    has_more := lowest IS NOT NULL;
+    IF NOT has_more THEN
+        RETURN;
+    END IF;
+    IF rotation IS NOT NULL THEN
+        SELECT * INTO rotation, v_first FROM corriere.queue_rotate(p_queue, lowest, v_levels[1], least(p_limit, 32), rotation);
+    END IF;
+    v_found := corriere.queue_candidates(p_queue, lowest, v_first, v_levels, p_limit + p_lookahead);
 
-            v_claimable := v_ids;
-            IF v_is_grouped THEN
-                v_claimable := corriere.queue_claimable(p_queue, p_consumer, v_ids, v_groups, p_busy_groups, p_group_limit);
-            END IF;
-            SELECT coalesce(array_agg(id), '{}'), array_agg(place), v_bytes_left - coalesce(sum(size), 0)
-            INTO v_taken, v_rows, v_bytes_left
-            FROM (
-                SELECT id, place, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS bytes_before
-                FROM unnest(v_ids, v_rows, v_sizes) AS candidate (id, place, size)
-                WHERE NOT v_is_grouped OR id IN (SELECT unnest(v_claimable))
-                LIMIT p_limit - cardinality(ids)
-            ) AS claimable
-            WHERE bytes_before < v_bytes_left;
-            WITH claimed AS (
-                UPDATE corriere.queue_messages SET state = 'claimed', consumer = p_consumer WHERE ctid = ANY (v_rows)
-                RETURNING id, group_key, failures, flags, due_at, headers, body
-            )
-            SELECT ids || array_agg(id), group_keys || array_agg(group_key), failure_counts || array_agg(failures),
-                flag_sets || array_agg(flags), delays_ms || array_agg(corriere.queue_ms_until(due_at)),
-                header_sets || array_agg(headers), bodies || array_agg(body)
-            INTO ids, group_keys, failure_counts, flag_sets, delays_ms, header_sets, bodies FROM (SELECT * FROM claimed ORDER BY id) AS sorted;
+    -- 2. Leave them to the next call if they need the exclusive lock, or if some have been replaced.
+    IF v_found.has_groups AND NOT has_groups THEN
+        has_groups := true;
+        RETURN;
+    END IF;
+    IF v_found.replaceable IS NOT NULL THEN
+        v_dropped := corriere.queue_drop_replaced(v_found.replaceable);
+        replaced := cardinality(v_dropped);
+    END IF;
+    IF replaced > 0 THEN
+        lowest := least(lowest, corriere.queue_unpark(p_queue, p_consumer, v_dropped, 1));
+        RETURN;
+    END IF;
 
-            has_more := cardinality(ids) = p_limit OR v_bytes_left <= 0;
-            v_last := CASE WHEN has_more THEN v_taken[cardinality(v_taken)] ELSE v_ids[cardinality(v_ids)] END;
-            IF cardinality(v_claimable) < cardinality(v_ids) THEN
-                WITH parked AS (
-                    UPDATE corriere.queue_messages SET state = 'parked'
-                    WHERE id = ANY (ARRAY (
-                        SELECT id FROM unnest(v_ids) AS id WHERE id <= v_last AND id NOT IN (SELECT unnest(v_taken))
-                    ))
-                    RETURNING group_key
-                )
-                SELECT v_passed + count(*), array_agg(DISTINCT group_key) FILTER (
-                    WHERE group_key NOT IN (SELECT unnest(p_busy_groups))
-                )
-                INTO v_passed, v_parked_groups FROM parked;
-                -- Nobody else would restart a group whose holder has gone, such as a message that was deleted by hand.
-                v_unparked := corriere.queue_unpark(p_queue, 0, v_parked_groups, 1);
-                lowest := least(lowest, v_unparked);
-                has_more := has_more OR v_passed >= 1000 OR v_unparked IS NOT NULL;
-            END IF;
-            EXIT WHEN cardinality(v_ids) < v_span;
-            v_next := v_last + 1;
-        END LOOP;
-    END LOOP;
+    -- 3. Take the first ones that their groups allow.
+    v_claimable := v_found.ids;
+    IF v_found.has_groups THEN
+        v_claimable := corriere.queue_claimable(p_queue, p_consumer, v_found.ids, v_found.groups, p_busy_groups, p_group_limit);
+    END IF;
+    SELECT coalesce(array_agg(id), '{}'), array_agg(address) INTO v_taken, v_addresses
+    FROM (
+        SELECT id, address, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS bytes_before
+        FROM unnest(v_found.ids, v_found.addresses, v_found.sizes) AS candidate (id, address, size)
+        WHERE NOT v_found.has_groups OR id IN (SELECT unnest(v_claimable))
+        LIMIT p_limit
+    ) AS claimable
+    WHERE bytes_before < 4 * 1024 * 1024;
+    WITH claimed AS (
+        UPDATE corriere.queue_messages SET state = 'claimed', consumer = p_consumer WHERE ctid = ANY (v_addresses)
+        RETURNING id, priority, group_key, failures, flags, due_at, headers, body
+    )
+    SELECT array_agg(id), array_agg(priority), array_agg(group_key), array_agg(failures), array_agg(flags),
+        array_agg(corriere.queue_ms_until(due_at)), array_agg(headers), array_agg(body)
+    INTO ids, priorities, group_keys, failure_counts, flag_sets, delays_ms, header_sets, bodies FROM claimed;
+
+    -- 4. Park those that were in the way, so that no claim reads them again.
+    has_more := cardinality(v_taken) = p_limit OR cardinality(v_taken) < cardinality(v_claimable);
+    v_passed := v_found.ids;
+    IF has_more THEN
+        v_passed := v_passed[:array_position(v_passed, v_taken[cardinality(v_taken)])];
+    END IF;
+    IF cardinality(v_passed) > cardinality(v_taken) THEN
+        SELECT * INTO parked, v_unparked FROM corriere.queue_park(p_queue, v_passed, v_taken, p_busy_groups);
+        lowest := least(lowest, v_unparked);
+        has_more := has_more OR cardinality(v_passed) = p_limit + p_lookahead OR v_unparked IS NOT NULL;
+    END IF;
 END $$;
 
 -- One round trip of a consumer: settles what it has finished, and claims more. It commits before it answers, so a
@@ -282,12 +329,17 @@ END $$;
 -- `p_freed_groups` are the groups in which the consumer has settled a message, or for which it has room again. Ready
 -- messages below `floor_id` are not claimed. The result is the lowest id that may still be ready, or null.
 CREATE OR REPLACE PROCEDURE corriere.queue_exchange(
-    p_queue text, p_consumer bigint,
+    p_queue text, p_consumer bigint, p_epoch bigint,
+    -- The arguments of `queue_settle`.
     p_consumed bigint[], p_ids bigint[], p_states text[], p_failures integer[], p_flags smallint[], p_delays_ms bigint[],
-    p_errors text[], p_freed_groups bigint[], p_busy_groups bigint[], p_limit integer, p_group_limit integer,
-    INOUT floor_id bigint, INOUT has_groups boolean, INOUT has_more boolean DEFAULT true,
-    INOUT next_delay_ms bigint DEFAULT NULL, INOUT replaced bigint DEFAULT NULL,
-    INOUT ids bigint[] DEFAULT NULL, INOUT group_keys bigint[] DEFAULT NULL, INOUT failure_counts integer[] DEFAULT NULL,
+    p_errors text[],
+    -- What the consumer wants, and what it keeps from one exchange to the next.
+    p_freed_groups bigint[], p_busy_groups bigint[], p_limit integer, p_group_limit integer, p_lookahead integer,
+    INOUT rotation bigint, INOUT floor_id bigint, INOUT has_groups boolean,
+    -- The results.
+    INOUT has_more boolean DEFAULT true, INOUT next_delay_ms bigint DEFAULT NULL, INOUT replaced bigint DEFAULT NULL,
+    INOUT parked integer DEFAULT 0, INOUT ids bigint[] DEFAULT NULL, INOUT priorities smallint[] DEFAULT NULL,
+    INOUT group_keys bigint[] DEFAULT NULL, INOUT failure_counts integer[] DEFAULT NULL,
     INOUT flag_sets smallint[] DEFAULT NULL, INOUT delays_ms bigint[] DEFAULT NULL,
     INOUT header_sets text[] DEFAULT NULL, INOUT bodies bytea[] DEFAULT NULL
 ) LANGUAGE plpgsql AS $$
@@ -296,7 +348,7 @@ DECLARE
     v_delays record;
 BEGIN
     PERFORM corriere.queue_lock(p_queue, has_groups);
-    v_has_turn := corriere.queue_has_turn(p_consumer);
+    v_has_turn := corriere.queue_has_turn(p_consumer, p_epoch);
     IF cardinality(p_consumed) + cardinality(p_ids) > 0 THEN
         floor_id := least(
             floor_id, corriere.queue_settle(p_consumer, p_consumed, p_ids, p_states, p_failures, p_flags, p_delays_ms, p_errors)
@@ -313,8 +365,11 @@ BEGIN
         has_more := false;
     ELSIF p_limit > 0 THEN
         SELECT *
-        INTO has_groups, has_more, floor_id, replaced, ids, group_keys, failure_counts, flag_sets, delays_ms, header_sets, bodies
-        FROM corriere.queue_claim(p_queue, p_consumer, floor_id, p_limit, p_busy_groups, p_group_limit, has_groups);
+        INTO rotation, has_groups, has_more, floor_id, replaced, parked,
+            ids, priorities, group_keys, failure_counts, flag_sets, delays_ms, header_sets, bodies
+        FROM corriere.queue_claim(
+            p_queue, p_consumer, floor_id, p_limit, p_lookahead, p_busy_groups, p_group_limit, rotation, has_groups
+        );
     END IF;
     replaced := coalesce(replaced, 0) + v_delays.replaced;
     COMMIT;

@@ -1,10 +1,11 @@
 -- HOUSEKEEPING
 
 -- Looks for work in all queues of a process: the lowest ready id of each, and the time until its next delay ends.
-CREATE OR REPLACE FUNCTION corriere.queue_poll(p_queues text[], OUT lapsed bigint[], OUT first_ids bigint[], OUT delays_ms bigint[])
-LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_poll(
+    p_queues text[], OUT has_lapsed_clients boolean, OUT first_ids bigint[], OUT delays_ms bigint[]
+) LANGUAGE plpgsql AS $$
 BEGIN
-    lapsed := corriere.queue_lapsed_clients();
+    has_lapsed_clients := EXISTS (SELECT FROM corriere.queue_clients WHERE has_ended OR renewed_at + lease < now());
     SELECT
         array_agg((SELECT min(first_id) FROM corriere.queue_heads(name, 0))),
         array_agg((
@@ -47,7 +48,7 @@ BEGIN
     ) AS waiting;
 END $$;
 
--- Deletes expired duplicate ids, and the messages that a transaction committed after their subscription or temporary
+-- Deletes expired duplicate ids and receipts, and the messages that a transaction committed after their subscription or temporary
 -- queue had been deleted. Returns whether there is more to delete.
 CREATE OR REPLACE FUNCTION corriere.queue_sweep() RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
@@ -66,6 +67,7 @@ BEGIN
     DELETE FROM corriere.queue_replacements AS replaced WHERE NOT EXISTS (
         SELECT FROM corriere.queue_messages WHERE replace_key = replaced.replace_key AND revision = replaced.revision OFFSET 0
     );
+    DELETE FROM corriere.queue_receipts WHERE client NOT IN (SELECT id FROM corriere.queue_clients);
     DELETE FROM corriere.queue_duplicate_ids WHERE digest = ANY (ARRAY (
         SELECT digest FROM corriere.queue_duplicate_ids WHERE expires_at < now() LIMIT 10000 FOR UPDATE SKIP LOCKED
     ));

@@ -15,7 +15,7 @@ END $$;
 -- Opens a consumer of the queue `p_destination`, or of the subscription `p_name` to that topic. `consumer` is null if the
 -- subscription has another topic or filter, and is in use. `discarded` counts the messages of one that was replaced.
 CREATE OR REPLACE FUNCTION corriere.queue_open_consumer(
-    p_client bigint, p_destination text, p_name text, p_pattern text, p_filter text, p_is_durable boolean,
+    p_client bigint, p_request bigint, p_destination text, p_name text, p_pattern text, p_filter text, p_is_durable boolean,
     p_is_exclusive boolean, p_is_ordered boolean, OUT consumer bigint, OUT source text, OUT discarded bigint
 ) LANGUAGE plpgsql AS $$
 DECLARE
@@ -43,8 +43,9 @@ BEGIN
             SET queue = source, topic = p_destination, pattern = p_pattern, filter = p_filter WHERE name = p_name;
         END IF;
     END IF;
-    INSERT INTO corriere.queue_consumers (client, queue, is_exclusive, is_ordered)
-    VALUES (p_client, source, p_is_exclusive, p_is_ordered) RETURNING id INTO consumer;
+    INSERT INTO corriere.queue_consumers (client, request, queue, is_exclusive, is_ordered)
+    VALUES (p_client, p_request, source, p_is_exclusive, p_is_ordered)
+    ON CONFLICT (client, request) DO UPDATE SET queue = source RETURNING id INTO consumer;
 END $$;
 
 -- Deletes a subscription, and returns the number of its messages, -1 if it is in use, or null if it does not exist.
@@ -66,7 +67,7 @@ END $$;
 -- Ends a consumer, and returns the number of messages that were deleted with its subscription. `p_ending` is
 -- - `closed` if it has settled or released everything;
 -- - `lost` if it has not, so that its messages may have been seen;
--- - `crashed` if its process has died, which costs the messages that a handler had an attempt.
+-- - `crashed` if its process has died, which costs a running message an attempt if that has happened to it before.
 -- The consumer stays while one of its own transactions, which may be frozen, is deleting a message.
 CREATE OR REPLACE FUNCTION corriere.queue_end_consumer(p_consumer bigint, p_ending text) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
@@ -84,7 +85,7 @@ BEGIN
         WITH released AS (
             UPDATE corriere.queue_messages
             SET state = 'ready', consumer = NULL,
-                failures = failures + (p_ending = 'crashed' AND flags & 8 <> 0)::integer,
+                failures = failures + (p_ending = 'crashed' AND flags & 12 = 12)::integer,
                 flags = flags & ~8 | CASE WHEN p_ending = 'crashed' THEN 5 ELSE 1 END
             WHERE id = ANY (ARRAY (
                 SELECT id FROM corriere.queue_messages
@@ -122,10 +123,10 @@ BEGIN
     RETURN corriere.queue_purge(p_destination);
 END $$;
 
--- Ends a client with all that it holds: at its own request, or else only if its lease has lapsed. Returns the numbers of
--- messages that were deleted with its subscriptions and its temporary queues.
+-- Ends a client with all that it holds: for its own process `p_owner`, or else only if it is still missed. Returns the
+-- numbers of messages that were deleted with its subscriptions and its temporary queues.
 CREATE OR REPLACE FUNCTION corriere.queue_end_client(
-    p_client bigint, p_is_own boolean, OUT unsubscribed bigint, OUT temporary bigint
+    p_client bigint, p_owner bigint, OUT unsubscribed bigint, OUT temporary bigint
 ) LANGUAGE plpgsql AS $$
 DECLARE
     v_ending text;
@@ -135,10 +136,14 @@ BEGIN
     temporary := 0;
     -- No client could renew its lease while the server was down.
     UPDATE corriere.queue_clients SET has_ended = true, client_id = NULL
-    WHERE id = p_client AND (p_is_own OR has_ended OR renewed_at + lease < clock_timestamp())
-    RETURNING CASE WHEN p_is_own OR renewed_at < pg_postmaster_start_time() THEN 'lost' ELSE 'crashed' END INTO v_ending;
+    WHERE id = p_client AND coalesce(process = p_owner, has_ended OR missed_at IS NOT NULL)
+    RETURNING CASE WHEN process = p_owner OR renewed_at < pg_postmaster_start_time() THEN 'lost' ELSE 'crashed' END
+    INTO v_ending;
     IF NOT FOUND THEN
         RETURN;
+    END IF;
+    IF EXISTS (SELECT FROM corriere.queue_consumers WHERE client = p_client) THEN
+        PERFORM corriere.queue_evict('client ' || p_client);
     END IF;
     FOR v_consumer IN SELECT id FROM corriere.queue_consumers WHERE client = p_client ORDER BY queue LOOP
         unsubscribed := unsubscribed + corriere.queue_end_consumer(v_consumer, v_ending);
@@ -151,25 +156,115 @@ BEGIN
     DELETE FROM corriere.queue_clients WHERE id = p_client;
 END $$;
 
--- Renews the leases of a process's clients. It waits for no lock on a queue or a message.
+-- Renews the leases of a process's clients, and returns those that have ended. It waits for no lock on a queue or a
+-- message.
 --
--- Ids commit out of order. All ids up to `last_id` belong to transactions before `own_transaction`, so they are final
--- once this or a later call reports an `oldest_transaction` that is not before that one.
+-- Ids commit out of order. A transaction keeps a lock on the sequence from its first id until its end, so all ids up to
+-- `last_id` are final once the transactions `senders` have ended. No other transaction matters, whatever it writes.
 CREATE OR REPLACE FUNCTION corriere.queue_renew(
-    p_clients bigint[], OUT last_id bigint, OUT own_transaction bigint, OUT oldest_transaction bigint, OUT renewed bigint[]
-) LANGUAGE plpgsql AS $$
+    p_process bigint, p_clients bigint[], OUT lost bigint[], OUT last_id bigint, OUT senders text[]
+) LANGUAGE plpgsql SET lock_timeout = '2s' AS $$
 BEGIN
     SELECT CASE WHEN is_called THEN last_value ELSE 0 END INTO last_id FROM corriere.queue_message_ids;
-    own_transaction := pg_current_xact_id()::text::bigint;
-    oldest_transaction := pg_snapshot_xmin(pg_current_snapshot())::text::bigint;
-    WITH client AS (
-        UPDATE corriere.queue_clients SET renewed_at = clock_timestamp()
-        WHERE id = ANY (p_clients) AND NOT has_ended RETURNING id
+    senders := ARRAY (
+        SELECT virtualtransaction FROM pg_locks
+        WHERE relation = 'corriere.queue_message_ids'::regclass AND mode = 'RowExclusiveLock'
+    );
+    WITH renewed AS (
+        UPDATE corriere.queue_clients SET renewed_at = clock_timestamp(), missed_at = NULL
+        WHERE id = ANY (p_clients) AND process = p_process AND NOT has_ended RETURNING id
     )
-    SELECT coalesce(array_agg(id), '{}') INTO renewed FROM client;
+    SELECT ARRAY (SELECT unnest(p_clients) EXCEPT SELECT id FROM renewed) INTO lost;
 END $$;
 
-CREATE OR REPLACE FUNCTION corriere.queue_lapsed_clients() RETURNS bigint[] LANGUAGE plpgsql AS $$
+-- Marks the clients as missed whose leases have lapsed, and returns all that are missed or have ended.
+CREATE OR REPLACE FUNCTION corriere.queue_lapsed_clients()
+RETURNS TABLE (id bigint, client_id text, has_ended boolean, lease_ms bigint, missed_ms bigint) LANGUAGE sql AS $$
+    UPDATE corriere.queue_clients SET missed_at = now() WHERE id IN (
+        SELECT id FROM corriere.queue_clients WHERE missed_at IS NULL AND (has_ended OR renewed_at + lease < now())
+        FOR NO KEY UPDATE SKIP LOCKED
+    );
+    SELECT id, client_id, has_ended, (extract(epoch FROM lease) * 1000)::bigint,
+        (extract(epoch FROM now() - missed_at) * 1000)::bigint
+    FROM corriere.queue_clients WHERE missed_at IS NOT NULL;
+$$;
+
+-- LOST ANSWERS AND DEAD TRANSACTIONS
+
+-- Returns false if a request has committed before. Waits for an earlier attempt that is still running.
+CREATE OR REPLACE FUNCTION corriere.queue_add_receipt(p_client bigint, p_request bigint, p_spent_request bigint)
+RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-    RETURN ARRAY (SELECT id FROM corriere.queue_clients WHERE has_ended OR renewed_at + lease < clock_timestamp());
+    DELETE FROM corriere.queue_receipts WHERE client = p_client AND request = p_spent_request;
+    INSERT INTO corriere.queue_receipts VALUES (p_client, p_request) ON CONFLICT DO NOTHING;
+    RETURN FOUND;
+END $$;
+
+-- Makes a consumer's claims equal to what its process knows: the messages `p_held`, and `p_settling`, whose outcome it is
+-- trying to store. An exchange of an earlier epoch that is still on its way will fail.
+CREATE OR REPLACE FUNCTION corriere.queue_recover(
+    p_queue text, p_consumer bigint, p_epoch bigint, p_held bigint[], p_settling bigint[]
+) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM FROM corriere.queue_consumers WHERE id = p_consumer AND epoch < p_epoch;
+    IF NOT FOUND THEN
+        RAISE 'the lease of consumer % has ended', p_consumer USING ERRCODE = 'CQ001';
+    END IF;
+    -- A handler's transaction that has lost its connection just before the commit still locks the message's row.
+    PERFORM corriere.queue_evict('message ' || id) FROM corriere.queue_messages
+    WHERE id = ANY (p_settling) AND consumer = p_consumer
+        AND corriere.queue_lock_key('message ' || id) IN (SELECT key FROM corriere.queue_lock_holders());
+
+    PERFORM corriere.queue_lock(p_queue, true);
+    UPDATE corriere.queue_consumers SET epoch = p_epoch WHERE id = p_consumer AND epoch < p_epoch;
+    -- A promoted replica may never have heard of a claim.
+    IF NOT FOUND OR EXISTS (
+        SELECT FROM corriere.queue_messages WHERE id = ANY (p_held) AND consumer IS DISTINCT FROM p_consumer
+    ) THEN
+        RAISE 'consumer % has lost its messages', p_consumer USING ERRCODE = 'CQ001';
+    END IF;
+    UPDATE corriere.queue_messages SET state = 'ready', consumer = NULL
+    WHERE queue = p_queue AND state = 'claimed' AND consumer = p_consumer AND id NOT IN (SELECT unnest(p_held || p_settling));
+END $$;
+
+-- Marks the calling transaction as that of a handler, with locks that `pg_locks` shows also behind a pooler. Returns
+-- false if another consumer may have the message. Ends the transaction of an earlier attempt whose connection was lost.
+CREATE OR REPLACE FUNCTION corriere.queue_enlist(p_client bigint, p_id bigint, p_consumer bigint)
+RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM corriere.queue_lock('client ' || p_client, false);
+    IF EXISTS (SELECT FROM corriere.queue_messages WHERE id = p_id AND consumer IS DISTINCT FROM p_consumer) THEN
+        RETURN false;
+    END IF;
+    IF p_id IS NOT NULL AND NOT corriere.queue_evict('message ' || p_id) THEN
+        PERFORM corriere.queue_lock('message ' || p_id, true);
+    END IF;
+    RETURN true;
+END $$;
+
+CREATE OR REPLACE FUNCTION corriere.queue_lock_holders() RETURNS TABLE (key bigint, pid integer) LANGUAGE sql AS $$
+    SELECT classid::bigint << 32 | objid::bigint, pid FROM pg_locks
+    WHERE locktype = 'advisory' AND objsubid = 1 AND granted
+        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+$$;
+
+-- Takes a lock of `queue_enlist` and returns true, or else terminates the sessions that have it. The server would keep
+-- the transaction of a vanished host for hours, with all the rows that it has locked.
+CREATE OR REPLACE FUNCTION corriere.queue_evict(p_name text) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    v_key bigint := corriere.queue_lock_key(p_name);
+BEGIN
+    -- A living process may be rolling back right now, and would use its session for something else next.
+    FOR attempt IN 1 .. 25 LOOP
+        IF pg_try_advisory_xact_lock(v_key) THEN
+            RETURN true;
+        END IF;
+        PERFORM pg_sleep(0.02);
+    END LOOP;
+    BEGIN
+        PERFORM pg_terminate_backend(pid) FROM corriere.queue_lock_holders() WHERE key = v_key;
+    EXCEPTION WHEN insufficient_privilege THEN
+        RAISE WARNING 'cannot end the abandoned transaction of %; grant pg_signal_backend to %', p_name, current_user;
+    END;
+    RETURN false;
 END $$;

@@ -20,20 +20,30 @@ CREATE TABLE corriere.queue_clients (
     client_id text UNIQUE,
     renewed_at timestamptz NOT NULL,
     lease interval NOT NULL,
+    -- When somebody first noticed that the lease has lapsed. A renewal still saves it, until it has ended.
+    missed_at timestamptz,
     has_ended boolean NOT NULL DEFAULT false
 );
+
+-- The proof that a request of a client has committed, for as long as the client may repeat it.
+CREATE TABLE corriere.queue_receipts (client bigint, request bigint, PRIMARY KEY (client, request))
+    WITH (vacuum_truncate = off);
 
 -- A client's use of one queue. Its id is the token that fences acknowledgements.
 CREATE TABLE corriere.queue_consumers (
     id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     client bigint NOT NULL REFERENCES corriere.queue_clients,
+    -- The request that has opened it.
+    request bigint NOT NULL,
+    -- See `queue_recover`.
+    epoch bigint NOT NULL DEFAULT 0,
     queue text COLLATE "C" NOT NULL,
     is_exclusive boolean NOT NULL,
     is_ordered boolean NOT NULL,
     created_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 CREATE INDEX ON corriere.queue_consumers (queue);
-CREATE INDEX ON corriere.queue_consumers (client);
+CREATE UNIQUE INDEX ON corriere.queue_consumers (client, request);
 
 -- A subscription is a queue that gets a copy of each message of its topic. A new one never reuses a queue.
 CREATE TABLE corriere.queue_subscriptions (

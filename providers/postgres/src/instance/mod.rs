@@ -1,29 +1,36 @@
 //! What all connections of a process to one database share, so that its load does not grow with their number.
 
 mod announcer;
+mod listener;
+mod renewer;
+mod retries;
+mod takeover;
 mod upkeep;
 mod watch;
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use corriere_core::provider::{ConnectOptions, ProviderError};
-use corriere_core::{ConnectionId, Destination, DiscardReason};
+use corriere_core::{ConnectionId, Destination};
 use corriere_provider_kit::Context;
 use parking_lot::Mutex;
-use sqlx::Row;
+use sqlx::{Connection, Row};
 use tokio::runtime::{Handle, Id};
 use tokio::sync::{Mutex as AsyncMutex, Notify};
-use tokio::time::Instant;
+use tokio::time::timeout;
 
 use self::announcer::Announcements;
+pub(crate) use self::retries::Retries;
 pub(crate) use self::watch::Watch;
 use crate::client::Client;
 use crate::database::{Database, within};
 use crate::failure::Failure;
+use crate::lease::Lease;
 use crate::migrations::migrate;
-use crate::record::{millis, report_discarded};
+use crate::record::millis;
 use crate::settings::Settings;
 
 static INSTANCES: Mutex<Vec<Weak<Instance>>> = Mutex::new(Vec::new());
@@ -43,9 +50,9 @@ pub(crate) struct Instance {
     final_id: AtomicI64,
     announcements: Mutex<Announcements>,
     poll_requested: Notify,
-    /// Signals that the session for `LISTEN` may be broken.
-    outage: Notify,
-    last_outage: Mutex<Option<Instant>>,
+    /// Whether a probe has shown that `LISTEN` does not work.
+    misses_notifications: AtomicBool,
+    lease: Mutex<Lease>,
 }
 
 #[derive(Default)]
@@ -77,8 +84,8 @@ impl Instance {
             final_id: AtomicI64::new(0),
             announcements: Mutex::default(),
             poll_requested: Notify::new(),
-            outage: Notify::new(),
-            last_outage: Mutex::default(),
+            misses_notifications: AtomicBool::new(false),
+            lease: Mutex::new(Lease::new(settings.lease, Instant::now())),
         });
         instances.push(Arc::downgrade(&instance));
         instance
@@ -92,6 +99,14 @@ impl Instance {
         &self.database.settings
     }
 
+    fn lease(&self) -> Lease {
+        *self.lease.lock()
+    }
+
+    fn clients(&self) -> Vec<Arc<Client>> {
+        self.clients.lock().all.clone()
+    }
+
     pub(crate) fn final_id(&self) -> i64 {
         self.final_id.load(Ordering::Acquire)
     }
@@ -102,7 +117,8 @@ impl Instance {
             let mut connection = within(self.settings().lease, self.database.connect()).await?;
             // This may wait for the migration of another process.
             within(10 * self.settings().lease, migrate(&mut connection, self.settings())).await?;
-            self.database.release(connection);
+            // A pooler that does not track prepared statements shows that only with a second connection.
+            _ = timeout(self.settings().poll_interval(), connection.close()).await;
             self.is_migrated.store(true, Ordering::Relaxed);
         }
         Ok(())
@@ -115,9 +131,16 @@ impl Instance {
     ) -> Result<Arc<Client>, ProviderError> {
         let (url, client_id) = (&self.settings().url, context.options().client_id.clone());
         self.migrate().await.map_err(|failure| failure.into_connect_error(url))?;
-        let inserted = within(self.settings().lease, self.insert_client(client_id.as_deref())).await;
-        let inserted = inserted.map_err(|failure| {
-            self.note_outage();
+        let insert = async {
+            match self.insert_client(client_id.as_deref()).await {
+                // An idle connection may have been reset.
+                Err(failure) if failure.ends_session() => self.insert_client(client_id.as_deref()).await,
+                result => result,
+            }
+        };
+        let inserted = within(self.settings().lease, Box::pin(insert)).await.map_err(|failure| {
+            self.database.close_idle();
+            self.is_migrated.store(false, Ordering::Relaxed);
             failure.into_connect_error(url)
         });
         let Some(id) = inserted? else {
@@ -128,10 +151,12 @@ impl Instance {
                 holder,
             });
         };
-        let client = Arc::new(Client { id, context, claims: Arc::default() });
+        let client = Arc::new(Client::new(id, context));
         let mut clients = self.clients.lock();
         clients.all.push(Arc::clone(&client));
         if !std::mem::replace(&mut clients.has_upkeep, true) {
+            *self.lease.lock() = Lease::new(self.settings().lease, Instant::now());
+            self.final_id.store(0, Ordering::Release);
             tokio::spawn(Arc::clone(self).keep_up());
         }
         Ok(client)
@@ -139,7 +164,6 @@ impl Instance {
 
     /// Returns `None` if the client id is in use.
     async fn insert_client(self: &Arc<Self>, client_id: Option<&str>) -> Result<Option<i64>, Failure> {
-        self.database.reserve().await?;
         // Otherwise the new connection would overtake the messages of the one that it replaces.
         self.end_abandoned_clients().await?;
         let insert = || {
@@ -150,66 +174,25 @@ impl Instance {
         if id.is_some() {
             return Ok(id);
         }
-        let lapsed = self.database.statement("SELECT corriere.queue_lapsed_clients()");
-        let lapsed: Vec<i64> = self.database.fetch_one(lapsed).await?.try_get(0)?;
-        self.end_lapsed_clients(lapsed).await?;
+        self.free_client_id(client_id).await?;
         Ok(self.database.fetch_one(insert()).await?.try_get(0)?)
     }
 
     /// Returns the client of a connection that has not ended.
     pub(crate) fn client_of(&self, connection: &ConnectionId) -> Option<Arc<Client>> {
-        let clients = self.clients.lock().all.clone();
-        clients
+        self.clients()
             .into_iter()
             .find(|it| it.context.options().connection == *connection && !it.context.has_ended())
     }
 
-    /// Ends a client whose receivers have been closed.
-    pub(crate) async fn close_client(&self, id: i64) -> Result<(), Failure> {
-        // A renewal that does not find the row must not take that for a lapse.
-        self.forget_client(id);
-        self.end_client(id, true).await
-    }
-
-    fn forget_client(&self, id: i64) {
-        self.clients.lock().all.retain(|client| client.id != id);
-    }
-
-    /// Releases what the connections held that were lost or dropped, without waiting for their leases.
-    async fn end_abandoned_clients(self: &Arc<Self>) -> Result<(), Failure> {
-        let clients = self.clients.lock().all.clone();
-        for client in clients {
-            if client.context.has_ended() {
-                self.end_client(client.id, true).await?;
-                self.forget_client(client.id);
-                self.announce_returns();
-            }
-        }
-        Ok(())
-    }
-
-    async fn end_lapsed_clients(&self, ids: Vec<i64>) -> Result<(), Failure> {
-        for id in ids {
-            self.end_client(id, false).await?;
-        }
-        Ok(())
-    }
-
-    async fn end_client(&self, id: i64, is_own: bool) -> Result<(), Failure> {
-        let statement = self.database.statement("SELECT * FROM corriere.queue_end_client($1, $2)");
-        let row = self.database.fetch_one(statement.bind(id).bind(is_own)).await?;
-        report_discarded(DiscardReason::SubscriberClosed, "a topic", row.try_get("unsubscribed")?);
-        report_discarded(DiscardReason::TemporaryDeleted, "a temporary queue", row.try_get("temporary")?);
-        Ok(())
-    }
-
-    /// Forgets what may not hold for the server that answers next.
-    fn note_outage(&self) {
-        self.database.close_idle();
+    /// Forgets what may not hold for the server that answers now.
+    fn on_reconnected(&self) {
+        self.database.mark_stale();
         self.is_migrated.store(false, Ordering::Relaxed);
         self.final_id.store(0, Ordering::Release);
-        *self.last_outage.lock() = Some(Instant::now());
-        self.outage.notify_waiters();
+        for watch in self.watches() {
+            watch.request_recovery();
+        }
     }
 
     /// Wakes the receiver of `watch` whenever it may have work, until the watch is dropped.

@@ -8,29 +8,24 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sqlx::Row;
-use sqlx::postgres::{PgListener, PgPoolOptions};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Instance;
-use crate::client::Client;
-use crate::database::within;
+use super::renewer::keep_renewing;
 use crate::failure::Failure;
 use crate::record::duration;
 
 /// The minimum time between two polls, however many are requested.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The time between two polls while notifications do not arrive.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Such polls pause for at least this multiple of their own duration, so that they do not burden a slow database.
+const FAST_POLL_PAUSE_FACTOR: u32 = 10;
 /// The time between two measurements of the backlogs, which read every waiting row.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(15);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// The queue in which the scheduled messages of all topics wait.
 const SCHEDULED_TOPICS: &str = "topics";
-
-/// What the renewals keep from one to the next.
-#[derive(Default)]
-struct Renewals {
-    /// A message id, and the transaction before which all others must have ended for that id to be final.
-    candidate: Option<(i64, i64)>,
-}
 
 /// The times of the next occasional jobs.
 struct Chores {
@@ -41,67 +36,16 @@ struct Chores {
 impl Instance {
     pub(super) async fn keep_up(self: Arc<Self>) {
         tokio::select! {
-            () = Box::pin(self.keep_renewing()) => {}
+            result = keep_renewing(Arc::clone(&self)) => {
+                let Err(error) = result else { return };
+                self.clients.lock().has_upkeep = false;
+                for client in self.clients() {
+                    client.context.fail(&format!("cannot run the thread that renews its lease: {error}"));
+                }
+            }
             _ = Box::pin(self.keep_polling()) => {}
             _ = Box::pin(self.keep_listening()), if self.settings().listens => {}
         }
-    }
-
-    /// Returns when there are no clients, or only lost ones whose leases have lapsed anyway.
-    async fn keep_renewing(&self) {
-        let (mut renewals, mut last_needed) = (Renewals::default(), Instant::now());
-        loop {
-            sleep(self.settings().poll_interval()).await;
-            let mut open = Vec::new();
-            {
-                let mut clients = self.clients.lock();
-                open.extend(clients.all.iter().filter(|client| !client.context.has_ended()).cloned());
-                if open.is_empty()
-                    && (clients.all.is_empty() || last_needed.elapsed() > self.settings().lease)
-                {
-                    clients.has_upkeep = false;
-                    return;
-                }
-            }
-            if open.is_empty() {
-                continue;
-            }
-            // The connections end well before another process may take their messages.
-            let renewed = within(self.settings().lease / 2, self.renew(&mut renewals, &open)).await;
-            last_needed = Instant::now();
-            let (renewed, reason) = match renewed {
-                Ok(renewed) => (renewed, "its lease has lapsed".to_owned()),
-                Err(failure) => {
-                    renewals = Renewals::default();
-                    self.note_outage();
-                    (Vec::new(), format!("cannot renew its lease: {failure}"))
-                }
-            };
-            for client in open.iter().filter(|client| !renewed.contains(&client.id)) {
-                let is_closed = !self.clients.lock().all.iter().any(|other| other.id == client.id);
-                if !is_closed {
-                    client.context.fail(&reason);
-                }
-            }
-        }
-    }
-
-    /// Returns the clients that still had their leases.
-    async fn renew(&self, renewals: &mut Renewals, clients: &[Arc<Client>]) -> Result<Vec<i64>, Failure> {
-        let ids: Vec<i64> = clients.iter().map(|client| client.id).collect();
-        let statement = self.database.statement("SELECT * FROM corriere.queue_renew($1)").bind(ids);
-        let row = self.database.fetch_reserved(statement).await?;
-
-        let latest: (i64, i64) = (row.try_get("last_id")?, row.try_get("own_transaction")?);
-        let oldest_open: i64 = row.try_get("oldest_transaction")?;
-        for (id, transaction) in renewals.candidate.take().into_iter().chain([latest]) {
-            if oldest_open >= transaction {
-                self.final_id.store(id, Ordering::Release);
-            } else {
-                renewals.candidate.get_or_insert((id, transaction));
-            }
-        }
-        Ok(row.try_get("renewed")?)
     }
 
     async fn keep_polling(self: &Arc<Self>) -> Infallible {
@@ -110,14 +54,13 @@ impl Instance {
             Chores { measure_at: Instant::now() + 2 * interval, sweep_at: Instant::now() + SWEEP_INTERVAL };
         let mut has_warned = false;
         loop {
-            let result = tokio::select! {
-                result = self.poll(&mut chores) => result,
-                // The statement may wait for a server that is gone.
-                () = self.outage.notified() => Ok(interval),
-            };
-            let pause = match result {
-                Ok(pause) => {
+            let start = Instant::now();
+            let pause = match self.poll(&mut chores).await {
+                Ok(mut pause) => {
                     has_warned = false;
+                    if self.misses_notifications.load(Ordering::Relaxed) {
+                        pause = pause.min(FAST_POLL_INTERVAL.max(FAST_POLL_PAUSE_FACTOR * start.elapsed()));
+                    }
                     pause
                 }
                 Err(failure) => {
@@ -155,12 +98,8 @@ impl Instance {
         drop(watches);
 
         let has_due_topics = pause.is_zero();
-        // After an outage, the other processes have not crashed. They get one lease to release their own messages.
-        let is_recovering = self.last_outage.lock().is_some_and(|at| at.elapsed() < self.settings().lease);
-        let lapsed: Vec<i64> = row.try_get("lapsed")?;
-        if !lapsed.is_empty() && !is_recovering {
-            tracing::debug!(?lapsed, "taking over from connections whose leases have lapsed");
-            self.end_lapsed_clients(lapsed).await?;
+        let has_lapsed_clients: bool = row.try_get("has_lapsed_clients")?;
+        if has_lapsed_clients && self.take_over().await? {
             pause = pause.min(interval / 4);
         }
         if has_due_topics {
@@ -202,41 +141,6 @@ impl Instance {
         for (watch, row) in watches.iter().zip(rows) {
             watch.lag.set(row.try_get::<i64, _>("messages")?.unsigned_abs());
             watch.lag.set_oldest(duration(row.try_get("oldest_ms")?));
-        }
-        Ok(())
-    }
-
-    async fn keep_listening(&self) -> Infallible {
-        loop {
-            // A process that only sends needs no session for this.
-            if self.watches().is_empty() {
-                sleep(self.settings().poll_interval() / 10).await;
-                continue;
-            }
-            tokio::select! {
-                result = self.listen() => {
-                    if let Err(failure) = result {
-                        tracing::debug!(%failure, "cannot listen for notifications; polling meanwhile");
-                    }
-                }
-                () = self.outage.notified() => {}
-            }
-            sleep(self.settings().poll_interval()).await;
-        }
-    }
-
-    /// Passes on notifications until the session ends.
-    async fn listen(&self) -> Result<(), Failure> {
-        let pool = PgPoolOptions::new().max_connections(1).acquire_timeout(self.settings().lease);
-        let pool =
-            pool.max_lifetime(None).idle_timeout(None).connect_lazy_with(self.database.options().await?);
-        let mut listener = PgListener::connect_with(&pool).await?;
-        listener.eager_reconnect(false);
-        listener.listen(&self.settings().schema).await?;
-        // Notifications may have been missed.
-        self.poll_requested.notify_one();
-        while let Some(notification) = listener.try_recv().await? {
-            self.on_notification(notification.payload());
         }
         Ok(())
     }

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use corriere_core::Destination;
 use corriere_core::provider::LagGauge;
+use corriere_provider_kit::{Health, Subscription};
 use tokio::sync::Notify;
 
 #[derive(Debug)]
@@ -13,16 +14,54 @@ pub(crate) struct Watch {
     /// The value of the column `queue`.
     pub(crate) queue: String,
     pub(super) lag: LagGauge,
+    pub(crate) health: Health,
     is_woken: AtomicBool,
+    is_suspended: AtomicBool,
+    needs_recovery: AtomicBool,
     /// The lowest ready id that a poll has seen since the receiver last asked.
     lowest_id: AtomicI64,
     signal: Notify,
 }
 
 impl Watch {
-    pub(crate) fn new(destination: Destination, queue: String, lag: LagGauge) -> Self {
-        let (is_woken, lowest_id) = (AtomicBool::new(false), AtomicI64::new(i64::MAX));
-        Self { destination, queue, lag, is_woken, lowest_id, signal: Notify::new() }
+    pub(crate) fn new(subscription: &Subscription, queue: String) -> Self {
+        Self {
+            destination: subscription.destination.clone(),
+            queue,
+            lag: subscription.lag.clone(),
+            health: subscription.health.clone(),
+            is_woken: AtomicBool::new(false),
+            is_suspended: AtomicBool::new(false),
+            needs_recovery: AtomicBool::new(false),
+            lowest_id: AtomicI64::new(i64::MAX),
+            signal: Notify::new(),
+        }
+    }
+
+    /// Sets or clears the reason why the receiver must claim nothing, and its consumers must start nothing.
+    pub(super) fn set_suspended(&self, reason: Option<String>) {
+        if self.is_suspended.swap(reason.is_some(), Ordering::AcqRel) && reason.is_none() {
+            self.wake();
+        }
+        self.health.set_suspended(reason);
+    }
+
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.is_suspended.load(Ordering::Acquire)
+    }
+
+    /// Makes the receiver compare its claims with the database before its next exchange.
+    pub(crate) fn request_recovery(&self) {
+        self.needs_recovery.store(true, Ordering::Release);
+        self.wake();
+    }
+
+    pub(crate) fn needs_recovery(&self) -> bool {
+        self.needs_recovery.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn take_recovery(&self) -> bool {
+        self.needs_recovery.swap(false, Ordering::AcqRel)
     }
 
     pub(super) fn wake(&self) {

@@ -1,0 +1,97 @@
+//! Repeats a client's statements through resets and outages, so that it keeps its lease and its messages.
+
+use std::time::{Duration, Instant};
+
+use sqlx::postgres::PgRow;
+use tokio::time::sleep;
+
+use super::Instance;
+use crate::client::Client;
+use crate::database::{Statement, only_row};
+use crate::failure::Failure;
+
+/// The time for an answer. It doubles whenever it runs out, because the statement may only be slow.
+const FIRST_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_TIMEOUT: Duration = Duration::from_secs(120);
+const FIRST_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// How long a client retries if it has nothing to lose. Its caller is then better served by an error.
+const SHORT_OUTAGE: Duration = Duration::from_secs(3);
+
+/// The attempts of one operation.
+pub(crate) struct Retries {
+    /// The time for the next attempt.
+    pub(crate) timeout: Duration,
+    pause: Duration,
+    first_failure: Option<Instant>,
+}
+
+impl Retries {
+    pub(crate) fn new() -> Self {
+        Self { timeout: FIRST_TIMEOUT, pause: FIRST_PAUSE, first_failure: None }
+    }
+
+    /// Waits until the next attempt is due, or returns `failure` if there is to be none.
+    pub(crate) async fn pause(
+        &mut self,
+        instance: &Instance,
+        client: &Client,
+        failure: Failure,
+    ) -> Result<(), Failure> {
+        let now = Instant::now();
+        let is_long =
+            now - *self.first_failure.get_or_insert(now) > SHORT_OUTAGE || instance.lease().is_in_doubt(now);
+        let may_succeed_later = if failure.ends_session() {
+            !is_long || client.waits_out_outages()
+        } else {
+            failure.is_back_pressure()
+        };
+        if !may_succeed_later {
+            return Err(failure);
+        }
+        tracing::debug!(%failure, "a statement has failed; retrying");
+        if matches!(failure, Failure::Timeout(_)) {
+            self.timeout = (2 * self.timeout).min(MAX_TIMEOUT);
+        }
+        sleep(self.pause).await;
+        self.pause = (2 * self.pause).min(MAX_PAUSE);
+        Ok(())
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.first_failure.is_some()
+    }
+
+    /// Runs a statement until the database answers.
+    pub(crate) async fn fetch_all(
+        &mut self,
+        instance: &Instance,
+        client: &Client,
+        statement: &Statement,
+    ) -> Result<Vec<PgRow>, Failure> {
+        loop {
+            match instance.database.fetch_within(self.timeout, statement).await {
+                // A repeat that cannot get a lock proves nothing: the first attempt may have it, and still commit.
+                Err(failure) if failure.ends_session() || self.has_failed() => {
+                    self.pause(instance, client, failure).await?;
+                }
+                result => return result,
+            }
+        }
+    }
+}
+
+impl Instance {
+    /// Runs a statement of `client` until the database answers. It must do no harm if it takes effect twice.
+    pub(crate) async fn fetch_all(
+        &self,
+        client: &Client,
+        statement: Statement,
+    ) -> Result<Vec<PgRow>, Failure> {
+        Retries::new().fetch_all(self, client, &statement).await
+    }
+
+    pub(crate) async fn fetch_one(&self, client: &Client, statement: Statement) -> Result<PgRow, Failure> {
+        only_row(self.fetch_all(client, statement).await?)
+    }
+}
