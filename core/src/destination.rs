@@ -95,6 +95,7 @@ pub struct Destination {
     form: Form,
     name: Arc<str>,
     options: Options,
+    is_reply_address: bool,
 }
 
 impl Destination {
@@ -186,6 +187,20 @@ impl Destination {
     #[must_use]
     pub fn is_temporary(&self) -> bool {
         self.kind.is_temporary()
+    }
+
+    /// Returns `true` for the `JMSReplyTo` of a received message, and for its clones. A send to it creates nothing.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_reply_address(&self) -> bool {
+        self.is_reply_address
+    }
+
+    /// Makes this a [reply address](Self::is_reply_address).
+    #[doc(hidden)]
+    #[inline]
+    pub fn mark_reply_address(&mut self) {
+        self.is_reply_address = true;
     }
 
     /// Returns the physical name, without scheme or options.

@@ -382,6 +382,7 @@ impl ConnectionFactory {
             peer: None,
             wants_broker_list: false,
             wants_subscription_list: false,
+            creation: self.url.options.creation.clone(),
         }
     }
 

@@ -9,7 +9,7 @@ use crate::broker_url::{
 use crate::destination::MAXIMUM_PREFETCH;
 use crate::error::UrlError;
 use crate::failover::{self, FailoverUrl};
-use crate::provider::{Password, PasswordSource, TlsFiles};
+use crate::provider::{Creation, Password, PasswordSource, TlsFiles};
 use crate::redelivery::RedeliveryOverrides;
 use crate::url_option::{UrlOption, flag, milliseconds, read_options};
 use crate::user_info::redact_user_info;
@@ -38,6 +38,7 @@ pub(super) struct Options {
     pub(super) password: Option<Password>,
     pub(super) password_source: Option<PasswordSource>,
     pub(super) tls: TlsFiles,
+    pub(super) creation: Creation,
     pub(super) queue_prefetch: Option<u32>,
     pub(super) topic_prefetch: Option<u32>,
     pub(super) durable_prefetch: Option<u32>,
@@ -91,6 +92,10 @@ const OPTIONS: &[UrlOption<Options>] = &[
     UrlOption {
         name: "tls.privateKey",
         set: |options, value| non_empty(value).map(|_| options.tls.private_key = Some(value.into())),
+    },
+    UrlOption {
+        name: "jms.createDestinations",
+        set: |options, value| flag(value).map(|flag| options.creation.is_off = !flag),
     },
     UrlOption {
         name: "jms.sendTimeout",

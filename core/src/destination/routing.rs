@@ -16,7 +16,7 @@ impl Destination {
     pub(super) fn single(kind: DestinationKind, name: &str) -> Self {
         let is_wildcard = name.split('.').any(|segment| matches!(segment, "*" | ">"));
         let form = if is_wildcard { Form::Wildcard } else { Form::Physical };
-        Self { kind, form, name: name.into(), options: Options::default() }
+        Self { kind, form, name: name.into(), options: Options::default(), is_reply_address: false }
     }
 
     /// Parses a comma-separated list of names. A name without a scheme has the kind `default`.

@@ -468,6 +468,9 @@ impl Message {
     #[inline]
     pub fn mark_received(&mut self, delivery_count: u32) {
         self.headers.delivery_count = delivery_count;
+        if let Some(reply_to) = &mut self.headers.reply_to {
+            reply_to.mark_reply_address();
+        }
         self.body_is_read_only = true;
         self.properties_are_read_only = true;
     }

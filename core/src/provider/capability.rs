@@ -56,6 +56,8 @@ pub enum Capability {
     ReplaceKeys,
     /// Removal of a message that a browser has returned, for a broker whose queues have no selectors.
     RemoveBrowsed,
+    /// The broker drops a message whose [`DUPLICATE_ID`](crate::message::DUPLICATE_ID) it has recently seen.
+    DuplicateIds,
 }
 
 impl Capability {
@@ -69,6 +71,7 @@ impl Capability {
             Self::ReplaceKeys => {
                 "; use PostgreSQL or Corriere's broker, or let the handler skip outdated work"
             }
+            Self::DuplicateIds => "; send the id as a property, and let the receiver skip what it has seen",
             _ => "",
         }
     }
@@ -91,6 +94,7 @@ impl fmt::Display for Capability {
             Self::DurableAcknowledge => "confirmed acknowledgements (`acknowledge_durably`)",
             Self::ReplaceKeys => "replacing a waiting message (`replace_key`)",
             Self::RemoveBrowsed => "removing a browsed message",
+            Self::DuplicateIds => "dropping a repeated send (`duplicate_id`)",
             Self::Events => "events",
             Self::Authentication => "authentication by user name and password",
             Self::MessageGroups => "message groups (`JMSXGroupID`)",

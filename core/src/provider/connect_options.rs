@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::creation::Creation;
 use super::password_source::Password;
 use super::{PasswordSource, ProviderError};
 use crate::id::ConnectionId;
@@ -40,6 +41,9 @@ pub struct ConnectOptions {
     /// ActiveMQ is then asked during the login, and the command returns the list of that moment.
     #[doc(hidden)]
     pub wants_subscription_list: bool,
+    /// Whether a provider may create a missing queue or topic.
+    #[doc(hidden)]
+    pub creation: Creation,
 }
 
 impl ConnectOptions {
@@ -57,6 +61,7 @@ impl ConnectOptions {
             peer: None,
             wants_broker_list: false,
             wants_subscription_list: false,
+            creation: Creation::default(),
         }
     }
 

@@ -14,6 +14,7 @@ mod capability;
 mod command;
 mod completion;
 mod connect_options;
+mod creation;
 mod cursor;
 mod error;
 mod event;
@@ -41,6 +42,8 @@ pub use command::{
 };
 pub use completion::BranchRequest;
 pub use connect_options::{ConnectOptions, RemotePeer, TlsFiles};
+#[doc(hidden)]
+pub use creation::Creation;
 pub use cursor::{Cursor, StartPosition};
 pub use error::{MemoryHolder, ProviderError};
 pub use event::{ConsumerProblem, Dispatch, Event};

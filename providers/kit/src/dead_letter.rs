@@ -2,7 +2,7 @@
 
 use corriere_core::dead_letter::{self, Subscriber};
 use corriere_core::provider::{Cause, ProviderError};
-use corriere_core::{Clock, Destination, Message};
+use corriere_core::{Clock, DeliveryMode, Destination, Message};
 
 use crate::checks::invalid_destination;
 
@@ -22,6 +22,7 @@ pub(crate) fn build(
     };
     let mut letter = dead_letter::build(message, source, cause, failures, Clock::system().now());
     letter.headers_mut().destination = Some(queue.clone());
+    letter.headers_mut().delivery_mode = DeliveryMode::Persistent;
     letter.properties_mut_unchecked().set_unchecked(dead_letter::QUEUE, queue.name().into());
     if !dead_letter::is_returning(message, source, cause) {
         subscriber.sign(&mut letter);

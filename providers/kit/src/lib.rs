@@ -16,6 +16,7 @@
 mod checks;
 mod connection;
 mod context;
+mod creation;
 mod dead_letter;
 mod driver;
 mod health;

@@ -504,8 +504,10 @@ impl<L: Link> Task<L> {
         let message = &entry.incoming.message;
         let is_expired = message.headers().is_expired(Clock::system().now());
         // Such a message, for example a late reply, would have ended with its subscription anyway.
-        let is_obsolete = is_expired && subscription.is_private() && cause.dead_letter_queue.is_none();
-        if !message.headers().is_persistent() || subscription.destination.is_temporary() || is_obsolete {
+        let is_private = subscription.is_private() && cause.dead_letter_queue.is_none();
+        // The delivery mode does not decide about a failed message, because many native clients never set it.
+        let is_obsolete = is_expired && (is_private || !message.headers().is_persistent());
+        if subscription.destination.is_temporary() || is_obsolete {
             if is_expired {
                 DiscardReason::Expired.record(&subscription.destination, 1);
             } else {
@@ -513,7 +515,7 @@ impl<L: Link> Task<L> {
                 tracing::warn!(
                     destination = %subscription.destination,
                     cause = &*cause.text,
-                    "discarding a failed message that is non-persistent or belongs to a temporary destination"
+                    "discarding a failed message of a temporary destination"
                 );
             }
             self.dead_letters.spawn(ready(DeadLetterOutcome::Done(arrival)));

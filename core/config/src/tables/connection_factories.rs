@@ -46,6 +46,10 @@ pub struct ConnectionFactoryConfig {
     /// without it.
     #[key(non_empty, equivalent = "`spring.jms.client-id`, `jms.clientID`")]
     pub client_id: Option<Setting<String>>,
+    /// Whether the application creates missing queues and topics on RabbitMQ, NATS and Kafka. Set it to `false` if
+    /// their owners do. Other brokers decide that themselves, and refuse `false`.
+    #[key(default = true, equivalent = "`spring.rabbitmq.dynamic`, `jms.createDestinations`")]
+    pub create_destinations: Option<bool>,
     /// How long a send blocks on a full broker before it fails. Defaults to the broker's `send_timeout`.
     #[key(positive, equivalent = "`spring.activemq.send-timeout`, `jms.sendTimeout`")]
     pub send_timeout: Option<Duration>,
@@ -130,6 +134,7 @@ impl ConnectionFactoryConfig {
             ("tls.certificate", "tls.certificate", file(&self.tls.certificate)),
             ("tls.private_key", "tls.privateKey", file(&self.tls.private_key)),
             ("client_id", "jms.clientID", text(&self.client_id)),
+            ("create_destinations", "jms.createDestinations", flag(self.create_destinations)),
             ("send_timeout", "jms.sendTimeout", timeout),
             ("prefetch.queue", "jms.prefetchPolicy.queuePrefetch", number(self.prefetch.queue)),
             ("prefetch.topic", "jms.prefetchPolicy.topicPrefetch", number(self.prefetch.topic)),
