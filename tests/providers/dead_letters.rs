@@ -16,7 +16,7 @@ over_each_peer! {
     dead_letter_preserves_headers_and_properties,
     message_is_dead_lettered_on_first_failure_if_maximum_redeliveries_is_zero,
     message_is_dead_lettered_after_repeated_calls_to_recover,
-    non_persistent_message_is_not_dead_lettered,
+    only_a_jms_broker_drops_a_failed_non_persistent_message,
     non_blocking_redelivery_dead_letters_a_message_at_the_redelivery_limit,
     delivery_count_is_reset_when_a_dead_letter_is_resent,
 }
@@ -141,7 +141,7 @@ async fn message_is_dead_lettered_after_repeated_calls_to_recover(peer: &Peer) {
     assert_eq!(peer.drain(&q, 0).await, []);
 }
 
-async fn non_persistent_message_is_not_dead_lettered(peer: &Peer) {
+async fn only_a_jms_broker_drops_a_failed_non_persistent_message(peer: &Peer) {
     let q = peer.queue("q");
     let sender = peer.session(Auto).await;
     let options = SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent);
@@ -158,7 +158,8 @@ async fn non_persistent_message_is_not_dead_lettered(peer: &Peer) {
     // ActiveMQ does not preserve order between persistent and non-persistent messages.
     failed.sort();
     assert_eq!(failed, ["light", "m1"]);
-    assert_eq!(texts(&peer.dead_letters(&q, 1).await), ["m1"]);
+    let expected: &[&str] = if peer.uses_kit() { &["light", "m1"] } else { &["m1"] };
+    assert_eq!(texts(&peer.dead_letters(&q, expected.len()).await), expected);
 }
 
 async fn non_blocking_redelivery_dead_letters_a_message_at_the_redelivery_limit(peer: &Peer) {

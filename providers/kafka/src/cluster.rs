@@ -1,13 +1,13 @@
 //! A connection's producers, and its requests for metadata and administration.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::Destination;
-use corriere_core::provider::{ConnectOptions, ProviderError};
-use corriere_provider_kit::{Subscription, invalid_destination};
+use corriere_core::provider::ProviderError;
+use corriere_provider_kit::{Context, Subscription};
 use parking_lot::Mutex;
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication, TopicResult};
@@ -72,6 +72,7 @@ pub(crate) enum Lane {
 }
 
 pub(crate) struct Cluster {
+    context: Arc<Context>,
     pub(crate) settings: Settings,
     pub(crate) properties: ClientConfig,
     pub(crate) tokens: Option<Arc<Tokens>>,
@@ -81,6 +82,8 @@ pub(crate) struct Cluster {
     producers: Mutex<HashMap<Lane, Arc<Producer>>>,
     /// The topics that have been declared or looked up, and when.
     known_topics: Mutex<HashMap<String, Instant>>,
+    /// The topics whose absence a second look has confirmed.
+    missing_topics: Mutex<HashSet<String>>,
     /// The dead-letter topics that could not be declared lately.
     refused_topics: Mutex<HashMap<String, (Instant, ProviderError)>>,
 }
@@ -89,20 +92,23 @@ impl Cluster {
     /// Waits until a node has answered.
     pub(crate) async fn connect(
         settings: Settings,
-        options: &ConnectOptions,
+        context: Arc<Context>,
     ) -> Result<Arc<Self>, ProviderError> {
+        let options = context.options();
         let properties = settings.properties(options).await?;
         let tokens = settings.tokens(options).await?;
         let created = Producer::create(without_idempotence(&properties), tokens.clone()).await;
         let (observer, errors) = created.map_err(|error| settings.unreachable(error.to_string()))?;
-        let (producers, known_topics, refused_topics) = Default::default();
+        let (producers, known_topics, missing_topics, refused_topics) = Default::default();
         let cluster = Arc::new(Self {
+            context,
             settings,
             properties,
             tokens,
             observer,
             producers,
             known_topics,
+            missing_topics,
             refused_topics,
         });
         tokio::select! {
@@ -263,19 +269,37 @@ impl Cluster {
         topics.insert(topic.to_owned(), Instant::now());
     }
 
-    /// Asks whether a temporary topic exists. librdkafka would retry a record for a deleted topic for a long time.
-    pub(crate) async fn has_temporary(self: &Arc<Self>, topic: &str) -> Result<bool, ProviderError> {
-        let mut result = retry(|| self.look_up(topic)).await;
-        if matches!(result, Ok(None)) && !self.is_known(topic) {
+    /// Returns the number of partitions of a topic that will not be created, or `None` if it is missing.
+    async fn find(self: &Arc<Self>, topic: &str) -> KafkaResult<Option<i32>> {
+        let mut partitions = retry(|| self.look_up(topic)).await?;
+        if partitions.is_none() && !self.missing_topics.lock().contains(topic) {
             // The node may not have learnt of a new topic yet.
             sleep(5 * RETRY_DELAY).await;
-            result = retry(|| self.look_up(topic)).await;
+            partitions = retry(|| self.look_up(topic)).await?;
         }
-        self.remember(topic);
-        Ok(result.map_err(|error| error::convert(&error, Operation::Write { topic }))?.is_some())
+        let mut missing = self.missing_topics.lock();
+        if missing.len() >= MAX_KNOWN_TOPICS {
+            missing.clear();
+        }
+        if partitions.is_some() {
+            missing.remove(topic);
+        } else {
+            missing.insert(topic.to_owned());
+        }
+        Ok(partitions)
     }
 
-    /// Creates the topic of `destination` unless it exists, and returns its number of partitions.
+    /// Asks whether a topic for replies exists. librdkafka would retry a record for a deleted topic for a long time.
+    pub(crate) async fn has_reply_topic(self: &Arc<Self>, topic: &str) -> Result<bool, ProviderError> {
+        let found = self.find(topic).await;
+        let exists = found.map_err(|error| error::convert(&error, Operation::Write { topic }))?.is_some();
+        if exists {
+            self.remember(topic);
+        }
+        Ok(exists)
+    }
+
+    /// Finds the topic of `destination` or creates it if that is allowed, and returns its number of partitions.
     pub(crate) async fn declare(
         self: &Arc<Self>,
         destination: &Destination,
@@ -289,18 +313,25 @@ impl Cluster {
             Purpose::Send | Purpose::DeadLetters => Operation::Write { topic },
         };
         let failed = |error: KafkaError| error::convert(&error, operation);
-        let partitions = match retry(|| self.look_up(topic)).await.map_err(failed)? {
-            Some(partitions) => partitions,
-            None if self.settings.creates_topics => {
-                let created = retry(|| self.create_topic(topic, destination.is_temporary(), purpose)).await;
-                created.map_err(|error| error::convert(&error, Operation::Create { topic }))?;
-                retry(|| self.expect_topic(topic)).await.map_err(failed)?
-            }
-            None => {
-                let reason = format!("Kafka has no topic `{topic}`, and `kafka.createTopics` is `false`");
-                return Err(invalid_destination(destination, &reason));
-            }
+        let permission = match purpose {
+            Purpose::DeadLetters => self.context.check_own_creation(destination),
+            Purpose::Receive | Purpose::Send => self.context.check_creation(destination),
         };
+        let partitions = if let Err(refusal) = permission {
+            self.find(topic).await.map_err(failed)?.ok_or(refusal)?
+        } else if let Some(partitions) = retry(|| self.look_up(topic)).await.map_err(failed)? {
+            partitions
+        } else {
+            let created = retry(|| self.create_topic(topic, destination.is_temporary(), purpose)).await;
+            created.map_err(|error| error::convert(&error, Operation::Create { topic }))?;
+            retry(|| self.expect_topic(topic)).await.map_err(failed)?
+        };
+        // A queue and a topic with one name are the same object here.
+        if !destination.is_temporary() {
+            for alias in [Destination::queue(topic), Destination::topic(topic)].iter().flatten() {
+                self.context.note_existing(alias);
+            }
+        }
         _ = timeout(LEADERS_TIMEOUT, self.wait_for_leaders(topic, partitions)).await;
         self.remember(topic);
         Ok(partitions)
@@ -354,10 +385,8 @@ impl Cluster {
     ) -> Option<ProviderError> {
         let queue = source.default_dead_letter_queue().ok()?;
         match self.look_up(queue.name()).await {
-            Ok(None) if !self.settings.creates_topics => {
-                Some(invalid_destination(&queue, "the topic is missing, and `kafka.createTopics` is `false`"))
-            }
-            Ok(_) => None,
+            Ok(None) => self.context.check_own_creation(&queue).err(),
+            Ok(Some(_)) => None,
             Err(error) => error::permanent(&error, Operation::Write { topic: queue.name() }),
         }
     }

@@ -47,7 +47,7 @@ pub(crate) struct KafkaLink {
 
 impl KafkaLink {
     pub(crate) async fn connect(settings: Settings, context: Arc<Context>) -> Result<Self, ProviderError> {
-        let cluster = Cluster::connect(settings, context.options()).await?;
+        let cluster = Cluster::connect(settings, Arc::clone(&context)).await?;
         let (watched, connection) = (Arc::clone(&cluster), Arc::clone(&context));
         context.spawn(async move {
             let reason = watched.wait_for_outage().await;
@@ -58,6 +58,34 @@ impl KafkaLink {
             context.spawn(async move { connection.fail(&tokens.keep_fresh().await.to_string()) });
         }
         Ok(Self { context, cluster, counter: Counter::default(), temporary_topics: Mutex::default() })
+    }
+
+    /// Makes sure that a record's topic exists. Returns `false` if the record is an answer that nobody waits for.
+    async fn prepare_topic(
+        &self,
+        Envelope { destination, topic, .. }: &Envelope,
+        is_dead_letter: bool,
+        is_transaction: bool,
+    ) -> Result<bool, ProviderError> {
+        if destination.is_temporary() {
+            let exists = self.cluster.has_reply_topic(topic).await?;
+            if !exists && !is_transaction {
+                return Err(invalid_destination(destination, "the temporary destination has been deleted"));
+            }
+            return Ok(exists);
+        }
+        if self.cluster.is_known(topic) {
+            return Ok(true);
+        }
+        if is_dead_letter {
+            self.cluster.declare_for_letter(destination).await?;
+        } else if !destination.is_reply_address() {
+            self.cluster.declare(destination, Purpose::Send).await?;
+        } else if !self.cluster.has_reply_topic(topic).await? {
+            self.context.discard_answer(destination);
+            return Ok(false);
+        }
+        Ok(true)
     }
 }
 
@@ -83,23 +111,13 @@ impl Link for KafkaLink {
         // All topics are checked first, so that a transaction with an invalid destination sends nothing.
         let mut records = Vec::with_capacity(batch.records.len());
         for record in batch.records {
-            let Envelope { destination, topic, .. } = &record.envelope;
             let is_large_letter = record.is_dead_letter && record.bytes >= LARGE_LETTER_BYTES;
             // A new producer connects while the topic is declared.
             let producer =
                 self.cluster.producer(if is_large_letter { Lane::Compressed } else { Lane::Ordinary }).await;
             let producer = producer.map_err(|error| error::rejected(error.to_string()))?;
-            if !destination.is_temporary() {
-                match (self.cluster.is_known(topic), record.is_dead_letter) {
-                    (true, _) => {}
-                    (false, true) => self.cluster.declare_for_letter(destination).await?,
-                    (false, false) => _ = self.cluster.declare(destination, Purpose::Send).await?,
-                }
+            if self.prepare_topic(&record.envelope, record.is_dead_letter, batch.is_transaction).await? {
                 records.push((record, producer));
-            } else if self.cluster.has_temporary(topic).await? {
-                records.push((record, producer));
-            } else if !batch.is_transaction {
-                return Err(invalid_destination(destination, "the temporary destination has been deleted"));
             }
         }
         let mut reports = Vec::with_capacity(records.len());

@@ -69,8 +69,6 @@ pub(crate) struct Settings {
     is_tls: bool,
     properties: ClientConfig,
     token_endpoint: Endpoint,
-    /// Whether missing topics are created. Default: `true`.
-    pub(crate) creates_topics: bool,
     /// The number of partitions of a created topic. Default: the broker's `num.partitions`.
     pub(crate) partitions: Option<i32>,
     /// The start of new queues and durable subscriptions. Default: earliest for queues, latest for subscriptions.
@@ -103,7 +101,6 @@ impl Settings {
             is_tls: scheme == TLS_SCHEME,
             properties,
             token_endpoint: Endpoint::default(),
-            creates_topics: true,
             partitions: None,
             start: None,
             queue_group: None,
@@ -149,9 +146,6 @@ impl Settings {
             return Err(format!("the provider requires `{fixed}`"));
         }
         match name {
-            "createTopics" => {
-                self.creates_topics = value.parse().map_err(|_| "expected `true` or `false`")?;
-            }
             "partitions" => self.partitions = Some(parse_positive(value)?),
             "start" => self.start = Some(parse_start(value)?),
             "group.id" if value.is_empty() => return Err("expected a name".to_owned()),
@@ -239,7 +233,7 @@ impl fmt::Debug for Settings {
 /// Returns what to use instead of a property that the provider would override.
 fn advice(property: &str) -> Option<&'static str> {
     match property {
-        "allow.auto.create.topics" => Some("use `kafka.createTopics`"),
+        "allow.auto.create.topics" => Some("use the connection factory's `create_destinations`"),
         "auto.offset.reset" => Some("use `kafka.start`, or a listener's `start_position`"),
         "bootstrap.servers" | "metadata.broker.list" => {
             Some("list the servers in the URL, separated by commas")

@@ -19,6 +19,7 @@ use tokio::time::timeout;
 
 use crate::connection::{Connection, REPLY_TIMEOUT};
 use crate::error::{Failure, may_not_publish};
+use crate::streams::Purpose;
 use crate::{message, names, streams};
 
 /// The time without a pull after which NATS deletes a non-durable subscription.
@@ -65,6 +66,7 @@ impl Consumer {
             return Err(invalid_destination(&subscription.destination, &reason).into());
         }
         consumer.check_permissions().await?;
+        connection.context.note_existing(&subscription.destination);
         Ok((consumer, info))
     }
 
@@ -86,7 +88,7 @@ impl Consumer {
         };
         let stream = match stream {
             Some(stream) => stream.to_owned(),
-            None => streams::declare(connection, destination).await?,
+            None => streams::declare(connection, destination, Purpose::Messages).await?,
         };
         Ok(Self { connection: Arc::clone(connection), stream, name })
     }

@@ -35,8 +35,6 @@ pub(crate) struct Endpoint {
     pub(crate) domain: Option<String>,
     /// The file with the user's JWT and key.
     pub(crate) credentials: Option<PathBuf>,
-    /// Whether a missing stream is created.
-    pub(crate) creates_streams: bool,
     /// The number of replicas of a new stream. `None` selects three in a cluster.
     pub(crate) replicas: Option<usize>,
     /// The time after which a new consumer redelivers the messages of a process that has crashed.
@@ -77,7 +75,6 @@ impl Endpoint {
             subjects: Subjects::default(),
             domain: None,
             credentials: None,
-            creates_streams: true,
             replicas: None,
             ack_wait: Duration::from_secs(30),
             is_echo_denied: Arc::default(),
@@ -100,9 +97,6 @@ impl Endpoint {
                 };
                 self.ack_wait = Duration::from_millis(millis);
             }
-            "nats.createStreams" => {
-                self.creates_streams = value.parse().map_err(|_| "nats.createStreams=true|false")?;
-            }
             "nats.credentials" => self.credentials = Some(value.into()),
             "nats.delayPrefix" => {
                 self.subjects.set_delay_prefix(value).ok_or("nats.delayPrefix=SUBJECT.")?;
@@ -123,7 +117,7 @@ impl Endpoint {
             }
             _ => {
                 return Err(
-                    "nats.ackWait, nats.createStreams, nats.credentials, nats.delayPrefix, nats.domain, nats.inboxPrefix, \
+                    "nats.ackWait, nats.credentials, nats.delayPrefix, nats.domain, nats.inboxPrefix, \
                      nats.replicas or nats.topicPrefix",
                 );
             }

@@ -48,10 +48,12 @@ impl Link for NatsLink {
         letter: &Message,
         tag: &Tag,
     ) -> Result<Record, ProviderError> {
-        match &tag.original {
-            Some(original) => Record::dead_letter(&self.connection, destination, letter, original),
-            None => self.encode(destination, letter),
-        }
+        let mut record = match &tag.original {
+            Some(original) => Record::dead_letter(&self.connection, destination, letter, original)?,
+            None => self.encode(destination, letter)?,
+        };
+        record.is_dead_letter = true;
+        Ok(record)
     }
 
     async fn publish(&self, batch: Batch<Record>) -> Result<Confirm, ProviderError> {

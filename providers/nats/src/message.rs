@@ -38,6 +38,7 @@ pub(crate) struct Record {
     pub(crate) headers: HeaderMap,
     pub(crate) payload: Bytes,
     pub(crate) is_delayed: bool,
+    pub(crate) is_dead_letter: bool,
     /// The headers for a dead letter that is too large with those that describe its failure.
     fallback_headers: Option<HeaderMap>,
     /// A wildcard whose one stream should store a dead letter, so that a listener does not create one for each subject.
@@ -164,6 +165,7 @@ impl Record {
             headers,
             payload: plain::payload(message.body()),
             is_delayed: false,
+            is_dead_letter: false,
             fallback_headers: None,
             wildcard: None,
         }

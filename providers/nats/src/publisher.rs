@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::connection::{Connection, RETRY_DELAY, Reply};
 use crate::error::{Failure, rejected};
 use crate::message::Record;
-use crate::streams;
+use crate::streams::{self, Purpose};
 
 /// The number of destinations at which the publisher forgets their streams.
 const MAX_CHECKED: usize = 10_000;
@@ -42,13 +42,20 @@ impl Publisher {
     }
 
     pub(crate) async fn publish(self: Arc<Self>, batch: Batch<Record>) -> Result<Confirm, ProviderError> {
-        let Batch { mut records, deadline, is_transaction, .. } = batch;
+        let Batch { records: offered, deadline, is_transaction, .. } = batch;
         // A transaction with an invalid destination sends nothing.
-        for record in &mut records {
-            let routed = timeout_at(deadline, self.route(record)).await.unwrap_or(Err(Failure::TimedOut));
-            routed.map_err(|failure| self.error(record, failure))?;
+        let mut records = Vec::with_capacity(offered.len());
+        for mut record in offered {
+            let routed =
+                timeout_at(deadline, self.route(&mut record)).await.unwrap_or(Err(Failure::TimedOut));
+            if routed.map_err(|failure| self.error(&record, failure))? {
+                records.push(record);
+            }
         }
-        let mut first_reply = Some(self.send(&records[0]).await?);
+        let mut first_reply = match records.first() {
+            Some(first) => Some(self.send(first).await?),
+            None => None,
+        };
         Ok(Box::pin(async move {
             for mut record in records {
                 // If a transaction's records were in flight together, they could overtake one that must be repeated.
@@ -69,31 +76,44 @@ impl Publisher {
         }))
     }
 
-    /// Makes sure that a stream stores the record.
-    async fn route(&self, record: &mut Record) -> Result<(), Failure> {
+    /// Makes sure that a stream stores the record. Returns `false` if it is an answer that nobody waits for.
+    async fn route(&self, record: &mut Record) -> Result<bool, Failure> {
         let destination = &record.destination;
         if record.is_delayed {
             let stream = Box::pin(self.stream_for_delays(destination)).await?;
             record.subject =
                 self.connection.endpoint.subjects.delayed(&stream, &self.connection.unique_id()).into();
-            return Ok(());
+            return Ok(true);
         }
         if destination.is_temporary() || self.checked.lock().contains_key(destination) {
-            return Ok(());
+            return Ok(true);
         }
-        // A user who may only publish cannot look up the stream. The confirmation shows whether there is one.
-        let subject = record.subject.as_str();
-        match Box::pin(streams::find(&self.connection, subject)).await {
-            Ok(found) if found.is_empty() => Box::pin(self.declare_unless_refused(record)).await?,
-            Err(failure) if !failure.is_denied() => return Err(failure),
-            _ => {}
+        Box::pin(self.check_stream(record)).await
+    }
+
+    /// Finds or creates the stream of a record. Returns `false` if it has discarded the record instead.
+    async fn check_stream(&self, record: &Record) -> Result<bool, Failure> {
+        let (destination, context) = (&record.destination, &self.connection.context);
+        match streams::find(&self.connection, record.subject.as_str()).await {
+            Ok(found) if found.is_empty() => {
+                self.checked.lock().remove(destination);
+                if destination.is_reply_address() {
+                    context.discard_answer(destination);
+                    return Ok(false);
+                }
+                self.declare_unless_refused(record).await?;
+            }
+            Ok(_) => context.note_existing(destination),
+            // A user who may only publish cannot look up the stream. The confirmation shows whether there is one.
+            Err(failure) if failure.is_denied() => {}
+            Err(failure) => return Err(failure),
         }
         let mut checked = self.checked.lock();
         if checked.len() >= MAX_CHECKED {
             checked.clear();
         }
         checked.insert(destination.clone(), Instant::now());
-        Ok(())
+        Ok(true)
     }
 
     async fn declare_unless_refused(&self, record: &Record) -> Result<(), Failure> {
@@ -109,14 +129,15 @@ impl Publisher {
     }
 
     async fn declare(&self, record: &Record) -> Result<(), Failure> {
+        let purpose = if record.is_dead_letter { Purpose::DeadLetters } else { Purpose::Messages };
         // This fails if other streams already store a part of the wildcard.
         if let Some(wildcard) = &record.wildcard
-            && let Err(failure) = streams::declare(&self.connection, wildcard).await
+            && let Err(failure) = streams::declare(&self.connection, wildcard, purpose).await
             && failure.is_transient()
         {
             return Err(failure);
         }
-        streams::declare(&self.connection, &record.destination).await.map(drop)
+        streams::declare(&self.connection, &record.destination, purpose).await.map(drop)
     }
 
     async fn stream_for_delays(&self, destination: &Destination) -> Result<String, Failure> {
@@ -152,25 +173,27 @@ impl Publisher {
                 Err(failure) => return Err(failure),
             }
             // A deleted stream looks like one without a leader.
-            if self.claim_recheck(&record.destination)
-                && let Err(failure) = Box::pin(self.declare(record)).await
-                && !failure.is_transient()
-                && !failure.is_denied()
-            {
-                return Err(failure);
+            if self.claim_recheck(&record.destination) {
+                match Box::pin(self.check_stream(record)).await {
+                    Ok(false) => return Ok(()),
+                    Err(failure) if !failure.is_transient() && !failure.is_denied() => return Err(failure),
+                    Ok(true) | Err(_) => {}
+                }
             }
             reply = self.send(record).await?;
         }
     }
 
-    /// Returns `true` for one of the sends that wait for a destination, once in each [`RECHECK_INTERVAL`].
+    /// Returns `true` for one of the sends that wait for a destination, once in each [`RECHECK_INTERVAL`], and for all
+    /// of them once its stream has been found missing.
     fn claim_recheck(&self, destination: &Destination) -> bool {
         match self.checked.lock().get_mut(destination) {
             Some(time) if time.elapsed() >= RECHECK_INTERVAL => {
                 *time = Instant::now();
                 true
             }
-            _ => false,
+            Some(_) => false,
+            None => true,
         }
     }
 

@@ -35,8 +35,29 @@ pub(crate) async fn find(connection: &Connection, filter: &str) -> Result<Vec<St
     Ok(names.streams.unwrap_or_default())
 }
 
-/// Returns the name of the destination's stream, which is created if necessary.
-pub(crate) async fn declare(connection: &Connection, destination: &Destination) -> Result<String, Failure> {
+/// What a stream is declared for.
+#[derive(Clone, Copy)]
+pub(crate) enum Purpose {
+    Messages,
+    DeadLetters,
+}
+
+/// Returns the name of the destination's stream, which is created if that is necessary and allowed.
+pub(crate) async fn declare(
+    connection: &Connection,
+    destination: &Destination,
+    purpose: Purpose,
+) -> Result<String, Failure> {
+    let stream = find_or_create(connection, destination, purpose).await?;
+    connection.context.note_existing(destination);
+    Ok(stream)
+}
+
+async fn find_or_create(
+    connection: &Connection,
+    destination: &Destination,
+    purpose: Purpose,
+) -> Result<String, Failure> {
     let endpoint = &connection.endpoint;
     let subject = endpoint.subjects.of(destination);
     let streams = find(connection, &subject).await?;
@@ -47,7 +68,15 @@ pub(crate) async fn declare(connection: &Connection, destination: &Destination) 
             )
         }
         ([stream], _) => return Ok(stream.clone()),
-        ([], Some((name, stored))) if endpoint.creates_streams => {
+        ([], Some(_)) if destination.is_topic() && connection.context.options().creation.is_off => format!(
+            "no stream stores the subject `{subject}`, and `create_destinations` is `false`; to use your own subjects as \
+             topics or for replies, set `nats.topicPrefix=` to the empty string"
+        ),
+        ([], Some((name, stored))) => {
+            match purpose {
+                Purpose::Messages => connection.context.check_creation(destination)?,
+                Purpose::DeadLetters => connection.context.check_own_creation(destination)?,
+            }
             if let Err(failure) = check_unclaimed(connection, destination).await {
                 // The subscriber may be a stream that another process has just created.
                 return find(connection, &subject).await?.pop().ok_or(failure);
@@ -56,13 +85,6 @@ pub(crate) async fn declare(connection: &Connection, destination: &Destination) 
                 if destination.is_topic() { RetentionPolicy::Interest } else { RetentionPolicy::WorkQueue };
             create(connection, &name, stored, retention).await?;
             return Ok(name);
-        }
-        ([], Some(_)) if destination.is_topic() => format!(
-            "no stream stores the subject `{subject}`, and `nats.createStreams` is false; to use your own subjects as \
-             topics or for replies, set `nats.topicPrefix=` to the empty string"
-        ),
-        ([], Some(_)) => {
-            format!("no stream stores the subject `{subject}`, and `nats.createStreams` is false")
         }
         ([], None) => format!("no stream stores the subject `{subject}`, and `nats.topicPrefix` is empty"),
         _ => format!("a listener reads one stream, but `{subject}` matches {}", streams.join(" and ")),
@@ -190,7 +212,7 @@ pub(crate) async fn declare_for_delays(
     connection: &Connection,
     destination: &Destination,
 ) -> Result<String, Failure> {
-    let stream = declare(connection, destination).await?;
+    let stream = declare(connection, destination, Purpose::Messages).await?;
     let (config, subjects) = (config(connection, &stream).await?, &connection.endpoint.subjects);
     let subject = subjects.delayed(&stream, "*");
     if !config.allow_message_schedules

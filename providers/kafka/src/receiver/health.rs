@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use corriere_core::provider::ProviderError;
 use corriere_provider_kit::Window;
-use rdkafka::error::KafkaError;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::Instant;
@@ -12,6 +12,8 @@ use tokio::time::Instant;
 use super::partition::Partition;
 use super::reader::Survey;
 use super::{COMMIT_TIMEOUT, KafkaReceiver, Membership};
+use crate::cluster::Purpose;
+use crate::error;
 use crate::record::Tag;
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,6 +37,13 @@ impl KafkaReceiver {
         let survey = match result {
             Ok(survey) => survey,
             Err(error) => {
+                if error::code(&error) == Some(Code::UnknownTopicOrPartition)
+                    && !self.subscription.destination.is_temporary()
+                {
+                    // librdkafka itself notices a deleted topic only when it refreshes its metadata.
+                    let declared = self.cluster.declare(&self.subscription.destination, Purpose::Receive);
+                    Box::pin(declared).await?;
+                }
                 self.subscription.health.doubt(format!("Kafka does not answer its consumer: {error}"));
                 return Ok(());
             }

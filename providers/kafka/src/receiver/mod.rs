@@ -221,7 +221,7 @@ impl KafkaReceiver {
         let is_final = match error::code(error) {
             // librdkafka would continue behind the records that it cannot read.
             Some(Code::BadMessage) => true,
-            // A new connection declares the topic again.
+            // A new connection reports the missing topic, and waits for it.
             Some(Code::UnknownTopicOrPartition) => !self.subscription.destination.is_temporary(),
             _ => matches!(error, KafkaError::MessageConsumptionFatal(_)),
         };

@@ -4,6 +4,7 @@
 
 mod acls;
 mod connections;
+mod creation;
 mod identity_provider;
 mod native;
 mod neighbours;

@@ -150,9 +150,9 @@ async fn expired_record_is_dead_lettered() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kafka; run `cargo xtask interop`"]
 async fn creation_of_topics_can_be_turned_off() {
-    let session = connect(&url("&kafka.createTopics=false")).await.unwrap();
+    let session = connect(&url("&jms.createDestinations=false")).await.unwrap();
     let error = send(&session, "managed", "m").await.unwrap_err().to_string();
-    assert!(error.contains("no topic `managed`"), "{error}");
+    assert!(error.contains("`create_destinations` is `false`"), "{error}");
     declare(&connect(&url("")).await.unwrap(), "managed").await;
     send(&session, "managed", "m").await.unwrap();
 }

@@ -67,18 +67,20 @@ async fn lasting_outage_ends_the_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs NATS; run `cargo xtask interop`"]
-async fn deleted_stream_is_created_again_and_ends_the_connections_of_its_consumers() {
-    let nats = Nats::start(1, "");
-    let session = connect(&nats.url()).await.unwrap();
-    send(&session, "q", &Message::from_text("deleted")).await.unwrap();
-    let consumer = consume(&connect(&nats.url()).await.unwrap(), "q").await.unwrap();
-    native(&nats).await.delete_stream("corriere-queue-q").await.unwrap();
-    // The first send has to be repeated, and the others must not overtake it.
+async fn sends_keep_their_order_if_the_first_has_to_be_repeated() {
+    // The sender cannot look up the stream, so it takes a missing one for one without a leader.
+    let users = "{ user: admin, password: p }, { user: sender, password: p, permissions: { publish: [q] } }";
+    let nats = Nats::start(1, &format!("authorization {{ users: [{users}] }}\nno_auth_user: admin"));
+    let sender = connect(&format!("{}?jms.userName=sender&jms.password=p", nats.url())).await.unwrap();
     let texts = ["a", "b", "c", "d", "e"];
     let messages = texts.map(Message::from_text);
-    try_join_all(messages.iter().map(|message| send(&session, "q", message))).await.unwrap();
-    wait_until(async || consumer.receive().await.is_err()).await;
-    let consumer = consume(&session, "q").await.unwrap();
+    let sends = try_join_all(messages.iter().map(|message| send(&sender, "q", message)));
+    let create_late = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        consume(&connect(&nats.url()).await.unwrap(), "q").await.unwrap()
+    };
+    let (sent, consumer) = tokio::join!(sends, create_late);
+    sent.unwrap();
     for text in texts {
         assert_eq!(next_text(&consumer).await, text);
     }

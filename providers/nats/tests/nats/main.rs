@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
+mod creation;
 mod dead_letters;
 mod delivery;
 mod neighbours;

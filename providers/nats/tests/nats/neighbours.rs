@@ -55,7 +55,7 @@ async fn existing_stream_is_used_as_it_is_and_none_is_created() {
     let config = Config { max_messages: 1, discard: DiscardPolicy::New, ..shop() };
     let stream = native(&nats).await.create_stream(config).await.unwrap();
     let session =
-        connect(&format!("{}?nats.createStreams=false&nats.topicPrefix=", nats.url())).await.unwrap();
+        connect(&format!("{}?jms.createDestinations=false&nats.topicPrefix=", nats.url())).await.unwrap();
     let subscriber = consume(&session, "topic://shop.*").await.unwrap();
     let mut message = Message::from_text("m");
     send(&session, "shop.orders", &message).await.unwrap();
@@ -64,8 +64,8 @@ async fn existing_stream_is_used_as_it_is_and_none_is_created() {
 
     let error = send(&session, "shop.orders", &message).await.unwrap_err();
     assert!(matches!(&error, Error::Provider(error) if error.is_full()), "{error}");
-    assert_fails(send(&session, "other", &message).await, "`nats.createStreams` is false");
-    assert_fails(consume(&session, "other").await, "`nats.createStreams` is false");
+    assert_fails(send(&session, "other", &message).await, "`create_destinations` is `false`");
+    assert_fails(consume(&session, "other").await, "`create_destinations` is `false`");
     Schedule::after(Duration::from_hours(1)).apply_to(&mut message);
     assert_fails(send(&session, "shop.orders", &message).await, "allow_msg_schedules");
     assert_eq!(stream.get_info().await.unwrap().config, stream.cached_info().config);

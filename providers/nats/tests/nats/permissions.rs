@@ -139,8 +139,8 @@ async fn forbidden_dead_letter_queue_degrades_health_while_the_other_messages_fl
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn service_requests_subscribes_and_delays_within_its_teams_subjects() {
     let (nats, stream) = start_team_server().await;
-    let options = excerpt("nats.createStreams=false&", "\"");
-    let url = format!("{}&{options}", url(&nats, "SERVICE"));
+    let options = excerpt("nats.topicPrefix=&", "\"");
+    let url = format!("{}&jms.createDestinations=false&{options}", url(&nats, "SERVICE"));
     let double = ListenerDef::new("double", async |number: u32| 2 * number).queue("team.questions");
     let app = start(&url, [double.set("dead_letter_queue", "team.failed")]).await;
     let factory = corriere_core::ConnectionFactory::from_url(&url).unwrap();
