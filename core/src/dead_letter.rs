@@ -146,6 +146,13 @@ pub fn record_retry(letter: &mut Message, retry: &str, cause: &str, failures: u3
     letter.properties_mut_unchecked().set_unchecked(RETRY, retry.into());
 }
 
+/// Prepares a send of `letter` to the dead-letter queue that it was read from, so that it arrives as intact as it was.
+pub fn prepare_return(letter: &mut Message) {
+    // ActiveMQ leaves these in the letters that it makes itself.
+    remove_send_instructions(letter);
+    letter.mark_returning();
+}
+
 /// Returns whether `letter` has [failed again](record_retry) in the retry with the id `retry`.
 #[must_use]
 pub fn is_from(letter: &Message, retry: &str) -> bool {

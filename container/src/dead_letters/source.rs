@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use corriere_core::{
-    ConsumerOptions, Delivery, Message, RedeliveryOverrides, SendOptions, Session, identity,
+    ConsumerOptions, Delivery, Message, RedeliveryOverrides, SendOptions, Session, dead_letter, identity,
 };
 
 use super::error::{Problem, Result};
@@ -87,7 +87,7 @@ pub(super) async fn send_back(session: &Session, mut letter: Message) -> Result<
         return Err(Problem::Unavailable("the broker has delivered a letter without its queue".to_owned()));
     };
     identity::keep(&mut letter);
-    letter.keep_native_record();
+    dead_letter::prepare_return(&mut letter);
     let options = SendOptions::default().with_priority(letter.headers().priority);
     session.send_owned(&queue, letter, &options).await?;
     Ok(())

@@ -108,6 +108,8 @@ pub struct Message {
     original: Option<Arc<Original>>,
     body_is_read_only: bool,
     properties_are_read_only: bool,
+    /// Whether the next send only puts the message back where it was.
+    is_returning: bool,
 }
 
 /// The parts of a message's encoding at its sender that the headers and properties cannot represent.
@@ -140,6 +142,7 @@ impl Message {
             original: None,
             body_is_read_only: false,
             properties_are_read_only: false,
+            is_returning: false,
         }
     }
 
@@ -344,6 +347,17 @@ impl Message {
         if let Some(record) = self.native_record() {
             self.original = Some(Arc::new(Original::KeptNative(record.clone())));
         }
+    }
+
+    /// Makes the next send keep the message's `JMSMessageID`, its timestamp and its original encoding.
+    pub(crate) fn mark_returning(&mut self) {
+        self.is_returning = true;
+    }
+
+    /// Removes the mark of [`Self::mark_returning`], and returns whether it was set.
+    #[inline]
+    pub(crate) fn take_returning(&mut self) -> bool {
+        std::mem::take(&mut self.is_returning)
     }
 
     /// Forgets how the message was received, because it is being sent again.

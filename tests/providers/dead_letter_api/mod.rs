@@ -33,6 +33,7 @@ async fn with_browser(setup: impl Fn() -> Setup) {
         Box::pin(scenarios::letters_are_listed_edited_and_discarded(setup().collecting())),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup())),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup().with_named_queue())),
+        Box::pin(scenarios::id_and_timestamp_outlast_a_failed_retry(setup())),
         Box::pin(scenarios::reply_is_sent_once_in_each_ack_mode(setup())),
     ])
     .await;
@@ -47,6 +48,7 @@ async fn without_browser(setup: impl Fn() -> Setup) {
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup().with_named_queue())),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup().collecting())),
         Box::pin(scenarios::without_a_table_letters_are_counted_and_retried_in_order(setup())),
+        Box::pin(scenarios::id_and_timestamp_outlast_a_failed_retry(setup())),
         Box::pin(scenarios::reply_is_sent_once_in_each_ack_mode(setup())),
     ])
     .await;

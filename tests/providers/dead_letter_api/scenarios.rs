@@ -201,6 +201,25 @@ pub(super) async fn reply_is_sent_once_in_each_ack_mode(setup: Setup) {
     or_timeout(app.stop()).await;
 }
 
+pub(super) async fn id_and_timestamp_outlast_a_failed_retry(setup: Setup) {
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let calls = Arc::clone(&seen);
+    let listener = ListenerDef::new("orders", async move |headers: Headers| {
+        calls.lock().unwrap().push((headers.jms_message_id(), headers.timestamp));
+        Err::<(), _>(ListenerError::dead_letter("down"))
+    });
+    let app = setup.start([listener.queue(&setup.name)]).await;
+    setup.send(&app, &setup.name, [0]).await;
+    let letters = app.dead_letters();
+    for _ in 0..3 {
+        wait_for_count(&letters, "orders", 1).await;
+        assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [0, 1, 0]);
+    }
+    or_timeout(app.stop()).await;
+    let seen = seen.lock().unwrap();
+    assert_eq!(seen[2..], [seen[1].clone(), seen[1].clone()]);
+}
+
 pub(super) async fn raw_headers_outlast_a_failed_retry(setup: Setup) {
     let (handler, seen) = (Handler::failing(outage), Arc::new(Mutex::new(Vec::new())));
     let (inner, records) = (handler.clone(), Arc::clone(&seen));

@@ -172,7 +172,7 @@ impl Producer {
                     ),
                 });
             }
-            (Some(destination), _) | (None, Some(destination)) => destination,
+            (_, Some(destination)) | (Some(destination), None) => destination,
             (None, None) => {
                 return Err(Error::Provider(ProviderError::InvalidDestination {
                     destination: "an unspecified destination".to_owned(),
@@ -241,13 +241,18 @@ pub fn set_send_headers(
     options: &SendOptions,
     now: Timestamp,
 ) {
-    message.clear_original();
+    let (preserved_id, timestamp) = if message.take_returning() {
+        (message.headers().jms_message_id().map(Into::into), message.headers().timestamp)
+    } else {
+        message.clear_original();
+        (None, now)
+    };
     identity::renew_if_forwarded(message, destination);
     let headers = message.headers_mut();
     headers.destination = Some(destination.clone());
     headers.message_id = Some(id.clone());
-    headers.preserved_id = None;
-    headers.timestamp = now;
+    headers.preserved_id = preserved_id;
+    headers.timestamp = timestamp;
     headers.delivery_mode = options.delivery_mode.unwrap_or_default();
     headers.priority = options.priority.unwrap_or_default();
     let time_to_live = options.time_to_live.filter(|time_to_live| !time_to_live.is_zero());
