@@ -57,6 +57,7 @@ impl ProviderConnection for VmConnection {
             Capability::MessageGroups,
             Capability::ExclusiveConsumers,
             Capability::DurableAcknowledge,
+            Capability::DuplicateIds,
             Capability::ReplaceKeys,
             Capability::Scheduling,
             Capability::TemporaryDestinations,

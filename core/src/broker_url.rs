@@ -2,18 +2,47 @@
 
 use std::net::Ipv6Addr;
 use std::num::NonZeroU16;
+use std::ops::Range;
 
 const MAX_HOST_BYTES: usize = 253;
 
-/// Splits a URL into its address and its options. The agent in `discovery:(AGENT)` has options of its own, which
-/// belong to the address.
+/// Splits a URL into its address and its options. The agent in `discovery:(AGENT)` and the brokers in `failover:(URL,URL)`
+/// have options of their own, which belong to the address.
 #[must_use]
 pub fn split_options(url: &str) -> (&str, &str) {
-    let agent_end = if is_discovery(url) { url.find(')').unwrap_or(0) } else { 0 };
-    match url[agent_end..].find('?') {
-        Some(offset) => (&url[..agent_end + offset], &url[agent_end + offset + 1..]),
+    let nested_end = if is_discovery(url) { url.find(')') } else { failover_list(url).map(|list| list.end) };
+    let start = nested_end.unwrap_or(0);
+    match url[start..].find('?') {
+        Some(offset) => (&url[..start + offset], &url[start + offset + 1..]),
         None => (url, ""),
     }
+}
+
+/// Returns the position of the text between the parentheses of a `failover:` URL.
+pub(crate) fn failover_list(url: &str) -> Option<Range<usize>> {
+    let (scheme, rest) = url.split_once('(')?;
+    if !scheme.trim_end_matches('/').eq_ignore_ascii_case("failover:") {
+        return None;
+    }
+    let start = scheme.len() + 1;
+    Some(start..start + rest.find(')')?)
+}
+
+/// Returns the scheme of `url` or of its first broker, in lower case and without a suffix such as `+ssl`.
+fn transport(url: &str) -> String {
+    let url = url.to_ascii_lowercase();
+    let broker = url.trim_start_matches("failover:").trim_start_matches(['/', '(', ' ']);
+    broker.split([':', '+']).next().unwrap_or_default().to_owned()
+}
+
+/// Returns whether `url` leads to ActiveMQ or to a Corriere server.
+pub(crate) fn is_openwire(url: &str) -> bool {
+    matches!(transport(url).as_str(), "tcp" | "ssl" | "nio" | "discovery")
+}
+
+/// Returns whether the broker at `url` has a queue as soon as a client names it, so that the client creates none.
+pub(crate) fn has_implicit_destinations(url: &str) -> bool {
+    is_openwire(url) || is_database(url) || transport(url) == "vm"
 }
 
 /// Splits the options of `url` into those of the client and those of its provider. A provider's options are named

@@ -58,7 +58,8 @@ async fn corriere_conforms() {
 #[tokio::test]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 async fn activemq_conforms() {
-    Suite::new(Peer::activemq().url(), &features("ActiveMQ")).run().await.assert_passed();
+    let url = format!("{}?jms.schedulerSupport=true", Peer::activemq().url());
+    Suite::new(&url, &features("ActiveMQ")).run().await.assert_passed();
 }
 
 #[tokio::test]
@@ -85,5 +86,6 @@ async fn artemis_conforms() {
     let mut server = CloseStdinOnDrop(java.spawn().unwrap());
     let mut lines = BufReader::new(server.0.stdout.take().unwrap()).lines();
     assert!(lines.any(|line| line.unwrap().starts_with("url ")), "Artemis failed to start");
+    let url = format!("{url}?jms.schedulerSupport=true&jms.duplicateDetection=true");
     Suite::new(&url, &features("Artemis")).dead_letter_prefix("DLQ::DLQ.").run().await.assert_passed();
 }

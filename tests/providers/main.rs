@@ -10,6 +10,7 @@
 mod scenario;
 
 mod acknowledgement;
+mod activemq;
 mod advisories;
 mod async_sends;
 mod bodies;

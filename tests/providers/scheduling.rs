@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use corriere_core::Schedule;
 use corriere_templates::JmsTemplate;
 
-use crate::peer::{Peer, or_timeout};
+use crate::peer::{Kind, Peer, or_timeout};
 
 over_each_peer! {
     template_schedules_lists_and_cancels_messages
@@ -16,7 +16,8 @@ over_each_peer! {
 async fn template_schedules_lists_and_cancels_messages(peer: &Peer) {
     const HOUR: Duration = Duration::from_secs(3_600);
     let (q, other) = (peer.queue("q"), peer.queue("other"));
-    let template = JmsTemplate::builder(peer.factory("")).build().unwrap();
+    let options = if peer.kind == Kind::ActiveMq { "jms.schedulerSupport=true" } else { "" };
+    let template = JmsTemplate::builder(peer.factory(options)).build().unwrap();
     let listed = async |queue| {
         let mut ids: Vec<_> =
             or_timeout(template.scheduled(queue)).await.unwrap().into_iter().map(|it| it.id).collect();

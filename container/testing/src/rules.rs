@@ -16,7 +16,7 @@ use corriere_core::{Clock, ConnectionFactory, Destination, Message, RedeliveryPo
 use super::inspection::{self, Positions};
 use super::run::Run;
 
-/// Holds a duplicate id while the message is in the test broker, if that must not act on it.
+/// Holds the duplicate id of a forwarded message while it is in the test broker, if that must not act on it.
 const HIDDEN_DUPLICATE_ID: &str = "corriereHiddenDuplicateId";
 
 #[derive(Clone, Debug)]
@@ -33,7 +33,9 @@ impl Rules {
             [first, ..] if first != factory.url() => factory.for_broker(first).provider()?,
             _ => factory.provider()?,
         };
-        Ok(provider.profile().map(|profile| Self { provider, profile }))
+        let Some(mut profile) = provider.profile() else { return Ok(None) };
+        profile.capabilities = profile.capabilities.union(factory.connect_options().declared);
+        Ok(Some(Self { provider, profile }))
     }
 
     pub(super) fn broker(&self) -> &'static str {
@@ -42,8 +44,8 @@ impl Rules {
 
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
         self.provider.check_send(message)?;
-        if message.replace_key()?.is_some() && !self.profile.capabilities.has(Capability::ReplaceKeys) {
-            return Err(ProviderError::Unsupported(Capability::ReplaceKeys));
+        if let Some(missing) = self.profile.capabilities.missing_for(message) {
+            return Err(ProviderError::Unsupported(missing));
         }
         match self.profile.default_max_bytes {
             Some(limit) if message.size() > limit => Err(ProviderError::Remote {
@@ -204,7 +206,7 @@ impl ProviderConnection for RuledConnection {
         let RuledProvider { rules, broker, run, .. } = &self.provider;
         match &mut command {
             Command::Send(send) => {
-                if !rules.profile.detects_duplicates {
+                if !rules.profile.capabilities.has(Capability::DuplicateIds) {
                     rename_property(&mut send.message, DUPLICATE_ID, HIDDEN_DUPLICATE_ID);
                 }
                 run.groups.spread(&mut send.message);

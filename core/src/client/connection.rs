@@ -86,6 +86,7 @@ impl Connection {
         let sink = Arc::new(Sink::new(factory.exception_listener().clone()));
         let id = options.connection.clone();
         let connection = provider.connect(options, sink.clone()).await?;
+        factory.on_connected(connection.capabilities());
         Ok(Self {
             inner: Arc::new(ConnectionInner {
                 factory,

@@ -15,9 +15,11 @@ use crate::failover::{FailoverProvider, split_scheme};
 use crate::id::ConnectionId;
 use crate::message::Message;
 use crate::provider::{
-    ConnectOptions, Cursor, Password, PasswordSource, Provider, ProviderError, SubscriptionKind, provider_for,
+    Capabilities, Capability, ConnectOptions, Cursor, Password, PasswordSource, Provider, ProviderError,
+    SubscriptionKind, provider_for,
 };
 use crate::redelivery::RedeliveryOverrides;
+use crate::schedule::Schedule;
 use crate::time::Clock;
 
 /// Creates connections to the broker at a URL. Cloning is cheap, and clones are treated as the same factory.
@@ -45,6 +47,8 @@ pub struct ConnectionFactory {
     delay_stores: Arc<Mutex<Vec<Weak<dyn DelayStore>>>>,
     /// The provider's answer, which is kept because looking up a provider parses the URL.
     restricts_property_names: Arc<OnceLock<bool>>,
+    /// The capabilities of the latest connection. Only a connection tells which broker a `tcp:` URL leads to.
+    capabilities: Arc<Mutex<Option<Capabilities>>>,
 }
 
 /// Ack batching settings for `jms.optimizeAcknowledge`.
@@ -83,6 +87,7 @@ impl ConnectionFactory {
             exception_listener: ExceptionListener::default(),
             delay_stores: Arc::default(),
             restricts_property_names: Arc::default(),
+            capabilities: Arc::default(),
         })
     }
 
@@ -228,6 +233,7 @@ impl ConnectionFactory {
             scheme: scheme.to_owned(),
             target: target.to_owned(),
             failover: None,
+            ignored: self.url.ignored.clone(),
             options: self.url.options.clone(),
         };
         Self { url: Arc::new(url), ..self.clone() }
@@ -323,10 +329,32 @@ impl ConnectionFactory {
     /// Fails if the broker would always reject the message.
     #[doc(hidden)]
     pub fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
-        match self.provider() {
-            Ok(provider) => provider.check_send(message),
-            // An embedded broker that is not running is an outage, which an outbox exists to outlast.
-            Err(_) => Ok(()),
+        // An embedded broker that is not running is an outage, which an outbox exists to outlast.
+        if let Ok(provider) = self.provider() {
+            provider.check_send(message)?;
+        }
+        let Some(capabilities) = *self.capabilities.lock() else { return Ok(()) };
+        if let Some(missing) = capabilities.missing_for(message) {
+            return Err(ProviderError::Unsupported(missing));
+        }
+        if !capabilities.has(Capability::Scheduling)
+            && Schedule::of(message)?.is_some_and(|schedule| schedule.is_recurring())
+        {
+            return Err(ProviderError::Unsupported(Capability::Scheduling));
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_connected(&self, capabilities: Capabilities) {
+        let is_first = self.capabilities.lock().replace(capabilities).is_none();
+        // A URL is parsed several times, and before the application has a log.
+        if is_first && !self.url.ignored.is_empty() {
+            let options = self.url.ignored.join(", ");
+            tracing::warn!(
+                url = self.url(),
+                options,
+                "ignoring URL options that only tune ActiveMQ's Java client"
+            );
         }
     }
 
@@ -383,6 +411,7 @@ impl ConnectionFactory {
             wants_broker_list: false,
             wants_subscription_list: false,
             creation: self.url.options.creation.clone(),
+            declared: self.url.options.declared,
         }
     }
 

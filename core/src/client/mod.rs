@@ -9,6 +9,7 @@ mod connection;
 mod delay_store;
 mod exception_listener;
 mod factory;
+mod java_url;
 mod names;
 mod producer_window;
 mod session;

@@ -3,15 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::java_url::Translation;
 use crate::broker_url::{
-    is_discovery, partition_options, replacement_for, split_options, without_database_login,
+    failover_list, has_implicit_destinations, is_discovery, is_openwire, partition_options, replacement_for,
+    split_options, without_database_login,
 };
 use crate::destination::MAXIMUM_PREFETCH;
 use crate::error::UrlError;
 use crate::failover::{self, FailoverUrl};
-use crate::provider::{Creation, Password, PasswordSource, TlsFiles};
+use crate::provider::{Capabilities, Capability, Creation, Password, PasswordSource, TlsFiles};
 use crate::redelivery::RedeliveryOverrides;
-use crate::url_option::{UrlOption, flag, milliseconds, read_options};
+use crate::url_option::{UrlOption, UrlOptionError, flag, milliseconds, read_options};
 use crate::user_info::redact_user_info;
 
 /// A parsed connection URL.
@@ -26,6 +28,8 @@ pub(super) struct FactoryUrl {
     /// The brokers and reconnection options, if this is a `failover:` URL.
     pub(super) failover: Option<FailoverUrl>,
     pub(super) options: Options,
+    /// The names of the options that only tune ActiveMQ's Java client.
+    pub(super) ignored: Vec<String>,
     /// The options that the provider parses. They may contain secrets, which this type keeps out of `Debug`.
     pub(super) provider_options: Option<Password>,
 }
@@ -39,6 +43,7 @@ pub(super) struct Options {
     pub(super) password_source: Option<PasswordSource>,
     pub(super) tls: TlsFiles,
     pub(super) creation: Creation,
+    pub(super) declared: Capabilities,
     pub(super) queue_prefetch: Option<u32>,
     pub(super) topic_prefetch: Option<u32>,
     pub(super) durable_prefetch: Option<u32>,
@@ -56,11 +61,15 @@ pub(super) struct Options {
     /// Overrides for the broker's redelivery policy, parsed from the `jms.redeliveryPolicy.*` and
     /// `jms.nonBlockingRedelivery` options.
     pub(super) redelivery: Option<RedeliveryOverrides>,
+    uses_backoff: Option<bool>,
     collision_avoidance: Option<bool>,
     collision_avoidance_percent: Option<u8>,
 }
 
 const PASSWORD: &str = "jms.password";
+const CREATE_DESTINATIONS: &str = "jms.createDestinations";
+const SCHEDULER_SUPPORT: &str = "jms.schedulerSupport";
+const DUPLICATE_DETECTION: &str = "jms.duplicateDetection";
 
 const OPTIONS: &[UrlOption<Options>] = &[
     UrlOption {
@@ -94,8 +103,16 @@ const OPTIONS: &[UrlOption<Options>] = &[
         set: |options, value| non_empty(value).map(|_| options.tls.private_key = Some(value.into())),
     },
     UrlOption {
-        name: "jms.createDestinations",
+        name: CREATE_DESTINATIONS,
         set: |options, value| flag(value).map(|flag| options.creation.is_off = !flag),
+    },
+    UrlOption {
+        name: SCHEDULER_SUPPORT,
+        set: |options, value| declare(options, Capability::Scheduling, value),
+    },
+    UrlOption {
+        name: DUPLICATE_DETECTION,
+        set: |options, value| declare(options, Capability::DuplicateIds, value),
     },
     UrlOption {
         name: "jms.sendTimeout",
@@ -199,6 +216,10 @@ const OPTIONS: &[UrlOption<Options>] = &[
         set: |options, value| milliseconds(value).map(|delay| policy(options).delay = Some(delay)),
     },
     UrlOption {
+        name: "jms.redeliveryPolicy.useExponentialBackOff",
+        set: |options, value| flag(value).map(|flag| options.uses_backoff = Some(flag)),
+    },
+    UrlOption {
         name: "jms.redeliveryPolicy.backOffMultiplier",
         set: |options, value| {
             let factor: f64 = value.parse().map_err(|_| "a number of at least 1")?;
@@ -240,6 +261,8 @@ const OPTIONS: &[UrlOption<Options>] = &[
     },
 ];
 
+/// ActiveMQ's default for `backOffMultiplier`.
+const BACKOFF_MULTIPLIER: f64 = 5.0;
 /// ActiveMQ's default for `collisionAvoidancePercent`.
 const COLLISION_AVOIDANCE_PERCENT: u8 = 15;
 
@@ -251,6 +274,48 @@ fn jitter_percent(options: &Options) -> Option<u8> {
         (Some(true), percent) => Some(percent.unwrap_or(COLLISION_AVOIDANCE_PERCENT)),
         (None, percent) => percent,
     }
+}
+
+fn declare(options: &mut Options, capability: Capability, value: &str) -> Result<(), &'static str> {
+    if flag(value)? {
+        options.declared = options.declared.union(Capabilities::of(&[capability]));
+    }
+    Ok(())
+}
+
+/// Refuses the options that would have no effect on the kind of broker at `address`.
+fn check_effect(address: &str, options: &Options) -> Result<(), UrlOptionError> {
+    let refuse = |option, value: &str, expected| {
+        Err(UrlOptionError::Value { url: address.to_owned(), option, value: value.to_owned(), expected })
+    };
+    if options.creation.is_off && has_implicit_destinations(address) {
+        let expected = "`true`, because on this broker a client cannot turn off `create_destinations`; Corriere's broker \
+                        has `broker.auto_create`, and ActiveMQ the `admin` permission";
+        return refuse(CREATE_DESTINATIONS, "false", expected);
+    }
+    for (option, capability) in
+        [(SCHEDULER_SUPPORT, Capability::Scheduling), (DUPLICATE_DETECTION, Capability::DuplicateIds)]
+    {
+        if options.declared.has(capability) && !is_openwire(address) {
+            return refuse(option, "true", "it only in the URL of ActiveMQ");
+        }
+    }
+    Ok(())
+}
+
+/// Refuses credentials before a host, and a password that is not an option of its own. The other errors would quote them.
+fn check_secrets(url: &str) -> Result<(), UrlError> {
+    let brokers = failover_list(url).map_or("", |list| &url[list]);
+    if let Some(url) = redact_user_info(url).or_else(|| brokers.split(',').find_map(redact_user_info)) {
+        return Err(UrlError::UserInfo { url });
+    }
+    let (address, query) = split_options(url);
+    let options = query.split('&').filter_map(|option| option.split_once('='));
+    let values = options.filter(|(name, _)| *name != PASSWORD).map(|(_, value)| value);
+    if values.chain([address]).any(|text| text.contains("jms.password=")) {
+        return Err(UrlError::MisplacedPassword);
+    }
+    Ok(())
 }
 
 fn policy(options: &mut Options) -> &mut RedeliveryOverrides {
@@ -286,17 +351,10 @@ impl FactoryUrl {
     pub(super) fn parse(url: &str) -> Result<Self, UrlError> {
         let rewritten = without_database_login(url);
         let url = rewritten.as_deref().unwrap_or(url);
-        // Check this first, because the other errors quote the URL.
-        if let Some(url) = redact_user_info(url) {
-            return Err(UrlError::UserInfo { url });
-        }
+        check_secrets(url)?;
+        let Translation { url, ignored } = Translation::of(url)?;
+        let url = url.as_str();
         let (address, query) = split_options(url);
-        // Errors and logs quote the address and the values of the other options.
-        let options = query.split('&').filter_map(|option| option.split_once('='));
-        let values = options.filter(|(name, _)| *name != PASSWORD).map(|(_, value)| value);
-        if values.chain([address]).any(|text| text.contains("jms.password=")) {
-            return Err(UrlError::MisplacedPassword);
-        }
         let no_scheme = || UrlError::NoScheme { url: address.to_owned() };
         let (scheme, target) = address.split_once(':').ok_or_else(no_scheme)?;
         if scheme.is_empty() || !scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'+') {
@@ -340,6 +398,12 @@ impl FactoryUrl {
         if options.tls.private_key.is_some() && options.tls.certificate.is_none() {
             return Err(tls_error("a TLS private key requires `tls.certificate`"));
         }
+        check_effect(address, &options)?;
+        match options.uses_backoff {
+            Some(true) => _ = policy(&mut options).backoff_multiplier.get_or_insert(Some(BACKOFF_MULTIPLIER)),
+            Some(false) => policy(&mut options).backoff_multiplier = Some(None),
+            None => {}
+        }
         if let Some(percent) = jitter_percent(&options) {
             policy(&mut options).jitter_percent = Some(percent);
         }
@@ -349,6 +413,7 @@ impl FactoryUrl {
             target: target.trim_start_matches("//").to_owned(),
             failover,
             options,
+            ignored,
             provider_options: (!provider_options.is_empty()).then(|| Password(provider_options.into())),
         })
     }
@@ -377,6 +442,59 @@ mod tests {
         assert_eq!((url.options.queue_prefetch, url.options.topic_prefetch), (Some(7), Some(7)));
         assert_eq!(url.options.client_id.as_deref(), Some("a b"));
         assert!(FactoryUrl::parse("vm://local").unwrap().options.redelivery.is_none());
+    }
+
+    #[test]
+    fn url_of_a_java_service_works_as_pasted() {
+        for (url, address, ignored) in [
+            ("tcp://a:1?jms.useAsyncSend=true&amp;jms.clientID=c", "tcp://a:1", "jms.useAsyncSend"),
+            (
+                "ssl://a:1?socket.verifyHostName=true&jms.clientID=c&socket.enabledProtocols=TLSv1.3,TLSv1.2",
+                "ssl://a:1",
+                "",
+            ),
+            (
+                "failover:(tcp://a:1?keepAlive=true&wireFormat.maxInactivityDuration=0,nio://b:2?keepAlive=true)\
+                 ?backup=true&backOffMultiplier=3&jms.clientID=c&nested.socket.tcpNoDelay=true",
+                "failover:(tcp://a:1,nio://b:2)",
+                "backup keepAlive nested.socket.tcpNoDelay wireFormat.maxInactivityDuration",
+            ),
+        ] {
+            let url = FactoryUrl::parse(url).unwrap();
+            assert_eq!((url.address.as_str(), url.ignored.join(" ").as_str()), (address, ignored));
+            assert_eq!(url.options.client_id.as_deref(), Some("c"));
+        }
+    }
+
+    #[test]
+    fn option_that_cannot_have_its_effect_is_refused() {
+        for (url, expected) in [
+            ("failover:(ssl://a:1?socket.verifyHostName=false)", "always verifies the host name"),
+            ("failover:(ssl://a:1?keyStorePassword=geheim)", "after the parentheses"),
+            ("failover:(rabbitmq://a:1?x=geheim)", "after the parentheses"),
+            ("failover:(tcp://a:1?trace=true,tcp://u:geheim@b:1)", "credentials before the host"),
+            ("failover:tcp://a:1?trace=true,tcp://b:1", "unknown option `trace`"),
+            ("tcp://a:1?jms.exclusiveConsumer=true", "consumer.exclusive=true"),
+            ("tcp://a:1?wireFormat.maxInactivity=0", "unknown option"),
+            ("tcp://a:1?jms.createDestinations=false", "broker.auto_create"),
+            ("kafka://a:1?jms.useAsyncSend=true", "unknown option"),
+            ("kafka://a:1?jms.schedulerSupport=true", "only in the URL of ActiveMQ"),
+        ] {
+            let error = FactoryUrl::parse(url).unwrap_err().to_string();
+            assert!(error.contains(expected) && !error.contains("geheim"), "{url}: {error}");
+        }
+    }
+
+    #[test]
+    fn exponential_backoff_can_be_switched_as_in_java() {
+        let multiplier = "&jms.redeliveryPolicy.backOffMultiplier=2";
+        for (switch, rest, expected) in
+            [(true, "", Some(5.0)), (true, multiplier, Some(2.0)), (false, multiplier, None)]
+        {
+            let url = format!("tcp://a:1?jms.redeliveryPolicy.useExponentialBackOff={switch}{rest}");
+            let policy = FactoryUrl::parse(&url).unwrap().options.redelivery.unwrap();
+            assert_eq!(policy.backoff_multiplier, Some(expected), "{url}");
+        }
     }
 
     #[test]

@@ -57,14 +57,8 @@ const OPTIONS: &[UrlOption<FailoverUrl>] = &[
         name: "useExponentialBackOff",
         set: |url, value| flag(value).map(|flag| url.uses_backoff = flag),
     },
-    UrlOption {
-        name: "reconnectDelayExponent",
-        set: |url, value| {
-            let factor = value.parse().ok().filter(|factor| (1.0..f64::INFINITY).contains(factor));
-            url.backoff_multiplier = factor.ok_or("a number of at least 1")?;
-            Ok(())
-        },
-    },
+    UrlOption { name: "reconnectDelayExponent", set: set_backoff_multiplier },
+    UrlOption { name: "backOffMultiplier", set: set_backoff_multiplier },
     UrlOption {
         name: "maxReconnectAttempts",
         set: |url, value| limit(value).map(|attempts| url.maximum_attempts = attempts),
@@ -105,6 +99,12 @@ const OPTIONS: &[UrlOption<FailoverUrl>] = &[
         },
     },
 ];
+
+fn set_backoff_multiplier(url: &mut FailoverUrl, value: &str) -> Result<(), &'static str> {
+    let factor = value.parse().ok().filter(|factor| (1.0..f64::INFINITY).contains(factor));
+    url.backoff_multiplier = factor.ok_or("a number of at least 1")?;
+    Ok(())
+}
 
 fn limit(value: &str) -> Result<Option<u32>, &'static str> {
     (value != "-1").then(|| value.parse().map_err(|_| "a number, -1 for no limit")).transpose()
@@ -258,7 +258,8 @@ mod tests {
     fn invalid_url_is_rejected_with_the_reason() {
         for (rest, reason) in [
             ("()", "expected `failover:(URL,URL)?OPTIONS`"),
-            ("(tcp://a:1?jms.password=x)", "with all options after the parentheses"),
+            ("(tcp://a:1?jms.userName=x)", "with all options after the parentheses"),
+            ("(tcp://a:1?jms.password=x)", "`jms.password` is misplaced"),
             ("(tcp://a:1)&jms.password=x", "`jms.password` is misplaced"),
             ("(tcp://a:1)?timeout=5?jms.password=x", "`jms.password` is misplaced"),
             ("(tcp://a:1)?randomise=false", "did you mean `randomize`?"),

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::message::{DUPLICATE_ID, Message, REPLACE_KEY};
+
 /// An optional provider feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
@@ -58,6 +60,9 @@ pub enum Capability {
     RemoveBrowsed,
     /// The broker drops a message whose [`DUPLICATE_ID`](crate::message::DUPLICATE_ID) it has recently seen.
     DuplicateIds,
+    /// The broker executes the commands of a connection one at a time, and syncs the commits of different connections
+    /// together. The workers of a transacted listener then use several connections.
+    CommitsAcrossConnections,
 }
 
 impl Capability {
@@ -65,7 +70,8 @@ impl Capability {
     pub(crate) fn remedy(self) -> &'static str {
         match self {
             Self::Scheduling => {
-                "; for a delay, configure `[data_sources.NAME]`, and for a recurring schedule, use `#[corriere::scheduled]`"
+                "; for a delay, configure `[data_sources.NAME]`, and for a recurring schedule, use `#[corriere::scheduled]`; \
+                 if the broker is an ActiveMQ with a scheduler, add `jms.schedulerSupport=true` to its URL"
             }
             Self::DurableAcknowledge => "; call `acknowledge`, and make the handler idempotent",
             Self::ReplaceKeys => {
@@ -95,6 +101,7 @@ impl fmt::Display for Capability {
             Self::ReplaceKeys => "replacing a waiting message (`replace_key`)",
             Self::RemoveBrowsed => "removing a browsed message",
             Self::DuplicateIds => "dropping a repeated send (`duplicate_id`)",
+            Self::CommitsAcrossConnections => "group commits across connections",
             Self::Events => "events",
             Self::Authentication => "authentication by user name and password",
             Self::MessageGroups => "message groups (`JMSXGroupID`)",
@@ -118,6 +125,31 @@ impl Capabilities {
     #[inline]
     pub fn of(capabilities: &[Capability]) -> Self {
         Self(capabilities.iter().fold(0, |set, capability| set | 1 << *capability as u8))
+    }
+
+    /// Returns the capabilities that are in either set.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn union(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    /// Returns the capability that a `duplicate_id` or a `replace_key` of `message` needs, if the set lacks it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn missing_for(self, message: &Message) -> Option<Capability> {
+        let lacks =
+            |capability, property| !self.has(capability) && message.properties().get(property).is_some();
+        // The id of a forwarded message was the wish of its previous sender.
+        let missing = if lacks(Capability::DuplicateIds, DUPLICATE_ID) && !message.has_received_properties() {
+            Capability::DuplicateIds
+        } else if lacks(Capability::ReplaceKeys, REPLACE_KEY) {
+            Capability::ReplaceKeys
+        } else {
+            return None;
+        };
+        // A bridge must be able to pass on whatever its own broker has accepted.
+        if message.is_bridged() { None } else { Some(missing) }
     }
 
     pub(crate) fn without(self, capability: Capability) -> Self {

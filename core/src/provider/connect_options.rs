@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::capability::Capabilities;
 use super::creation::Creation;
 use super::password_source::Password;
 use super::{PasswordSource, ProviderError};
@@ -44,6 +45,9 @@ pub struct ConnectOptions {
     /// Whether a provider may create a missing queue or topic.
     #[doc(hidden)]
     pub creation: Creation,
+    /// What the URL says that an OpenWire broker can do, because its handshake does not.
+    #[doc(hidden)]
+    pub declared: Capabilities,
 }
 
 impl ConnectOptions {
@@ -62,6 +66,7 @@ impl ConnectOptions {
             wants_broker_list: false,
             wants_subscription_list: false,
             creation: Creation::default(),
+            declared: Capabilities::default(),
         }
     }
 

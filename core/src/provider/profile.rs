@@ -9,8 +9,6 @@ pub struct Profile {
     pub name: &'static str,
     /// What a connection would report.
     pub capabilities: Capabilities,
-    /// Whether the broker drops a message whose [`DUPLICATE_ID`](crate::message::DUPLICATE_ID) it has seen.
-    pub detects_duplicates: bool,
     /// The size of the largest message that a server with default settings accepts, unless
     /// [`Provider::check_send`](super::Provider::check_send) applies that limit.
     pub default_max_bytes: Option<usize>,

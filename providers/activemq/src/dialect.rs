@@ -90,8 +90,14 @@ impl Dialect {
         self.is_corriere
     }
 
-    /// Returns whether a message with a replace key replaces the waiting one.
-    pub fn has_replace_keys(self) -> bool {
+    /// Returns whether the broker continues with a connection's commands while one of its commits waits for the disk.
+    pub(crate) fn overlaps_commits(self) -> bool {
+        self.is_corriere
+    }
+
+    /// Returns whether the broker is known to act on a message's duplicate id, replace key and schedule. Others ignore
+    /// what they lack, and do not say what that is.
+    pub(crate) fn has_send_options(self) -> bool {
         self.is_corriere
     }
 

@@ -1,7 +1,7 @@
 //! Rejects destinations and messages that need a feature that the provider lacks.
 
 use corriere_core::message::RETAIN;
-use corriere_core::provider::{Capability, ProviderError, Subscribe};
+use corriere_core::provider::{Capabilities, Capability, ProviderError, Subscribe};
 use corriere_core::{Destination, Message, Schedule, Selector};
 
 use crate::driver::Driver;
@@ -62,8 +62,9 @@ pub(crate) fn send<D: Driver>(driver: &D, to: &Destination, message: &Message) -
     if message.group_id().is_some() {
         require::<D>(Capability::MessageGroups)?;
     }
-    if message.replace_key()?.is_some() {
-        require::<D>(Capability::ReplaceKeys)?;
+    message.replace_key()?;
+    if let Some(missing) = Capabilities::of(D::CAPABILITIES).missing_for(message) {
+        return Err(ProviderError::Unsupported(missing));
     }
     if message.properties().get(RETAIN).is_some() {
         require::<D>(Capability::RetroactiveConsumers)?;

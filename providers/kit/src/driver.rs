@@ -39,10 +39,6 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// Whether a receiver can consume all queues that match a wildcard. Default: `false`.
     const HAS_WILDCARD_QUEUES: bool = false;
 
-    /// Whether the broker drops a message whose duplicate id it has seen. If not, the broker of a `#[corriere::test]`
-    /// keeps such a message too. Default: `false`.
-    const DETECTS_DUPLICATES: bool = false;
-
     /// The size of the largest message that a server with default settings accepts, if the client cannot learn the
     /// real limit. Only a `#[corriere::test]` applies it. Default: `None`.
     const DEFAULT_MAX_BYTES: Option<usize> = None;
@@ -150,8 +146,8 @@ pub trait Link: Send + Sync + 'static {
         None
     }
 
-    /// Creates the destinations if necessary, and starts to send the records. Returns as soon as the next batch
-    /// cannot overtake them. The kit drops this future or the [`Confirm`] one second after [`Batch::deadline`].
+    /// Creates the destinations as far as [`Context::check_creation`] allows, and starts to send the records. Returns as
+    /// soon as the next batch cannot overtake them. The kit drops this future or the [`Confirm`] one second after [`Batch::deadline`].
     ///
     /// # Errors
     /// Returns [`ProviderError::ResourceExhausted`], here or from the [`Confirm`], if waiting may help. Such an error

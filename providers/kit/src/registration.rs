@@ -111,7 +111,6 @@ impl<D: Driver> Provider for KitProvider<D> {
         Some(Profile {
             name: D::NAME,
             capabilities: capabilities::<D>(),
-            detects_duplicates: D::DETECTS_DUPLICATES,
             default_max_bytes: D::DEFAULT_MAX_BYTES,
         })
     }

@@ -46,6 +46,7 @@ impl Driver for NatsDriver {
 
     const CAPABILITIES: &'static [Capability] = &[
         Capability::Authentication,
+        Capability::DuplicateIds,
         Capability::DurableAcknowledge,
         Capability::DurableSubscriptions,
         Capability::Scheduling,
@@ -56,8 +57,6 @@ impl Driver for NatsDriver {
     ];
 
     const PREFETCH: Option<u32> = None;
-
-    const DETECTS_DUPLICATES: bool = true;
 
     const CAN_PIPELINE_OUTPUTS: bool = false;
 

@@ -59,6 +59,7 @@ impl Driver for PostgresDriver {
         Capability::Authentication,
         Capability::Browse,
         Capability::RemoveBrowsed,
+        Capability::DuplicateIds,
         Capability::DurableAcknowledge,
         Capability::DurableSubscriptions,
         Capability::ExclusiveConsumers,
@@ -72,8 +73,6 @@ impl Driver for PostgresDriver {
     ];
 
     const PREFETCH: Option<u32> = None;
-
-    const DETECTS_DUPLICATES: bool = true;
 
     fn check_message(
         &self,

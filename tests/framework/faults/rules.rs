@@ -35,7 +35,11 @@ async fn refused_features(app: &RunningTestApp) -> Vec<&'static str> {
 async fn url_or_name_selects_the_rules(_: TestApp) {
     let providers: [(&str, &str, &[&str]); 6] = [
         ("corriere", "vm://local", &["header"]),
-        ("activemq", "failover:(tcp://a.invalid:61616,tcp://b.invalid:61616)", &["replace", "header"]),
+        (
+            "activemq",
+            "failover:(tcp://a.invalid:61616,tcp://b.invalid:61616)",
+            &["delay", "replace", "header"],
+        ),
         ("postgres", "postgres://db.invalid/shop", &["selector", "composite"]),
         ("rabbitmq", "rabbitmq://mq.invalid", &["group", "delay", "replace", "selector", "composite"]),
         ("nats", "nats://nats.invalid", &["group", "replace", "selector", "composite", "space", "large"]),
@@ -52,6 +56,8 @@ async fn url_or_name_selects_the_rules(_: TestApp) {
 async fn options_of_the_url_apply(_: TestApp) {
     let app = on("kafka://kafka.invalid?kafka.message.max.bytes=2000000").provider("kafka").start().await;
     assert!(!refused_features(&app).await.contains(&"large"));
+    let app = on("tcp://mq.invalid:61616?jms.schedulerSupport=true").start().await;
+    assert!(!refused_features(&app).await.contains(&"delay"));
 }
 
 #[corriere::test]
@@ -68,13 +74,21 @@ async fn message_above_the_default_limit_of_the_server_is_refused(app: TestApp) 
 }
 
 #[corriere::test]
-async fn duplicate_id_works_only_where_the_broker_detects_duplicates(_: TestApp) {
-    for (provider, copies) in [("nats", 1), ("kafka", 2)] {
+async fn duplicate_id_works_or_is_refused(_: TestApp) {
+    for (provider, works) in
+        [("nats", true), ("postgres", true), ("kafka", false), ("rabbitmq", false), ("activemq", false)]
+    {
         let app = TestApp::new().provider(provider).start().await;
         for _ in 0..2 {
-            app.template().to("a").duplicate_id("same").convert_and_send(&1).await.unwrap();
+            let sent = app.template().to("a").duplicate_id("same").convert_and_send(&1).await;
+            assert_eq!(sent.is_ok(), works, "{provider}");
         }
-        assert_eq!(drain::<i64>(&app, "a").await.len(), copies, "{provider}");
+        // Another sender's id does not keep a handler from forwarding its message.
+        let mut foreign = Message::from_text("2");
+        foreign.set_property(corriere::core::message::DUPLICATE_ID, "theirs").unwrap();
+        app.template().to("a").send(&foreign.received(1)).await.unwrap();
+        let expected: &[i64] = if works { &[1, 2] } else { &[2] };
+        assert_eq!(drain::<i64>(&app, "a").await, expected, "{provider}");
     }
 }
 

@@ -1,10 +1,11 @@
 //! Turns a message into a row of the outbox.
 
+use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use corriere_core::message::MAX_HEADER_BYTES;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
-use corriere_core::{ConnectionId, Message, MessageError, Schedule, Value};
+use corriere_core::{ConnectionId, Destination, Message, MessageError, Schedule, Value};
 use corriere_database::Namespace;
 use corriere_provider_kit::plain::row::Stored;
 use sqlx::any::AnyRow;
@@ -19,6 +20,9 @@ const MAX_ROW_HEADER_BYTES: usize = MAX_HEADER_BYTES - 1024;
 /// A handler's message with a property of this name is not stored, but deletes the row whose key is the value. The name
 /// never leaves the process, so a forwarded message cannot have it.
 pub(super) static WITHDRAWAL: LazyLock<String> = LazyLock::new(|| ConnectionId::unique().to_string());
+
+/// The property of a row whose destination is the `JMSReplyTo` of a request, which the relay must not create.
+const ANSWER: &str = "corriereAnswer";
 
 /// The columns that a message determines.
 pub(super) struct NewRow {
@@ -36,7 +40,7 @@ impl NewRow {
             key: row_key(message),
             destination: keys::bounded(keys::destination(message)),
             group: keys::group_key(message, sender),
-            stored: Stored::of(message),
+            stored: Stored::of(&with_answer_mark(message)),
         }
     }
 
@@ -50,6 +54,23 @@ impl NewRow {
                          VALUES ({now}, ?, ?, ?, ?, ?)";
         let texts = [key.as_str(), &destination, &group, &stored.headers];
         DB::execute(connection, namespace.sql(statement), &texts, Some(&stored.body)).await.map(drop)
+    }
+}
+
+fn with_answer_mark(message: &Message) -> Cow<'_, Message> {
+    let mut message = Cow::Borrowed(message);
+    if message.headers().destination.as_ref().is_some_and(Destination::is_reply_address) {
+        message.to_mut().properties_mut_unchecked().set_unchecked(ANSWER, true.into());
+    }
+    message
+}
+
+/// Makes the destination of a stored answer a reply address again.
+pub(super) fn take_answer_mark(message: &mut Message) {
+    if message.properties_mut_unchecked().remove(ANSWER).is_some()
+        && let Some(destination) = &mut message.headers_mut().destination
+    {
+        destination.mark_reply_address();
     }
 }
 

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::provider::{ConnectOptions, DeliverySink, Event, ProviderError};
+use corriere_core::provider::{Capabilities, Capability, ConnectOptions, DeliverySink, Event, ProviderError};
 use corriere_socket::{ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -14,7 +14,7 @@ use super::connection::{FIRST_COMMAND_ID, TcpConnection};
 use super::durable::subscription_request;
 use super::error::{RequestContext, to_provider_error};
 use super::io_task::Link;
-use super::state::Peer;
+use super::state::{Peer, capabilities};
 use crate::codec::Structure;
 use crate::codec::negotiation::WireFormatOptions;
 use crate::codec::structures::{BrokerSubscriptionInfo, ConnectionId, ConnectionInfo, WireFormatInfo};
@@ -38,6 +38,10 @@ pub(super) async fn connect(
     let client_id = options.client_id.clone();
     let close_timeout = options.close_timeout.unwrap_or(DEFAULT_CLOSE_TIMEOUT);
     let dialect = Dialect::of(&link.negotiated.properties);
+    let mut capabilities = capabilities(dialect).union(options.declared);
+    if !dialect.overlaps_commits() {
+        capabilities = capabilities.union(Capabilities::of(&[Capability::CommitsAcrossConnections]));
+    }
     // Recent versions of ActiveMQ answer only if the request precedes the login.
     let lists_at_login = options.wants_subscription_list && !dialect.has_subscription_queries();
     if lists_at_login {
@@ -48,7 +52,8 @@ pub(super) async fn connect(
         sink.notify(Event::BrokersListed { urls });
     }
     let listed_at_login = lists_at_login.then_some(welcome.subscriptions);
-    let peer = Peer { url: address.to_string(), connection, client_id, dialect, listed_at_login };
+    let peer =
+        Peer { url: address.to_string(), connection, client_id, dialect, capabilities, listed_at_login };
     Ok(TcpConnection::start(peer, link, sink, close_timeout))
 }
 

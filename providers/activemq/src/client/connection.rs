@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 use super::io_task::{Link, Shared, run};
-use super::state::{Peer, State, capabilities};
+use super::state::{Peer, State};
 use crate::link::Outbox;
 
 /// The id of the first request on a connection, which is always `ConnectionInfo`.
@@ -33,7 +33,7 @@ impl TcpConnection {
         sink: Arc<dyn DeliverySink>,
         close_timeout: Duration,
     ) -> Self {
-        let capabilities = capabilities(peer.dialect);
+        let capabilities = peer.capabilities;
         let outbox = Arc::new(Outbox::default());
         let state = Mutex::new(State::new(peer, Arc::clone(&outbox), FIRST_COMMAND_ID));
         let shared =

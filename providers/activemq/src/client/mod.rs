@@ -118,7 +118,6 @@ impl Provider for TcpProvider {
         Some(Profile {
             name: "ActiveMQ",
             capabilities: state::capabilities(Dialect::of(&PrimitiveMap::default())),
-            detects_duplicates: false,
             default_max_bytes: Some(DEFAULT_MAXIMUM_FRAME_SIZE),
         })
     }

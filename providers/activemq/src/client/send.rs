@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::Schedule;
-use corriere_core::provider::{Capability, Confirmation, ProviderError, Receipt, SendMessage};
+use corriere_core::provider::{Confirmation, ProviderError, Receipt, SendMessage};
 
 use super::commands::done;
 use super::error::RequestContext;
@@ -27,10 +27,8 @@ impl State {
         if !self.peer.dialect.has_delivery_time() {
             convert_delivery_time(&mut message)?;
         }
-        // A bridge must be able to pass on whatever its own broker has accepted.
-        if !self.peer.dialect.has_replace_keys() && !message.is_bridged() && message.replace_key()?.is_some()
-        {
-            return Err(ProviderError::Unsupported(Capability::ReplaceKeys));
+        if let Some(missing) = self.peer.capabilities.missing_for(&message) {
+            return Err(ProviderError::Unsupported(missing));
         }
         let producer_id = match self.producers.get(&producer) {
             Some(producer) => producer.id.clone(),

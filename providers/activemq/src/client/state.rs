@@ -31,6 +31,7 @@ pub(super) struct Peer {
     /// The client id configured by the application, if any.
     pub(super) client_id: Option<Arc<str>>,
     pub(super) dialect: Dialect,
+    pub(super) capabilities: Capabilities,
     /// The broker's answer, if it was asked for its durable subscriptions during the login.
     pub(super) listed_at_login: Option<Vec<BrokerSubscriptionInfo>>,
 }
@@ -51,7 +52,6 @@ pub(super) fn capabilities(dialect: Dialect) -> Capabilities {
         Capability::MessageGroups,
         Capability::ExclusiveConsumers,
         Capability::DurableAcknowledge,
-        Capability::Scheduling,
         Capability::TemporaryDestinations,
         Capability::DurableSubscriptions,
         Capability::Events,
@@ -64,8 +64,8 @@ pub(super) fn capabilities(dialect: Dialect) -> Capabilities {
     if dialect.has_shared_subscriptions() {
         capabilities.push(Capability::SharedSubscriptions);
     }
-    if dialect.has_replace_keys() {
-        capabilities.push(Capability::ReplaceKeys);
+    if dialect.has_send_options() {
+        capabilities.extend([Capability::DuplicateIds, Capability::ReplaceKeys, Capability::Scheduling]);
     }
     Capabilities::of(&capabilities)
 }

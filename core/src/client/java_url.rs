@@ -1,0 +1,167 @@
+//! Lets the URL of a Java service work as it is pasted.
+//!
+//! An option that only tunes ActiveMQ's Java client is dropped, and named in one warning. One that changes a guarantee or
+//! security is refused, unless it asks for what this client does anyway.
+
+use crate::broker_url::{failover_list, is_openwire, split_options};
+use crate::error::UrlError;
+use crate::url_option::UrlOptionError;
+
+/// The prefixes with which Java passes an option on to a socket, or to each broker of a list.
+const TRANSPORT_PREFIXES: [&str; 4] = ["nested.", "discovered.", "transport.", "socket."];
+
+/// The options without an effect here, by their prefix. The spelling is ActiveMQ's.
+const TUNING: &[(&str, &str)] = &[
+    (
+        "",
+        "backup backupPoolSize closeAsync connectAttemptTimeout connectionTimeout daemon diffServ dynamicManagement \
+         ioBufferSize jmxPort keepAlive keepAliveResponseRequired logWriterName maxCacheSize maximumConnections \
+         minmumWireFormatVersion rebalanceUpdateURIs receiveBufferSize reconnectDelay reconnectSupported reuseAddress \
+         sendBufferSize socketBufferSize soLinger soTimeout soWriteTimeout stackSize startLogging tcpNoDelay threadName trace \
+         trackMessages trackTransactionProducers typeOfService useInactivityMonitor useKeepAlive useLocalHost",
+    ),
+    (
+        "wireFormat.",
+        "cacheEnabled cacheSize host includePlatformDetails maxFrameSize maxFrameSizeEnabled maxInactivityDuration \
+         maxInactivityDurationInitalDelay prefixPacketSize sizePrefixDisabled stackTraceEnabled tcpNoDelayEnabled \
+         tightEncodingEnabled version",
+    ),
+    (
+        // This client waits for every persistent send whatever `useAsyncSend` says, and deserializes no Java objects.
+        "jms.",
+        "alwaysSessionAsync auditDepth auditMaximumProducerNumber checkForDuplicates clientIDPrefix connectionIDPrefix \
+         connectResponseTimeout consumerFailoverRedeliveryWaitPeriod copyMessageOnSend disableTimeStampsByDefault \
+         dispatchAsync maxThreadPoolSize messagePrioritySupported nestedMapAndListEnabled objectMessageSerializationDefered \
+         optimizedMessageDispatch rmIdFromConnectionId statsEnabled transactedIndividualAck trustAllPackages trustedPackages \
+         useAsyncSend useCompression useDedicatedTaskRunner watchTopicAdvisories xaAckMode",
+    ),
+    ("jms.prefetchPolicy.", "inputStreamPrefetch optimizeDurableTopicPrefetch"),
+    ("jms.redeliveryPolicy.", "preDispatchCheck"),
+];
+
+/// An option that changes a guarantee or security.
+struct Guarded {
+    name: &'static str,
+    /// The value that describes this client.
+    honoured: Option<&'static str>,
+    expected: &'static str,
+}
+
+const GUARDED: &[Guarded] = &[
+    Guarded {
+        name: "verifyHostName",
+        honoured: Some("true"),
+        expected: "`true`, because the client always verifies the host name; connect to a name in the certificate",
+    },
+    Guarded {
+        name: "enabledProtocols",
+        honoured: Some("TLSv1.2"),
+        expected: "a list with `TLSv1.2`, because the client offers TLS 1.2 and 1.3; restrict them on the broker",
+    },
+    Guarded {
+        name: "enabledCipherSuites",
+        honoured: None,
+        expected: "no such option; restrict the cipher suites on the broker",
+    },
+    Guarded {
+        name: "jms.exclusiveConsumer",
+        honoured: Some("false"),
+        expected: "`false`; add `?consumer.exclusive=true` to the name of each queue instead",
+    },
+    Guarded {
+        name: "jms.useRetroactiveConsumer",
+        honoured: Some("false"),
+        expected: "`false`; add `?consumer.retroactive=true` to the name of each topic instead",
+    },
+    Guarded {
+        name: "jms.consumerExpiryCheckEnabled",
+        honoured: Some("true"),
+        expected: "`true`, because the client never delivers an expired message",
+    },
+    Guarded {
+        name: "jms.prefetchPolicy.maximumPendingMessageLimit",
+        honoured: Some("0"),
+        expected: "`0`; limit the backlog of a slow subscriber in the broker's policy instead",
+    },
+];
+
+/// A URL without the options that only Java has.
+#[derive(Debug)]
+pub(super) struct Translation {
+    pub(super) url: String,
+    /// The names of the dropped options.
+    pub(super) ignored: Vec<String>,
+}
+
+impl Translation {
+    /// Drops nothing from the URLs of other brokers. `url` must have no credentials before a host.
+    pub(super) fn of(url: &str) -> Result<Self, UrlError> {
+        let (address, query) = split_options(url);
+        let (address, broker_queries) = without_broker_options(address);
+        let mut translation = Self { url: address, ignored: Vec::new() };
+        for query in broker_queries {
+            if !translation.sift(query)?.is_empty() {
+                let reason = "expected `failover:(URL,URL)?OPTIONS`, with all options after the parentheses, except \
+                              for those of a socket and `wireFormat.*`";
+                return Err(UrlError::Failover { url: translation.url, reason });
+            }
+        }
+        let kept = translation.sift(query)?.join("&");
+        translation.url = format!("{}?{kept}", translation.url);
+        translation.ignored.sort_unstable();
+        translation.ignored.dedup();
+        Ok(translation)
+    }
+
+    /// Returns the options of `query` that the client has to parse.
+    fn sift<'a>(&mut self, query: &'a str) -> Result<Vec<&'a str>, UrlOptionError> {
+        let options = query.split('&').filter(|option| !option.is_empty());
+        if !is_openwire(&self.url) {
+            return Ok(options.collect());
+        }
+        let mut kept = Vec::new();
+        for option in options {
+            // The URL may have been copied from XML.
+            let option = option.strip_prefix("amp;").unwrap_or(option);
+            let (name, value) = option.split_once('=').unwrap_or((option, ""));
+            let bare = TRANSPORT_PREFIXES.iter().fold(name, |name, prefix| name.trim_start_matches(prefix));
+            if value.contains('=') || value.contains("://") {
+                // A wrong separator has made another option or broker a part of this value, which must not vanish with it.
+                kept.push(option);
+            } else if let Some(guarded) = GUARDED.iter().find(|guarded| guarded.name == bare) {
+                if !value.split(',').any(|item| Some(item) == guarded.honoured) {
+                    let (url, value) = (self.url.clone(), value.to_owned());
+                    return Err(UrlOptionError::Value {
+                        url,
+                        option: guarded.name,
+                        value,
+                        expected: guarded.expected,
+                    });
+                }
+            } else if is_tuning(bare) || option == "jms.producerWindowSize=0" {
+                self.ignored.push(name.to_owned());
+            } else {
+                kept.push(option);
+            }
+        }
+        Ok(kept)
+    }
+}
+
+/// Takes the query from each broker of a `failover:` address.
+fn without_broker_options(address: &str) -> (String, Vec<&str>) {
+    let Some(list) = failover_list(address) else { return (address.to_owned(), Vec::new()) };
+    let (mut brokers, mut queries) = (Vec::new(), Vec::new());
+    for broker in address[list.clone()].split(',') {
+        let (broker, query) = broker.split_once('?').unwrap_or((broker, ""));
+        brokers.push(broker);
+        queries.push(query.trim());
+    }
+    (format!("{}{}{}", &address[..list.start], brokers.join(","), &address[list.end..]), queries)
+}
+
+fn is_tuning(option: &str) -> bool {
+    TUNING.iter().any(|(prefix, names)| {
+        option.strip_prefix(prefix).is_some_and(|name| names.split(' ').any(|known| known == name))
+    })
+}

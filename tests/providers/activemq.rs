@@ -1,0 +1,48 @@
+//! What an application does differently because its broker is ActiveMQ.
+
+use std::time::Duration;
+
+use corriere::prelude::*;
+use corriere::sql::sqlx::AnyPool;
+use corriere_core::Schedule;
+
+use crate::peer::{Peer, or_timeout};
+
+const HOUR: Duration = Duration::from_hours(1);
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn send_options_that_activemq_may_ignore_use_the_data_source_or_are_refused() {
+    let (peer, directory) = (Peer::activemq(), tempfile::tempdir().unwrap());
+    let q = peer.queue("q");
+    let plain = JmsTemplate::builder(peer.factory("")).build().unwrap();
+    let error = plain.to(&q).delay(HOUR).convert_and_send(&1).await.unwrap_err().to_string();
+    assert!(error.contains("jms.schedulerSupport=true"), "{error}");
+    let error = plain.to(&q).duplicate_id("a").convert_and_send(&1).await.unwrap_err().to_string();
+    assert!(error.contains("`duplicate_id`"), "{error}");
+
+    let database = format!("sqlite://{}/db?mode=rwc", directory.path().display());
+    let pasted = format!(
+        "failover:({}?wireFormat.maxInactivityDuration=0)?backup=true&jms.useAsyncSend=true",
+        peer.url()
+    );
+    let builder = Application::builder()
+        .set("connection_factories.main.url", pasted)
+        .set("connection_factories.main.send_timeout", "2m")
+        .set("data_sources.main.url", database.as_str());
+    let app = or_timeout(builder.listeners([]).start()).await.unwrap();
+    let template = app.template().unwrap();
+    let id = template.to(&q).delay(HOUR).convert_and_send(&2).await.unwrap();
+    // ActiveMQ's scheduler would have given it another id.
+    assert_eq!(template.scheduled(&q).await.unwrap()[0].id, id.to_string());
+
+    let mut transaction = AnyPool::connect(&database).await.unwrap().begin().await.unwrap();
+    for send in [template.to(&q).duplicate_id("a"), template.to(&q).schedule(Schedule::every(HOUR))] {
+        let error = send.convert_and_send_in(&mut transaction, &3).await.unwrap_err().to_string();
+        assert!(error.contains("does not support"), "{error}");
+    }
+    transaction.commit().await.unwrap();
+    template.to(&q).delay(Duration::from_millis(100)).convert_and_send(&4).await.unwrap();
+    assert_eq!(peer.drain(&q, 1).await[0].text, "4");
+    or_timeout(app.stop()).await;
+}
