@@ -1,12 +1,14 @@
 //! What an application does differently because its broker is ActiveMQ.
 
+use std::collections::HashSet;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use corriere::prelude::*;
 use corriere::sql::sqlx::AnyPool;
 use corriere_core::Schedule;
 
-use crate::peer::{Peer, or_timeout};
+use crate::peer::{Peer, or_timeout, wait_until};
 
 const HOUR: Duration = Duration::from_hours(1);
 
@@ -45,4 +47,29 @@ async fn send_options_that_activemq_may_ignore_use_the_data_source_or_are_refuse
     template.to(&q).delay(Duration::from_millis(100)).convert_and_send(&4).await.unwrap();
     assert_eq!(peer.drain(&q, 1).await[0].text, "4");
     or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn transacted_workers_have_connections_of_their_own_only_on_activemq() {
+    static CONNECTIONS: Mutex<Vec<corriere_core::Connection>> = Mutex::new(Vec::new());
+    let all_are_busy = || wait_until("each worker has a message", || CONNECTIONS.lock().unwrap().len() == 4);
+    for (peer, expected) in [(Peer::activemq(), 4), (Peer::corriere().await, 1)] {
+        let q = peer.queue("q");
+        let listener = ListenerDef::new("spread", async move |delivery: Delivery| {
+            CONNECTIONS.lock().unwrap().push(delivery.session().connection());
+            all_are_busy().await;
+        });
+        let listener =
+            listener.queue(q.name()).set("ack", "transacted").set("concurrency", "4-4").set("prefetch", "0");
+        let app =
+            or_timeout(Application::builder().url(peer.url()).listeners([listener]).start()).await.unwrap();
+        peer.send_numbered(&q, 4).await;
+        all_are_busy().await;
+        or_timeout(app.stop()).await;
+        let connections = std::mem::take(&mut *CONNECTIONS.lock().unwrap());
+        assert_eq!(connections.iter().map(|it| it.id().to_string()).collect::<HashSet<_>>().len(), expected);
+        wait_until("all are closed", || connections.iter().all(|it| !it.is_open())).await;
+        peer.drain(&q, 0).await;
+    }
 }

@@ -63,11 +63,17 @@ impl ConnectionSource {
         if let Some(open) = current.upgrade().filter(|connection| connection.is_open()) {
             return Ok(open);
         }
+        let connection = self.open().await?;
+        *current = Arc::downgrade(&connection);
+        Ok(connection)
+    }
+
+    /// Opens and starts a new connection.
+    pub(super) async fn open(&self) -> Result<Arc<Connection>, Error> {
         let connection = Arc::new(self.factory.create_connection().await?);
         let slot = Arc::clone(&self.slot);
         connection.on_slow_consumer(move |slow| slot.report(slow))?;
         connection.start()?;
-        *current = Arc::downgrade(&connection);
         Ok(connection)
     }
 }

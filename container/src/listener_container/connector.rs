@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::ContainerSettings;
 use super::connection_source::ConnectionSource;
+use super::lanes::Lanes;
 
 /// Opens the container's connection and reopens it after a failure.
 ///
@@ -21,11 +22,12 @@ pub(super) struct Connector {
     listener: &'static str,
     source: Arc<ConnectionSource>,
     backoff: Backoff,
-    /// The connection that all workers share. A worker holds the lock while it connects, so the other workers
+    /// The listener's main connection. A worker holds the lock while it connects, so the other workers
     /// wait.
     connection: AsyncMutex<Option<Arc<Connection>>>,
     /// A weak reference to `connection`, so that status checks need not wait for a worker that is connecting.
     observed: Mutex<Weak<Connection>>,
+    lanes: Lanes,
     failure: watch::Sender<Option<String>>,
     /// Cancelled by the first failure that is not an outage.
     refused: CancellationToken,
@@ -39,6 +41,7 @@ impl Connector {
             backoff: Backoff::new(settings.recovery_interval, settings.maximum_recovery_interval),
             connection: AsyncMutex::new(None),
             observed: Mutex::default(),
+            lanes: Lanes::new(settings),
             failure: watch::Sender::new(None),
             refused: CancellationToken::new(),
         }
@@ -46,7 +49,12 @@ impl Connector {
 
     /// Returns an open connection, retrying until a connection attempt succeeds. If the future is dropped,
     /// the next caller takes over reconnecting. `on_error` is called for each failed attempt.
-    pub(super) async fn connection(&self, on_error: impl Fn(&Error)) -> Connection {
+    pub(super) async fn connection(&self, worker: u64, on_error: impl Fn(&Error)) -> Connection {
+        let main = self.main_connection(on_error).await;
+        self.lanes.choose(worker, main, &self.source).await
+    }
+
+    async fn main_connection(&self, on_error: impl Fn(&Error)) -> Connection {
         let mut connection = self.connection.lock().await;
         if let Some(open) = connection.as_ref().filter(|connection| connection.is_open()) {
             return Connection::clone(open);
@@ -106,7 +114,9 @@ impl Connector {
 
     /// Returns the error that currently prevents the container from receiving messages, if any.
     pub(super) fn failure(&self) -> Option<String> {
-        if self.observed.lock().upgrade().is_some_and(|connection| connection.is_interrupted()) {
+        if self.observed.lock().upgrade().is_some_and(|connection| connection.is_interrupted())
+            || self.lanes.is_any_interrupted()
+        {
             return Some("the connection to the broker was interrupted; reconnecting".to_owned());
         }
         self.failure.borrow().clone()
@@ -129,10 +139,11 @@ impl Connector {
         &self.refused
     }
 
-    /// Removes and returns the connection so that the caller can close it. Returns `None` if there is no
-    /// connection, a worker is still connecting, or another container still uses the connection.
-    pub(super) fn take(&self) -> Option<Connection> {
-        self.connection.try_lock().ok()?.take().and_then(Arc::into_inner)
+    /// Removes and returns the connections so that the caller can close them. Omits one that a worker is still
+    /// opening, or that another container still uses.
+    pub(super) fn take(&self) -> Vec<Connection> {
+        let main = self.connection.try_lock().ok().and_then(|mut main| main.take()).and_then(Arc::into_inner);
+        self.lanes.take().chain(main).collect()
     }
 
     fn set_failure(&self, failure: Option<String>) {

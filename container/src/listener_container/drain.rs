@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use corriere_core::Connection;
 use corriere_core::client::OwnedSession;
 use futures_util::future::join_all;
 
@@ -189,11 +190,15 @@ async fn release_abandoned(
 /// close. After the timeout, the close continues in the background.
 async fn close_connection(shared: &Shared) {
     let sessions = std::mem::take(&mut *shared.manual_sessions.lock());
-    let Some(connection) = shared.connector.take() else { return };
+    let connections = shared.connector.take();
+    if connections.is_empty() {
+        return;
+    }
     let closing = tokio::spawn(async move {
         // This fails only if the session or its connection has ended, which has returned the messages.
         join_all(sessions.iter().map(|session| session.recover(interrupted()))).await;
-        connection.close().await
+        let closed = join_all(connections.iter().map(Connection::close)).await;
+        closed.into_iter().collect::<Result<(), _>>()
     });
     if let Ok(Ok(Err(error))) = tokio::time::timeout(STEP_TIMEOUT, closing).await {
         tracing::warn!(listener = shared.listener.id, %error, "failed to close connection");

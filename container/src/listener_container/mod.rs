@@ -19,6 +19,7 @@ mod error;
 mod failure;
 #[doc(hidden)]
 pub mod inspection;
+mod lanes;
 mod loopback;
 #[cfg(feature = "metrics")]
 mod metrics;

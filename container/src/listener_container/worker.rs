@@ -437,7 +437,8 @@ impl Worker {
     async fn session(&self) -> Session {
         let mode = self.shared.settings.acknowledge.session_mode();
         loop {
-            let connection = self.shared.connector.connection(|error| self.on_connection_error(error)).await;
+            let connection =
+                self.shared.connector.connection(self.id, |error| self.on_connection_error(error)).await;
             match connection.create_session(mode).await {
                 Ok(session) => return session,
                 Err(error) => {
