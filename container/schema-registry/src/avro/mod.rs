@@ -4,6 +4,7 @@
 //! for example, it takes neither a `u64` for a `long` nor a newtype for its content. Its decoder allocates whatever length
 //! a payload claims, so `read` works on the bytes itself.
 
+mod names;
 mod read;
 mod write;
 
@@ -25,6 +26,7 @@ pub(crate) struct AvroSchema {
 
 impl AvroSchema {
     pub(crate) fn parse(text: &str, referenced: &[String]) -> Result<Self, String> {
+        names::accept_any();
         let parsed =
             catch_panic_sync(|| Self::try_parse(text, referenced).map_err(|error| error.to_string()));
         parsed.flatten().map_err(|problem| format!("the Avro schema is invalid: {problem}"))

@@ -72,17 +72,25 @@ impl AvroSchema {
         }
     }
 
-    /// Selects the first branch that takes the value.
+    /// Selects the first branch that takes the value unchanged, or else the one that rounds it least.
     fn convert_union(&self, json: &Json, union: &UnionSchema) -> Result<Value, Mismatch> {
-        let mut mismatches = Vec::new();
+        let (mut mismatches, mut rounded) = (Vec::new(), None);
         for (index, branch) in union.variants().iter().enumerate() {
             if json.is_null() != matches!(branch, Schema::Null) {
                 continue;
             }
             match self.convert(json, branch) {
+                Ok(value) if is_rounded(json, &value) => {
+                    if rounded.is_none() || matches!(value, Value::Double(_)) {
+                        rounded = Some(Value::Union(index as u32, Box::new(value)));
+                    }
+                }
                 Ok(value) => return Ok(Value::Union(index as u32, Box::new(value))),
                 Err(mismatch) => mismatches.push(mismatch),
             }
+        }
+        if let Some(value) = rounded {
+            return Ok(value);
         }
         match <[Mismatch; 1]>::try_from(mismatches) {
             Ok([only]) => Err(only),
@@ -151,6 +159,18 @@ fn convert_scalar(json: &Json, schema: &Schema) -> Option<Value> {
     })
 }
 
+fn is_rounded(json: &Json, value: &Value) -> bool {
+    let written = match value {
+        Value::Float(number) => f64::from(*number),
+        Value::Double(number) => *number,
+        _ => return false,
+    };
+    match json.as_number().and_then(serde_json::Number::as_i128) {
+        Some(integer) => integer != written as i128,
+        None => json.as_f64().map(f64::to_bits) != Some(written.to_bits()),
+    }
+}
+
 fn bytes(json: &Json) -> Option<Vec<u8>> {
     json.as_array()?.iter().map(|byte| u8::try_from(byte.as_u64()?).ok()).collect()
 }
@@ -181,5 +201,44 @@ fn describe(json: &Json) -> &'static str {
         Json::String(_) => "the string",
         Json::Array(_) => "the sequence",
         Json::Object(_) => "the struct or map",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn written(schema: &Json, value: &Json) -> Vec<u8> {
+        let mut body = Vec::new();
+        AvroSchema::parse(&schema.to_string(), &[]).unwrap().write(value, &mut body).unwrap();
+        body
+    }
+
+    #[test]
+    fn union_selects_the_branch_that_keeps_the_number() {
+        let all = json!(["int", "long", "float", "double"]);
+        for (schema, number, branch) in [
+            (&all, json!(7), 0),
+            (&all, json!(0.5), 2),
+            (&all, json!(1_234_567.89), 3),
+            (&all, json!(u64::MAX), 3),
+            (&json!(["float", "double", "long"]), json!((1_i64 << 53) + 1), 2),
+            (&json!(["null", "float"]), json!(0.1), 1),
+        ] {
+            assert_eq!(written(schema, &number)[0], 2 * branch, "{number} in {schema}");
+        }
+    }
+
+    #[test]
+    fn names_need_not_be_identifiers() {
+        let state = json!({ "type": "enum", "name": "2nd-state", "symbols": ["new", "on-hold"] });
+        let fields = json!([
+            { "name": "before-änderung", "type": state },
+            { "name": "after", "type": "shop-db.public.orders.2nd-state" },
+        ]);
+        let schema = json!({ "type": "record", "name": "Envelope", "namespace": "shop-db.public.orders", "fields": fields });
+        assert_eq!(written(&schema, &json!({ "before-änderung": "new", "after": "on-hold" })), [0, 2]);
     }
 }
