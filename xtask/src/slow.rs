@@ -60,6 +60,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     // Dead letters on the slowest peers, and in large numbers.
     "dead_letters_in_mariadb",
     "dead_letters_on_kafka",
+    "listener_stays_ready_while_the_cluster_replaces_its_coordinator_and_leader",
     "first_page_of_100k_dead_letters_is_quick",
     // The tutorial on the slowest peers.
     "tutorial_works_on_activemq",

@@ -45,10 +45,11 @@ impl Ordered {
                 "the letters are not in one queue; set `dead_letter_queue`".to_owned(),
             ));
         };
-        let cursor = match self.group() {
-            Some(group) => Cursor::default().with_group(&*group).with_start(StartPosition::Earliest),
-            None => Cursor::default(),
-        };
+        let mut cursor = Cursor::default();
+        if let Some(group) = self.group() {
+            cursor = cursor.with_group(group).with_start(StartPosition::Earliest);
+            cursor.is_permanent = true;
+        }
         Ok(OrderedReader {
             owner: Arc::clone(&self.owner),
             action: action.to_owned(),

@@ -82,14 +82,17 @@ pub(super) fn kill(shared: &Arc<Shared>) -> impl Future<Output = ()> + use<> {
 }
 
 async fn drain(shared: Arc<Shared>, timeout: Duration) {
-    let idle = wait_for_workers(&shared);
+    let (began, idle) = (tokio::time::Instant::now(), wait_for_workers(&shared));
     // Use real time, so that shutdown completes even with a manual test clock.
     let in_time = tokio::time::timeout(timeout, idle).await.is_ok();
     let abandoned = if in_time { Vec::new() } else { abandon(&shared).await };
     for abandoned in &abandoned {
         tracing::warn!("{abandoned}");
     }
-    close_connection(&shared).await;
+    // On a log, only the last commit keeps finished messages from running again, and a rebalance can delay it.
+    let time_left =
+        if shared.settings.reads_log() { timeout.saturating_sub(began.elapsed()) } else { Duration::ZERO };
+    close_connection(&shared, time_left.max(STEP_TIMEOUT)).await;
     finish(&shared, StopReport { deferred: false, abandoned });
 }
 
@@ -186,9 +189,9 @@ async fn release_abandoned(
     }
 }
 
-/// Closes the connection, but waits at most `STEP_TIMEOUT` because a stuck blocking handler can delay the
+/// Closes the connection, but waits at most `limit` because a stuck blocking handler can delay the
 /// close. After the timeout, the close continues in the background.
-async fn close_connection(shared: &Shared) {
+async fn close_connection(shared: &Shared, limit: Duration) {
     let sessions = std::mem::take(&mut *shared.manual_sessions.lock());
     let connections = shared.connector.take();
     if connections.is_empty() {
@@ -200,7 +203,14 @@ async fn close_connection(shared: &Shared) {
         let closed = join_all(connections.iter().map(Connection::close)).await;
         closed.into_iter().collect::<Result<(), _>>()
     });
-    if let Ok(Ok(Err(error))) = tokio::time::timeout(STEP_TIMEOUT, closing).await {
-        tracing::warn!(listener = shared.listener.id, %error, "failed to close connection");
+    let listener = shared.listener.id;
+    match tokio::time::timeout(limit, closing).await {
+        Ok(Ok(Err(error))) => tracing::warn!(listener, %error, "failed to close connection"),
+        Err(_) => tracing::warn!(
+            listener,
+            ?limit,
+            "the connection has not closed in time; finished messages may run again"
+        ),
+        Ok(_) => {}
     }
 }

@@ -199,6 +199,14 @@ impl ContainerSettings {
             || self.cursor.start == Some(StartPosition::Latest)
     }
 
+    /// Returns whether the broker keeps the listener's progress as a position in a log, as Kafka does.
+    pub(crate) fn reads_log(&self) -> bool {
+        let Self { factory, destination, subscription, cursor, .. } = self;
+        factory.provider().is_ok_and(|it| {
+            it.consumer_group(destination, subscription, factory.client_id(), cursor).is_some()
+        })
+    }
+
     /// Returns whether closing a worker's consumer makes its prefetched messages available to other
     /// consumers. This is the case for queues and shared durable subscriptions.
     pub(crate) fn can_release_prefetch(&self) -> bool {

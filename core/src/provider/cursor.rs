@@ -22,6 +22,9 @@ pub struct Cursor {
     pub group: Option<Arc<str>>,
     /// Where the group starts if the broker has no position for it. Default: as the connection URL says.
     pub start: Option<StartPosition>,
+    /// Whether the group's position must outlast any time without consumers. Counting its messages restores it.
+    #[doc(hidden)]
+    pub is_permanent: bool,
 }
 
 impl Cursor {

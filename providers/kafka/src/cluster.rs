@@ -174,7 +174,7 @@ impl Cluster {
         None
     }
 
-    /// Returns the producer of `lane`, and creates it if necessary. Only one task may call this method.
+    /// Returns the producer of `lane`, and creates it if necessary.
     pub(crate) async fn producer(&self, lane: Lane) -> KafkaResult<Arc<Producer>> {
         if let Some(producer) = self.producers.lock().get(&lane) {
             return Ok(Arc::clone(producer));
@@ -192,8 +192,8 @@ impl Cluster {
             properties.set("compression.type", "zstd").set("batch.num.messages", "1");
         }
         let (producer, _) = Producer::create(properties, self.tokens.clone()).await?;
-        self.producers.lock().insert(lane, Arc::clone(&producer));
-        Ok(producer)
+        // Two producers could reorder the records of one sender.
+        Ok(Arc::clone(self.producers.lock().entry(lane).or_insert(producer)))
     }
 
     /// Lets the next send try again with a new producer, because its user may have been granted a permission by then.

@@ -46,16 +46,17 @@ impl Producer {
         self.client().fatal_error().is_some_and(|(code, _)| error::is_denial(code))
     }
 
-    /// Puts `record` into the buffer, and returns the channel for its delivery report.
+    /// Puts `record` into the buffer, and returns the channel for its offset.
     pub(crate) async fn enqueue(
         &self,
         record: &mut Record,
         deadline: Instant,
-    ) -> KafkaResult<oneshot::Receiver<KafkaResult<()>>> {
+    ) -> KafkaResult<oneshot::Receiver<KafkaResult<i64>>> {
         let (sender, report) = oneshot::channel();
         let mut native =
             BaseRecord::<[u8], [u8], _>::with_opaque_to(&record.envelope.topic, Box::new(sender));
         native.key = record.key.as_deref();
+        native.partition = record.partition;
         native.payload = record.payload.as_deref();
         native.headers = record.headers.take();
         loop {
@@ -98,7 +99,7 @@ impl ClientContext for Events {
 }
 
 impl ProducerContext for Events {
-    type DeliveryOpaque = Box<oneshot::Sender<KafkaResult<()>>>;
+    type DeliveryOpaque = Box<oneshot::Sender<KafkaResult<i64>>>;
 
     fn delivery(&self, result: &DeliveryResult<'_>, sender: Self::DeliveryOpaque) {
         let _ = sender.send(match result {
@@ -107,7 +108,7 @@ impl ProducerContext for Events {
             Ok(record) if record.offset() < 0 => {
                 Err(KafkaError::MessageProduction(Code::OutOfOrderSequenceNumber))
             }
-            Ok(_) => Ok(()),
+            Ok(record) => Ok(record.offset()),
             Err((error, _)) => Err(error.clone()),
         });
     }

@@ -1,13 +1,15 @@
 //! Counts the records that a consumer group has yet to consume, without joining it.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
-use rdkafka::error::{KafkaError, KafkaResult};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use tokio::sync::Mutex;
 
+use super::bookmarks;
 use super::checkpoint::Checkpoint;
 use super::member::Member;
 use crate::blocking::Detached;
@@ -33,21 +35,22 @@ impl Counter {
         if let Some(group) = group
             && ranges.iter().any(|range| !range.is_empty())
         {
-            let ids = Vec::from_iter(0..ranges.len() as i32);
-            checkpoints = self.committed(cluster, topic, group, &ids).await.map_err(failed)?;
+            checkpoints = self.committed(cluster, queue, group, &ranges).await.map_err(failed)?;
         }
         let counts =
             ranges.into_iter().zip(checkpoints).map(|(range, it)| it.unwrap_or_default().count_open(range));
         Ok(counts.sum())
     }
 
+    /// Returns the group's commit for each of the partitions with the offsets `logs`. Restores those that Kafka has forgotten.
     async fn committed(
         &self,
         cluster: &Cluster,
-        topic: &str,
+        queue: &Destination,
         group: &str,
-        partitions: &[i32],
+        logs: &[Range<i64>],
     ) -> KafkaResult<Vec<Option<Checkpoint>>> {
+        let (topic, partitions) = (&*names::topic(queue), &Vec::from_iter(0..logs.len() as i32));
         let (mut members, key) = (self.0.lock().await, (topic.to_owned(), group.to_owned()));
         let member = if let Some(member) = members.remove(&key) {
             member
@@ -56,10 +59,24 @@ impl Counter {
             properties.set("group.id", group);
             Member::create(properties, cluster.tokens.clone(), topic.into(), Arc::default()).await?
         };
-        let checkpoints = tokio::select! {
+        let mut checkpoints = tokio::select! {
             checkpoints = retry(|| member.committed(partitions)) => checkpoints?,
             error = member.wait_for_refusal() => return Err(error),
         };
+        let forgotten =
+            (0..).zip(logs.iter().cloned()).filter(|(id, _): &(i32, _)| checkpoints[*id as usize].is_none());
+        let forgotten = Vec::from_iter(forgotten);
+        if !forgotten.is_empty() {
+            let found = HashMap::from_iter(bookmarks::find(cluster, queue, group, forgotten).await?);
+            match member.commit_missing(&found).await {
+                // The group has a member, whose own count has restored it.
+                Err(KafkaError::ConsumerCommit(Code::UnknownMemberId | Code::IllegalGeneration)) => {}
+                result => result?,
+            }
+            for (id, checkpoint) in found {
+                checkpoints[id as usize] = Some(checkpoint);
+            }
+        }
         members.insert(key, member);
         Ok(checkpoints)
     }

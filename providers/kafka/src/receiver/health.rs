@@ -17,6 +17,17 @@ use crate::error;
 use crate::record::Tag;
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a cluster that still answers may take to replace a node and to rebalance, while the listener stays ready. Every
+/// instance of a service is affected at once, so none could take the others' requests.
+const FAILOVER_TIME: Duration = Duration::from_secs(30);
+
+/// Why the receiver cannot work.
+enum Obstacle {
+    /// A new connection may help, which the kit opens before long.
+    Doubt(String),
+    /// Only the cluster can end it.
+    Wait(String),
+}
 
 impl KafkaReceiver {
     /// Starts a survey if one is due, or acts on the result of the last.
@@ -79,50 +90,72 @@ impl KafkaReceiver {
                 stalled = Some(id);
             }
         }
-        let (health, patience) = (&self.subscription.health, self.cluster.settings.rebalance_timeout());
+        let patience = self.cluster.settings.rebalance_timeout();
         let object = self.operation();
         let uncommitted_for = self.uncommitted_since.map(|since| since.elapsed()).unwrap_or_default();
-        let commit_problem = (uncommitted_for > COMMIT_TIMEOUT)
-            .then(|| format!("Kafka does not store the offsets of the {object}"));
+        let commit_problem = (uncommitted_for > COMMIT_TIMEOUT).then(|| {
+            format!("Kafka does not store the offsets of the {object}, so its deliveries have paused")
+        });
         let leader_problem = survey
             .leaderless
             .first()
             .map(|id| format!("partition {id} of topic `{}` has no leader", self.topic));
 
-        // A doubt makes the kit open a new connection before long, which cannot end a wait.
-        if let Membership::Joining(since) = self.membership {
+        let obstacle = if let Some(error) = &survey.leader_error {
+            Some(Obstacle::Doubt(format!("Kafka does not answer its consumer: {error}")))
+        } else if let Membership::Joining(since) = self.membership {
             let reason = format!("the {object} has not assigned its partitions yet");
-            if since.elapsed() < patience { health.wait(reason) } else { health.doubt(reason) }
+            Some(if since.elapsed() < patience { Obstacle::Wait(reason) } else { Obstacle::Doubt(reason) })
         } else if self.membership == Membership::Evicted {
-            health.doubt(format!("the {object} has evicted this member"));
+            Some(Obstacle::Doubt(format!("the {object} has evicted this member")))
         } else if let Some(error) = &survey.coordinator_error {
-            health.doubt(format!("the coordinator of the {object} does not answer: {error}"));
+            Some(Obstacle::Doubt(format!("the coordinator of the {object} does not answer: {error}")))
         } else if let Some(id) = stalled {
-            health.doubt(format!("partition {id} has records that do not arrive"));
-        } else if let Some(reason) = commit_problem.as_ref().filter(|_| uncommitted_for > patience) {
-            health.doubt(reason);
-        } else if let Some(reason) =
-            commit_problem.as_ref().filter(|_| self.partitions.iter().any(Partition::is_waiting))
+            Some(Obstacle::Doubt(format!("partition {id} has records that do not arrive")))
+        } else if commit_problem.is_some() && uncommitted_for > patience {
+            commit_problem.clone().map(Obstacle::Doubt)
+        } else if leader_problem.is_some() && survey.ends.is_empty() {
+            leader_problem.clone().map(Obstacle::Wait)
+        } else if !self.has_fetched
+            && !self.partitions.is_empty()
+            && window.has_demand()
+            && !self.awaits_commit
         {
-            health.wait(reason);
-        } else if let Some(reason) = leader_problem.as_ref().filter(|_| survey.ends.is_empty()) {
-            health.wait(reason);
-        } else if !self.has_fetched && !self.partitions.is_empty() && window.has_demand() {
-            health.doubt("Kafka has not answered a fetch yet");
+            Some(Obstacle::Doubt("Kafka has not answered a fetch yet".to_owned()))
         } else {
-            health.confirm();
+            None
+        };
+        let stuck = commit_problem.or(leader_problem).or_else(|| self.describe_paused_partition());
+        self.report(obstacle, stuck, survey.node_count);
+    }
+
+    fn report(&mut self, obstacle: Option<Obstacle>, mut stuck: Option<String>, node_count: usize) {
+        let health = &self.subscription.health;
+        let may_be_failing_over = self.last_redundant.is_some_and(|time| time.elapsed() < FAILOVER_TIME);
+        match obstacle {
+            None => {
+                self.last_redundant = (node_count > 1).then(Instant::now);
+                health.confirm();
+            }
+            Some(Obstacle::Doubt(reason) | Obstacle::Wait(reason)) if may_be_failing_over => {
+                stuck = Some(reason);
+                health.confirm();
+            }
+            Some(Obstacle::Doubt(reason)) => health.doubt(reason),
+            Some(Obstacle::Wait(reason)) => health.wait(reason),
         }
-        health.set_stuck(commit_problem.or(leader_problem).or_else(|| self.describe_paused_partition()));
+        health.set_stuck(stuck);
     }
 
     fn describe_paused_partition(&self) -> Option<String> {
-        let partition = self.partitions.iter().find(|partition| partition.followers.is_stuck())?;
+        let partition = self.partitions.iter().find(|partition| partition.is_stuck())?;
         Some(format!(
-            "partition {} of topic `{}` has paused, because {} records wait behind a key that fails; repair what fails, or \
-             lower `redelivery.maximum_redeliveries` or its delays",
+            "partition {} of topic `{}` has paused, because {} records from offset {} on are unfinished; repair what fails, \
+             or lower `redelivery.maximum_redeliveries` or its delays",
             partition.id,
             self.topic,
-            partition.followers.len()
+            partition.ledger.unsettled(),
+            partition.ledger.watermark()
         ))
     }
 }

@@ -1,12 +1,15 @@
 //! Consumes one queue or subscription. A *member* of its consumer group learns which partitions the receiver owns and
 //! commits their progress, and a *reader* fetches them. A subscription without a name has no group.
 
+mod bits;
+mod bookmarks;
 mod checkpoint;
 mod client;
 mod counter;
 mod followers;
 mod group;
 mod health;
+mod instance;
 mod ledger;
 mod member;
 mod partition;
@@ -14,7 +17,7 @@ mod reader;
 mod records;
 mod turn;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +35,7 @@ use self::client::Rebalance;
 pub(crate) use self::counter::Counter;
 use self::group::group_of;
 pub(crate) use self::group::letter_group;
+use self::instance::InstanceId;
 use self::ledger::Ledger;
 use self::member::Member;
 use self::partition::Partition;
@@ -46,6 +50,9 @@ use crate::settings::Settings;
 
 /// The time between commits while records are being settled.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(100);
+/// How long records are delivered while Kafka stores no commit, as during a rebalance that waits for another member. The
+/// next owner may have to repeat this much work.
+const MAX_UNCOMMITTED_TIME: Duration = Duration::from_secs(1);
 /// How long a handover or a durable acknowledgement waits for its commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a receive that does not wait for messages still waits to join the group.
@@ -74,6 +81,7 @@ pub(crate) struct KafkaReceiver {
     partitions: Vec<Partition>,
     reader: Detached<Reader>,
     member: Option<Detached<Member>>,
+    _instance: Option<InstanceId>,
     membership: Membership,
     wake: Arc<Notify>,
     /// The start positions that no group has stored.
@@ -91,10 +99,14 @@ pub(crate) struct KafkaReceiver {
     has_commit_failed: bool,
     /// The start of the first commit since the last one that succeeded.
     uncommitted_since: Option<Instant>,
+    /// Whether deliveries have paused until a commit succeeds.
+    awaits_commit: bool,
     next_commit: Instant,
     next_held_update: Instant,
     survey: Option<oneshot::Receiver<KafkaResult<Survey>>>,
     next_survey: Instant,
+    /// The last time at which the receiver was able to work, on a cluster that had a node to spare.
+    last_redundant: Option<Instant>,
 }
 
 impl KafkaReceiver {
@@ -116,6 +128,7 @@ impl KafkaReceiver {
         let tokens = || cluster.tokens.clone();
         let reader = Reader::create(properties.clone(), tokens(), Arc::clone(&topic), Arc::clone(&wake));
         let reader = reader.await.map_err(invalid)?;
+        let instance = InstanceId::assign(&mut properties, subscription, &topic);
         let mut member = None;
         if group.is_some() {
             let created = Member::create(properties, tokens(), Arc::clone(&topic), Arc::clone(&wake));
@@ -130,6 +143,7 @@ impl KafkaReceiver {
             partitions: Vec::new(),
             reader,
             member,
+            _instance: instance,
             membership: Membership::Joining(now),
             wake,
             uncommitted_starts: HashMap::new(),
@@ -140,10 +154,12 @@ impl KafkaReceiver {
             commit: None,
             has_commit_failed: false,
             uncommitted_since: None,
+            awaits_commit: false,
             next_commit: now,
             next_held_update: now,
             survey: None,
             next_survey: now,
+            last_redundant: None,
         };
         Box::pin(receiver.start(&ids)).await.map_err(|error| receiver.failed(&error))?;
         receiver.last_used = Instant::now();
@@ -189,6 +205,9 @@ impl KafkaReceiver {
 
     /// Fills the window from the partitions in turn. Returns `false` if none had a record to give.
     fn fill(&mut self, window: &mut Window<Tag>) -> Result<bool, ProviderError> {
+        if self.awaits_commit {
+            return Ok(false);
+        }
         let mut has_advanced = false;
         for _ in 0..self.partitions.len() {
             if !window.has_demand() {
@@ -234,6 +253,18 @@ impl KafkaReceiver {
 
     fn failed(&self, error: &KafkaError) -> ProviderError {
         error::convert(error, self.operation())
+    }
+
+    /// Pauses the deliveries while their outcome cannot be recorded, and resumes them afterwards.
+    fn limit_uncommitted_work(&mut self, window: &mut Window<Tag>, now: Instant) {
+        let is_overdue = self.uncommitted_since.is_some_and(|since| now >= since + MAX_UNCOMMITTED_TIME);
+        if is_overdue && !self.awaits_commit {
+            // The records that wait for a busy key could keep the workers going for minutes.
+            let failed: HashSet<_> =
+                window.failed_and_waiting().map(|(tag, _)| (tag.partition, tag.offset)).collect();
+            self.take_back(window.withdraw(|tag| !failed.contains(&(tag.partition, tag.offset))));
+        }
+        self.awaits_commit = is_overdue;
     }
 
     /// Starts a commit if the interval has passed, or if a partition needs one to continue.
@@ -339,7 +370,7 @@ impl KafkaReceiver {
             starts.push((id, ledger.next_offset()));
             let (queue, destination) = (self.reader.split_queue(id)?, &self.subscription.destination);
             let records = Records::new(queue, Decoder::new(destination), Arc::clone(&self.wake));
-            self.partitions.push(Partition::new(destination, id, ledger, records));
+            self.partitions.push(Partition::new(&self.subscription, id, ledger, records));
         }
         self.membership = Membership::Joined;
         // A survey in flight could have an end from before the previous owner's last records.
@@ -385,39 +416,48 @@ impl KafkaReceiver {
     /// from the previous commit, as it does after a crash.
     async fn hand_over(&mut self) -> Result<(), ProviderError> {
         let revoked = self.partitions.extract_if(.., |partition| partition.is_revoked);
-        let commit: Commit =
-            revoked.map(|partition| (partition.id, partition.ledger.final_checkpoint())).collect();
-        match timeout(COMMIT_TIMEOUT, self.commit_last(commit)).await {
-            Ok(result) => result,
-            Err(_) => {
-                tracing::warn!(
-                    object = %self.operation(),
-                    "cannot commit the last offsets; some records will be redelivered"
-                );
-                // A late confirmation must not reach a later assignment of the same partition.
-                self.commit = None;
-                Ok(())
+        let revoked =
+            Vec::from_iter(revoked.map(|it| (it.id, it.ledger.final_checkpoint(), it.needs_bookmark)));
+        let (queue, mut commit) = (&self.subscription.destination, Commit::new());
+        let mut group = self.group.as_deref();
+        for (id, mut checkpoint, needs_bookmark) in revoked {
+            if needs_bookmark
+                && let Some(name) = group
+                && let Err(error) = bookmarks::write(&self.cluster, queue, name, id, &mut checkpoint).await
+            {
+                tracing::warn!(%queue, %error, "cannot write a bookmark; removed letters return if Kafka forgets their group");
+                // The commit matters more, and must not wait for a timeout in each partition.
+                group = None;
             }
+            commit.push((id, checkpoint));
         }
+        if !timeout(COMMIT_TIMEOUT, self.commit_last(commit)).await.unwrap_or(Ok(false))? {
+            tracing::warn!(object = %self.operation(), "cannot commit the last offsets; some records may be redelivered");
+            // A late confirmation must not reach a later assignment of the same partition.
+            self.commit = None;
+        }
+        Ok(())
     }
 
-    async fn commit_last(&mut self, commit: Commit) -> Result<(), ProviderError> {
+    /// Returns `false` if the group has moved on without this member.
+    async fn commit_last(&mut self, commit: Commit) -> Result<bool, ProviderError> {
         if self.commit.is_some() {
             self.finish_commit().await?;
         }
-        let Some(member) = self.member.as_deref() else { return Ok(()) };
-        while !commit.is_empty() && !member.is_evicted() {
+        let Some(member) = self.member.as_deref() else { return Ok(true) };
+        if commit.is_empty() {
+            return Ok(true);
+        }
+        while !member.is_evicted() {
             match member.commit(commit.clone()).await {
-                // The topic has been deleted, or the group has moved on.
-                Ok(())
-                | Err(KafkaError::ConsumerCommit(Code::UnknownTopicOrPartition | Code::UnknownMemberId)) => {
-                    break;
-                }
+                // A deleted topic has nothing to repeat.
+                Ok(()) | Err(KafkaError::ConsumerCommit(Code::UnknownTopicOrPartition)) => return Ok(true),
+                Err(KafkaError::ConsumerCommit(Code::UnknownMemberId)) => break,
                 Err(error) => self.tolerate(&error)?,
             }
             sleep(COMMIT_INTERVAL).await;
         }
-        Ok(())
+        Ok(false)
     }
 
     fn update_positions(&mut self) {
@@ -543,6 +583,7 @@ impl Receiver for KafkaReceiver {
             }
         }
         self.commit_if_due(now);
+        self.limit_uncommitted_work(window, now);
         self.check_health(window, now).await
     }
 

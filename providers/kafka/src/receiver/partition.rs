@@ -3,18 +3,22 @@
 use std::collections::BTreeMap;
 use std::mem::{replace, take};
 use std::task::Poll;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use corriere_core::Destination;
-use corriere_provider_kit::{Incoming, Window};
+use corriere_core::{Clock, Destination, Timestamp};
+use corriere_provider_kit::{Incoming, Subscription, Window};
 use rdkafka::error::{KafkaError, KafkaResult};
 
-use super::checkpoint::Checkpoint;
+use super::bookmarks;
+use super::checkpoint::{Checkpoint, Retry};
 use super::followers::Followers;
 use super::ledger::{Admission, Ledger};
 use super::records::Records;
 use super::turn::Turn;
 use crate::record::Tag;
+
+/// The longest delay that is taken from a commit, which keeps its end from overflowing.
+const MAX_DELAY: Duration = Duration::from_hours(365 * 24);
 
 pub(super) struct Partition {
     pub(super) id: i32,
@@ -22,6 +26,10 @@ pub(super) struct Partition {
     /// Whether the partition is being handed over, and delivers nothing more.
     pub(super) is_revoked: bool,
     pub(super) followers: Followers,
+    /// Whether the group keeps [bookmarks].
+    has_bookmarks: bool,
+    /// Whether such a group has had a record that its last bookmark does not cover.
+    pub(super) needs_bookmark: bool,
     destination: Destination,
     records: Records,
     has_fetched: bool,
@@ -46,16 +54,21 @@ struct Progress {
     reached: i64,
     /// Whether the last survey has found records that had not arrived.
     was_behind: bool,
+    /// The watermark at the last survey, and whether the one before had found the same.
+    watermark: i64,
+    has_stood_still: bool,
 }
 
 impl Partition {
-    pub(super) fn new(destination: &Destination, id: i32, ledger: Ledger, records: Records) -> Self {
+    pub(super) fn new(subscription: &Subscription, id: i32, ledger: Ledger, records: Records) -> Self {
         Self {
             id,
             ledger,
             is_revoked: false,
             followers: Followers::default(),
-            destination: destination.clone(),
+            has_bookmarks: subscription.cursor.is_permanent,
+            needs_bookmark: false,
+            destination: subscription.destination.clone(),
             records,
             has_fetched: false,
             waiting: None,
@@ -109,9 +122,17 @@ impl Partition {
             self.abandon(window);
             (self.ledger, self.followers, self.progress.reached) = Default::default();
         }
+        let is_bookmark = bookmarks::is_bookmark(&incoming.message);
+        // A reader of dead letters has counted those of other groups, and passes over them itself.
+        if is_bookmark && !self.has_bookmarks {
+            self.ledger.advance(offset + 1);
+            return Ok(true);
+        }
         match self.ledger.offer(offset) {
-            Admission::Deliver { failures, is_redelivered } => {
-                incoming.failures = failures;
+            Admission::Deliver { retry, is_redelivered } => {
+                self.needs_bookmark |= self.has_bookmarks && !is_bookmark;
+                incoming.failures = retry.failures;
+                incoming.retry_at = end_of_delay(retry);
                 incoming.is_redelivered = is_redelivered;
                 self.pass_on(incoming, window);
             }
@@ -158,6 +179,8 @@ impl Partition {
         if has_news && progress.is_at_end {
             progress.reached = end;
         }
+        let watermark = self.ledger.watermark();
+        progress.has_stood_still = replace(&mut progress.watermark, watermark) == watermark;
         let is_behind = end > self.ledger.next_offset().max(progress.reached);
         replace(&mut progress.was_behind, is_behind) && is_behind && has_starved && !has_news
     }
@@ -177,7 +200,7 @@ impl Partition {
     }
 
     pub(super) fn take_back(&mut self, incoming: Incoming<Tag>) {
-        self.ledger.record_attempts(incoming.tag.offset, incoming.failures, incoming.is_redelivered);
+        self.ledger.record_attempts(incoming.tag.offset, retry_of(&incoming), incoming.is_redelivered);
         if self.followers.holds_key_of(&incoming) {
             self.followers.add(incoming);
         } else {
@@ -187,7 +210,7 @@ impl Partition {
 
     /// Takes back a record that waits for its key.
     pub(super) fn set_aside(&mut self, incoming: Incoming<Tag>) {
-        self.ledger.record_attempts(incoming.tag.offset, incoming.failures, incoming.is_redelivered);
+        self.ledger.record_attempts(incoming.tag.offset, retry_of(&incoming), incoming.is_redelivered);
         self.followers.add(incoming);
     }
 
@@ -196,9 +219,9 @@ impl Partition {
         self.ledger.unsettled() > self.returned.len() + self.followers.len()
     }
 
-    /// Returns `true` if the next record waits for the ledger.
-    pub(super) fn is_waiting(&self) -> bool {
-        self.waiting.is_some()
+    /// Returns `true` if the partition has paused because too much waits behind its oldest record.
+    pub(super) fn is_stuck(&self) -> bool {
+        self.followers.is_stuck() || (self.ledger.is_full() && self.progress.has_stood_still)
     }
 
     /// Returns `true` if a record below `end` can be delivered without waiting for the application.
@@ -214,4 +237,20 @@ impl Partition {
             self.ledger.abandon();
         }
     }
+}
+
+fn retry_of(incoming: &Incoming<Tag>) -> Retry {
+    let due = incoming.retry_at.map_or(0, |end| {
+        let remaining = end.saturating_duration_since(tokio::time::Instant::now());
+        Clock::system().now().saturating_add(remaining).0.div_ceil(1_000)
+    });
+    Retry { failures: incoming.failures, due: due.cast_signed() }
+}
+
+fn end_of_delay(retry: Retry) -> Option<tokio::time::Instant> {
+    if retry.due <= 0 {
+        return None;
+    }
+    let remaining = Timestamp(retry.due.unsigned_abs().saturating_mul(1_000)).since(Clock::system().now());
+    (!remaining.is_zero()).then(|| tokio::time::Instant::now() + remaining.min(MAX_DELAY))
 }

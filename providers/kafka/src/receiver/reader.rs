@@ -19,11 +19,14 @@ use crate::oauth::Tokens;
 
 /// What the nodes have told the reader about its topic.
 pub(super) struct Survey {
+    pub(super) node_count: usize,
     pub(super) partition_count: i32,
     /// The requested partitions that have no leader.
     pub(super) leaderless: Vec<i32>,
     /// The offset after the last readable record of each other one.
     pub(super) ends: Vec<(i32, i64)>,
+    /// Why there are no `ends`, although some node has answered.
+    pub(super) leader_error: Option<KafkaError>,
     /// Why the group's coordinator has not answered. It is asked only if there are no partitions.
     pub(super) coordinator_error: Option<KafkaError>,
 }
@@ -100,12 +103,17 @@ impl Reader {
             let has_leader =
                 |id: &i32| topic.partitions().iter().any(|it| it.id() == *id && it.leader() >= 0);
             let (led, leaderless): (Vec<_>, Vec<_>) = partitions.into_iter().partition(has_leader);
-            let ends = client.offsets_at(&led, Offset::End)?;
+            let (ends, leader_error) = match client.offsets_at(&led, Offset::End) {
+                Ok(ends) => (ends, None),
+                Err(error) => (Vec::new(), Some(error)),
+            };
             let ends = led.into_iter().zip(ends).filter_map(|(id, end)| Some((id, end?))).collect();
             Ok(Survey {
+                node_count: metadata.brokers().len(),
                 partition_count: topic.partitions().len() as i32,
                 leaderless,
                 ends,
+                leader_error,
                 coordinator_error,
             })
         })

@@ -42,6 +42,8 @@ pub(crate) struct Envelope {
 pub(crate) struct Record {
     pub(crate) envelope: Envelope,
     pub(crate) key: Option<Vec<u8>>,
+    /// The partition, unless the key chooses it.
+    pub(crate) partition: Option<i32>,
     /// The value, or `None` for a tombstone.
     pub(crate) payload: Option<Bytes>,
     /// The headers, until the producer takes them.
@@ -139,6 +141,7 @@ impl Record {
                 message_id: message.headers().message_id.clone(),
             },
             key: key.map(Vec::from),
+            partition: None,
             bytes: key.map_or(0, <[u8]>::len) + payload.len(),
             payload: if matches!(message.body(), Body::Empty) { None } else { Some(payload) },
             headers: None,

@@ -5,6 +5,7 @@
 mod acls;
 mod connections;
 mod creation;
+mod deployments;
 mod identity_provider;
 mod native;
 mod neighbours;

@@ -30,7 +30,7 @@ async fn send_keyed(app: &Application, name: &str, number: u32) {
 }
 
 /// Writes each number as a record with its key, to one partition.
-fn fill(topic: &str, partition: i32, records: impl Iterator<Item = (String, u32)>) {
+pub(crate) fn fill(topic: &str, partition: i32, records: impl Iterator<Item = (String, u32)>) {
     let producer: BaseProducer = native_client(topic).set("enable.idempotence", "true").create().unwrap();
     for (key, number) in records {
         producer

@@ -306,12 +306,12 @@ impl<T> Window<T> {
                     let has_key = entry.incoming.key.is_some();
                     // Such a delay belongs to this process, and another one may take the message at once.
                     let is_throttle = matches!(cause.kind, CauseKind::Resource | CauseKind::Overtaken);
+                    entry.incoming.retry_at = (!is_throttle).then_some(due);
                     let may_wait_at_broker = if self.stores_attempts {
                         entry.incoming.was_in_crash = false;
                         if cause.kind != CauseKind::Overtaken {
                             entry.incoming.last_error = Some(Arc::clone(&cause.text));
                         }
-                        entry.incoming.retry_at = (!is_throttle).then_some(due);
                         self.backlog.unrecorded.push((due, entry.arrival));
                         !is_throttle
                     } else {

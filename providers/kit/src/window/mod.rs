@@ -42,7 +42,7 @@ pub struct Incoming<T> {
     /// Whether a process has died while it had the message, which has not failed otherwise since. Its last attempt then
     /// runs alone, so that another message cannot cause that one to fail. Default: `false`.
     pub was_in_crash: bool,
-    /// The end of the message's redelivery delay, for a receiver that [stores attempts](crate::Receiver::STORES_ATTEMPTS).
+    /// The end of the message's redelivery delay. A receiver that can should pass it on to the message's next consumer.
     /// Default: none.
     pub retry_at: Option<Instant>,
     /// The error of the latest attempt in this process, for a receiver that stores attempts. The kit sets it.

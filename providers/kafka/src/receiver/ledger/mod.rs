@@ -19,7 +19,7 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use super::checkpoint::Checkpoint;
+use super::checkpoint::{Checkpoint, MAX_RESERVED_BITS, Retry, reserved_bits};
 
 const CLAIM_RECORDS: i64 = if cfg!(test) { 16 } else { 10_000 };
 const CLAIM_RECORDS_AFTER_CRASH: i64 = if cfg!(test) { 4 } else { 200 };
@@ -30,7 +30,7 @@ const CRASHES_UNTIL_ISOLATION: u32 = 3;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Admission {
     /// Deliver it.
-    Deliver { failures: u32, is_redelivered: bool },
+    Deliver { retry: Retry, is_redelivered: bool },
     /// Drop it, because an earlier owner has settled it.
     Skip,
     /// Offer it again after a settlement or a commit.
@@ -50,9 +50,11 @@ pub(super) struct Ledger {
     next: i64,
     /// The delivered offsets that are not settled, in ascending order.
     unsettled: VecDeque<i64>,
+    /// The room that a commit may need to tell those from the settled records between them.
+    reserved_bits: usize,
     /// The ranges that earlier owners have settled, in ascending order.
     settled_ahead: VecDeque<Range<i64>>,
-    failures: BTreeMap<i64, u32>,
+    retries: BTreeMap<i64, Retry>,
     /// The number of unsettled records that are not running, as far as [`Self::set_held`] knows.
     held: usize,
     attempt: Option<i64>,
@@ -68,15 +70,15 @@ impl Ledger {
     pub(super) fn take_over(previous: Checkpoint, log_end: Option<i64>) -> Self {
         let mut ledger = Self {
             next: previous.offset,
-            settled_ahead: previous.settled_ranges().collect(),
-            failures: previous.failures.into_iter().collect(),
+            settled_ahead: previous.settled.into(),
+            retries: previous.retries.into_iter().collect(),
             crashes: previous.crashes,
             suspect_end: previous.suspect_end,
             delivered_end: previous.delivered_end,
             ..Self::default()
         };
         if let Some(offset) = previous.attempt {
-            *ledger.failures.entry(offset).or_default() += 1;
+            ledger.retries.entry(offset).or_default().failures += 1;
         }
         if let Some(claim) = previous.claim {
             let reached = claim.min(log_end.unwrap_or(claim));
@@ -125,6 +127,9 @@ impl Ledger {
             self.advance(offset + 1);
             return Admission::Skip;
         }
+        if self.is_full() {
+            return Admission::Wait;
+        }
         if self.is_isolating() {
             if self.attempt.is_none() {
                 return Admission::Isolate;
@@ -136,9 +141,22 @@ impl Ledger {
             return Admission::Wait;
         }
         self.unsettled.push_back(offset);
+        self.reserved_bits += self.reservation_at(self.unsettled.len() - 1);
         self.advance(offset + 1);
-        let failures = self.failures.get(&offset).copied().unwrap_or(0);
-        Admission::Deliver { failures, is_redelivered: failures > 0 || offset < self.delivered_end }
+        let retry = self.retries.get(&offset).copied().unwrap_or_default();
+        Admission::Deliver { retry, is_redelivered: retry.failures > 0 || offset < self.delivered_end }
+    }
+
+    /// Returns `true` if a commit could not describe every outcome of a further record.
+    pub(super) fn is_full(&self) -> bool {
+        self.reserved_bits >= MAX_RESERVED_BITS
+    }
+
+    fn reservation_at(&self, index: usize) -> usize {
+        match self.unsettled.get(index) {
+            Some(offset) if index > 0 => reserved_bits(offset - self.unsettled[index - 1]),
+            _ => 0,
+        }
     }
 
     pub(super) fn begin_attempt(&mut self) {
@@ -154,8 +172,10 @@ impl Ledger {
         let is_oldest = self.unsettled.front() == Some(&offset);
         let found = if is_oldest { Ok(0) } else { self.unsettled.binary_search(&offset) };
         if let Ok(index) = found {
+            self.reserved_bits -= self.reservation_at(index) + self.reservation_at(index + 1);
             self.unsettled.remove(index);
-            self.failures.remove(&offset);
+            self.reserved_bits += self.reservation_at(index);
+            self.retries.remove(&offset);
             self.attempt.take_if(|attempt| *attempt == offset);
         }
     }
@@ -165,7 +185,9 @@ impl Ledger {
     pub(super) fn set_held(&mut self, held: &BTreeMap<i64, u32>) {
         self.held = held.len();
         // A record that fails once in each process and then crashes it must still run out of attempts.
-        self.failures.extend(held.iter().filter(|(_, failures)| **failures > 0));
+        for (offset, failures) in held.iter().filter(|(_, failures)| **failures > 0) {
+            self.retries.entry(*offset).or_default().failures = *failures;
+        }
         self.attempt.take_if(|attempt| held.contains_key(attempt));
         let first_running = self.unsettled.iter().find(|offset| !held.contains_key(offset));
         if first_running.copied().unwrap_or(self.next) >= self.suspect_end {
@@ -174,10 +196,11 @@ impl Ledger {
     }
 
     /// Records for the next owner what has happened to an unsettled record.
-    pub(super) fn record_attempts(&mut self, offset: i64, failures: u32, is_redelivered: bool) {
-        if failures > 0 {
-            self.failures.insert(offset, failures);
-        } else if is_redelivered {
+    pub(super) fn record_attempts(&mut self, offset: i64, retry: Retry, is_redelivered: bool) {
+        if retry != Retry::default() {
+            self.retries.insert(offset, retry);
+        }
+        if is_redelivered && retry.failures == 0 {
             self.delivered_end = self.delivered_end.max(offset + 1);
         }
     }
@@ -199,7 +222,7 @@ impl Ledger {
 
     /// Returns `true` if no commit lets another record through before a running one is settled.
     pub(super) fn awaits_settlement(&self) -> bool {
-        self.unexplained_crashes() >= 2 && self.running() >= self.claim_records().max(1)
+        self.is_full() || (self.unexplained_crashes() >= 2 && self.running() >= self.claim_records().max(1))
     }
 
     /// Returns what to commit, or `None` if nothing has changed.
@@ -215,21 +238,20 @@ impl Ledger {
         let gap_ends = self.unsettled.iter().skip(1).chain([&self.next]);
         let gaps = self.unsettled.iter().zip(gap_ends).map(|(unsettled, end)| unsettled + 1..*end);
         let ahead = self.settled_ahead.iter().map(|range| range.start.max(self.next)..range.end);
-        let (mut settled, mut previous_end) = (Vec::new(), offset);
-        for range in gaps.chain(ahead).filter(|range| !range.is_empty()) {
-            settled.push((range.start - previous_end, range.end - range.start));
-            previous_end = range.end;
-        }
-        Checkpoint {
+        let mut checkpoint = Checkpoint {
             offset,
-            settled,
-            failures: self.failures.range(offset..).map(|(offset, count)| (*offset, *count)).collect(),
+            settled: Vec::new(),
+            retries: self.retries.range(offset..).map(|(offset, retry)| (*offset, *retry)).collect(),
             claim: None,
             attempt: None,
             crashes: self.unexplained_crashes(),
             suspect_end: self.suspect_end,
             delivered_end: self.delivered_end,
+        };
+        for range in gaps.chain(ahead) {
+            checkpoint.settle(range);
         }
+        checkpoint
     }
 
     pub(super) fn on_commit(&mut self, checkpoint: Checkpoint) {

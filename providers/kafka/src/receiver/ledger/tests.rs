@@ -78,10 +78,10 @@ impl World {
     fn offer(&mut self) {
         let Some(&offset) = self.log.range(self.ledger.next_offset()..).next() else { return };
         match self.ledger.offer(offset) {
-            Admission::Deliver { failures, is_redelivered } => {
+            Admission::Deliver { retry, is_redelivered } => {
                 assert!(self.seen.insert(offset) || is_redelivered, "{offset} is repeated without the flag");
                 assert!(!self.released.contains(&offset), "{offset} is repeated after a clean release");
-                self.running.push((offset, failures));
+                self.running.push((offset, retry.failures));
             }
             Admission::Skip => assert!(self.settled.contains(&offset), "{offset} is lost"),
             Admission::Isolate => self.ledger.begin_attempt(),
@@ -128,7 +128,7 @@ fn log_end_that_is_learnt_after_the_takeover_clears_the_later_records() {
     assert!(ledger.is_isolating());
     ledger.advance(2);
     ledger.on_commit(ledger.checkpoint().unwrap());
-    assert_eq!(ledger.offer(2), Admission::Deliver { failures: 0, is_redelivered: false });
+    assert_eq!(ledger.offer(2), Admission::Deliver { retry: Retry::default(), is_redelivered: false });
 }
 
 #[test]
@@ -144,7 +144,37 @@ fn suspect_that_awaits_a_retry_does_not_keep_the_others_isolated() {
     world.settle(1);
     world.ledger.set_held(&held);
     assert!(!world.ledger.has_suspects());
-    assert_eq!(world.ledger.final_checkpoint().failures, [(0, 1)]);
+    assert_eq!(world.ledger.final_checkpoint().retries, [(0, Retry { failures: 1, due: 0 })]);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(16))]
+
+    #[test]
+    fn partition_pauses_before_its_commit_would_overflow(
+        distances in vec(prop_oneof![4 => 1..4_i64, 1 => 1..100_000_i64], 1..6),
+        stays_open in vec(any::<bool>(), 1..8),
+    ) {
+        let (mut ledger, mut open) = (Ledger::default(), Vec::new());
+        ledger.on_commit(Checkpoint { claim: Some(i64::MAX), ..Checkpoint::default() });
+        for distance in distances.iter().cycle().take(20_000) {
+            let offset = open.last().unwrap_or(&0) + distance;
+            if ledger.offer(offset) == Admission::Wait {
+                break;
+            }
+            open.push(offset);
+        }
+        prop_assert!(ledger.is_full());
+        for (offset, _) in open.iter().zip(stays_open.iter().cycle()).filter(|(_, stays)| !**stays) {
+            ledger.settle(*offset);
+        }
+        let checkpoint = ledger.final_checkpoint();
+        prop_assert_eq!(Checkpoint::parse(checkpoint.offset, &checkpoint.to_metadata()), checkpoint);
+        for offset in open {
+            ledger.settle(offset);
+        }
+        prop_assert_eq!(ledger.reserved_bits, 0);
+    }
 }
 
 proptest! {
