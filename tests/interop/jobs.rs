@@ -56,5 +56,5 @@ async fn job_sends_delayed_messages_on_nats() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kafka; run `cargo xtask interop`"]
 async fn job_sends_delayed_messages_on_kafka() {
-    Box::pin(job_sends_delayed_messages(&Kafka::shared().url(), true)).await;
+    Box::pin(job_sends_delayed_messages(&Kafka::shared().url_for("jobs"), true)).await;
 }

@@ -111,6 +111,12 @@ impl Kafka {
         format!("kafka://{}", self.servers())
     }
 
+    /// Returns the URL of a service whose queues have the consumer group `group`.
+    #[must_use]
+    pub fn url_for(&self, group: &str) -> String {
+        format!("{}?kafka.group.id={group}", self.url())
+    }
+
     /// Kills a node with `SIGKILL`, and keeps its data.
     pub fn kill(&mut self, node: usize) {
         self.nodes[node].order("KILL");

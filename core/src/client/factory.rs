@@ -358,7 +358,7 @@ impl ConnectionFactory {
         }
     }
 
-    /// Checks a `cursor` that is not the default.
+    /// Applies [`Provider::check_cursor`].
     ///
     /// # Errors
     /// Returns the reason if the broker or the kind of subscription cannot have it.
@@ -372,7 +372,7 @@ impl ConnectionFactory {
         match self.provider() {
             Ok(provider) => provider.check_cursor(destination, cursor)?,
             // Before it has started, an embedded broker has no provider.
-            Err(_) if self.url.scheme == "vm" => return Err(cursor.refusal()),
+            Err(_) if self.url.scheme == "vm" && !cursor.is_default() => return Err(cursor.refusal()),
             Err(_) => {}
         }
         if cursor.group.is_some() && destination.is_topic() && kind.name().is_none() {

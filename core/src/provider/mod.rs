@@ -87,12 +87,12 @@ pub trait Provider: Debug + Send + Sync {
         Ok(())
     }
 
-    /// Checks, without connecting, a `cursor` that is not the default.
+    /// Checks, without connecting, a listener's `cursor`, or another consumer's if it is not the default.
     ///
     /// # Errors
     /// Returns the reason if the broker has no such setting, or cannot use its value for `destination`.
     fn check_cursor(&self, _destination: &Destination, cursor: &Cursor) -> Result<(), String> {
-        Err(cursor.refusal())
+        if cursor.is_default() { Ok(()) } else { Err(cursor.refusal()) }
     }
 
     /// Returns a consumer's group, if every queue of the broker is a log that each group reads for itself, as on Kafka.

@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::provider::{Capability, Cursor, ProviderError, SubscriptionKind};
-use corriere_core::{Destination, Message};
+use corriere_core::{Destination, DestinationKind, Message};
 use corriere_provider_kit::{Context, Driver, register_driver};
 
 use self::link::KafkaLink;
@@ -56,8 +56,18 @@ impl Driver for KafkaDriver {
         names::check(destination)
     }
 
-    fn check_cursor(&self, _destination: &Destination, cursor: &Cursor) -> Result<(), String> {
-        cursor.group.as_deref().map_or(Ok(()), names::check_group)
+    fn check_cursor(&self, destination: &Destination, cursor: &Cursor) -> Result<(), String> {
+        if let Some(group) = &cursor.group {
+            return names::check_group(group);
+        }
+        if destination.kind() == DestinationKind::Queue && self.0.queue_group.is_none() {
+            // With a default, two services would divide the records between them without noticing.
+            return Err(format!(
+                "`{destination}` needs a Kafka consumer group, which only the instances of this service share; add \
+                 `kafka.group.id=SERVICE` to the options of the URL, or set `consumer_group`"
+            ));
+        }
+        Ok(())
     }
 
     fn consumer_group(

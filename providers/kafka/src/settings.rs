@@ -73,7 +73,7 @@ pub(crate) struct Settings {
     pub(crate) partitions: Option<i32>,
     /// The start of new queues and durable subscriptions. Default: earliest for queues, latest for subscriptions.
     pub(crate) start: Option<StartPosition>,
-    /// The consumer group of all queues. Default: one group for each queue.
+    /// The consumer group of all queues. Without it, a listener must name its own, and other consumers have one for each queue.
     pub(crate) queue_group: Option<String>,
     /// The size limit of a sent record.
     pub(crate) max_record_bytes: usize,

@@ -52,13 +52,13 @@ pub trait Driver: Debug + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Checks a listener's `consumer_group` and `start_position` at startup, and before each subscription that has one.
-    /// Override this method if the receiver follows [`Subscription::cursor`].
+    /// Checks a listener's `consumer_group` and `start_position` at startup, even if it has neither, and before each
+    /// subscription that has one. Override this method if the receiver follows [`Subscription::cursor`].
     ///
     /// # Errors
     /// Returns the reason and the remedy. By default, both settings are refused.
     fn check_cursor(&self, _destination: &Destination, cursor: &Cursor) -> Result<(), String> {
-        Err(cursor.refusal())
+        if cursor.is_default() { Ok(()) } else { Err(cursor.refusal()) }
     }
 
     /// Returns a consumer's group, if every queue of the broker is a log that each group reads for itself. Override

@@ -195,7 +195,7 @@ async fn each_payment_is_credited_once(app: TestApp, credit: ListenerDef) {
     assert_eq!(Effects::of(app.idle().await), [7]);
 }
 
-const KAFKA: &str = "connection_factories.main.url = 'kafka://kafka.invalid:9092'";
+const KAFKA: &str = "connection_factories.main.url = 'kafka://kafka.invalid:9092?kafka.group.id=bank'";
 
 #[corriere::test(faults)]
 #[should_panic(expected = "fails if the connection is lost while `forward_payment` commits its 1st message

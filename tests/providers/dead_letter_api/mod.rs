@@ -117,8 +117,10 @@ async fn dead_letters_on_nats() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and Kafka; run `cargo xtask soak`"]
 async fn dead_letters_on_kafka() {
-    let partitioned =
-        |count: u32| Setup::remote(&format!("{}?kafka.partitions={count}", Kafka::shared().url()));
+    let partitioned = |count: u32| {
+        let url = Kafka::shared().url_for(corriere_core::ConnectionId::unique().as_str());
+        Setup::remote(&format!("{url}&kafka.partitions={count}"))
+    };
     let setup = || partitioned(1);
     run_all(vec![
         Box::pin(without_browser(setup)),

@@ -144,7 +144,7 @@ async fn tutorial_works_on_nats() {
 #[tokio::test]
 #[ignore = "needs Java and Kafka; run `cargo xtask soak`"]
 async fn tutorial_works_on_kafka() {
-    follow_the_tutorial("Kafka", Some(&Kafka::shared().url())).await;
+    follow_the_tutorial("Kafka", Some(&Kafka::shared().url_for("shop"))).await;
 }
 
 #[tokio::test]

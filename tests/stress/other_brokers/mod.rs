@@ -45,8 +45,10 @@ async fn faults_lose_nothing_and_keep_keys_in_order_on_kafka() {
     // The leadership of the partitions returns to a restarted node, so that each node leads some.
     let config = "num.partitions=6\nleader.imbalance.check.interval.seconds=5";
     let kafka = Kafka::start(NODES, &std::env::temp_dir(), config);
-    let url =
-        format!("{}?kafka.session.timeout.ms={TAKEOVER_MILLIS}&kafka.heartbeat.interval.ms=500", kafka.url());
+    let url = format!(
+        "{}?kafka.group.id=faults&kafka.session.timeout.ms={TAKEOVER_MILLIS}&kafka.heartbeat.interval.ms=500",
+        kafka.url()
+    );
     Box::pin(run(Cluster::Kafka(kafka), &url)).await;
 }
 

@@ -22,6 +22,8 @@ use crate::measure::options::Load;
 use crate::measure::rabbitmq::fixture::free_port;
 use crate::measure::shared::unused_name;
 
+const GROUP: &str = "kafka.group.id=bench";
+
 const JVM_WARM_UP_SECONDS: f64 = 4.0;
 const HANDLER_TIME: Duration = Duration::from_millis(10);
 const MESSAGES_PER_WORKER: u32 = 300;
@@ -37,6 +39,8 @@ fn servers(url: &str) -> &str {
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     let mut own_node = None;
     let url = load.shape.url.get_or_insert_with(|| own_node.insert(start(directory)).url()).clone();
+    let options = load.url_options.iter().map(String::as_str).chain([GROUP]);
+    load.url_options = Some(Vec::from_iter(options).join("&"));
     load.shape.persistent = true;
     load.shape.warm_up = load.shape.warm_up.max(JVM_WARM_UP_SECONDS);
     if own_node.is_some() {
@@ -123,7 +127,7 @@ pub(super) async fn measure_backlog(url: Option<String>, messages: u32, director
         drain_by_hand(&url, "warm-up", messages / 4).await?;
     }
     let topic = unused_name("listener");
-    let backlog = Backlog::fill(&url, topic, messages, false).await?;
+    let backlog = Backlog::fill(&format!("{url}?{GROUP}"), topic, messages, false).await?;
     let listener = backlog.drain(backlog.listener(topic)).await?;
     let by_hand = drain_by_hand(&url, unused_name("loop"), messages).await?;
     Ok(json!({ "msgs_per_s": listener, "loop_msgs_per_s": by_hand }))
@@ -136,8 +140,8 @@ async fn drain_by_hand(url: &str, topic: &'static str, messages: u32) -> Result<
 
 pub(super) async fn measure_keys(directory: &Path) -> Result<Value> {
     let kafka = start(directory);
-    let one = drain_keys(&kafka.url(), "one", 1).await?;
-    let many = drain_keys(&kafka.url(), "many", 64).await?;
+    let one = drain_keys(&kafka.url_for("bench"), "one", 1).await?;
+    let many = drain_keys(&kafka.url_for("bench"), "many", 64).await?;
     Ok(json!({ "msgs_per_s": many, "one_worker_msgs_per_s": one }))
 }
 

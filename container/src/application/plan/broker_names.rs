@@ -40,12 +40,13 @@ impl Planner<'_> {
             }
         }
         let ContainerSettings { factory, destination, subscription, cursor, .. } = &*settings;
-        if let Some(Setting { location, .. }) = group.or(start)
-            && !cursor.is_default()
-            && let Err(reason) = factory.check_cursor(destination, subscription, cursor)
-        {
+        if let Err(reason) = factory.check_cursor(destination, subscription, cursor) {
+            let location = match group.or(start) {
+                Some(setting) => setting.location.clone(),
+                None => in_definition(listener, "consumer_group"),
+            };
             let reason = format!("listener `{}`: {reason}", listener.id);
-            self.problems.push(ConfigError::Invalid { location: location.clone(), reason });
+            self.problems.push(ConfigError::Invalid { location, reason });
         }
     }
 

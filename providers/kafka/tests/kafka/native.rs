@@ -249,3 +249,16 @@ async fn subscriptions_that_would_divide_their_messages_fail_startup() {
     let error = builder.listeners(listeners).start().await.unwrap_err().to_string();
     assert!(error.contains("a `consumer_group` for each subscription"), "{error}");
 }
+
+#[tokio::test]
+async fn queue_without_a_group_fails_startup() {
+    let check = |url: &str, listener: ListenerDef| {
+        Application::builder().set("connection_factories.main.url", url).listeners([listener]).check()
+    };
+    let listener = || ListenerDef::new("billing", async |_: u32| {});
+    let error = check("kafka://127.0.0.1:1", listener().queue("orders")).unwrap_err().to_string();
+    assert!(error.contains("`kafka.group.id=SERVICE`"), "{error}");
+    check("kafka://127.0.0.1:1", listener().topic("orders")).unwrap();
+    check("kafka://127.0.0.1:1", listener().queue("orders").set("consumer_group", "billing")).unwrap();
+    check("kafka://127.0.0.1:1?kafka.group.id=billing", listener().queue("orders")).unwrap();
+}

@@ -53,7 +53,7 @@ async fn declare(session: &Session, name: &str) {
 async fn spring_kafka_and_a_listener_agree_on_types_keys_partitions_and_replies() {
     let url = url("&kafka.partitions=7");
     let config = format!(
-        "[connection_factories.main]\nurl = '{url}'\n\
+        "[connection_factories.main]\nurl = '{url}&kafka.group.id=neighbour'\n\
          [message_converters.typed]\ntype = 'json'\ntype_id_mappings = {{ Invoice = 'SpringPeer$Invoice' }}\n\
          [templates.jms_template]\nmessage_converter = 'typed'"
     );

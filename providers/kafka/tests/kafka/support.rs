@@ -145,7 +145,12 @@ pub(crate) async fn wait_for_lag(name: &str, lag: u64) {
     wait_until(&format!("the lag is {lag}"), || LagGauge::all().contains(&expected)).await;
 }
 
-pub(crate) async fn start(url: &str, listener: ListenerDef) -> Application {
+/// Starts `listener`. Unless the test names a group, it has the one of its queue's plain consumers.
+pub(crate) async fn start(url: &str, mut listener: ListenerDef) -> Application {
+    let has_group = url.contains("kafka.group.id") || listener.setting("consumer_group").is_some();
+    if listener.setting("queue").is_some() && !has_group {
+        listener = listener.set("consumer_group", "corriere.queue.{destination}");
+    }
     let builder = Application::builder().set("connection_factories.main.url", url).listeners([listener]);
     or_timeout(builder.start()).await.unwrap()
 }
