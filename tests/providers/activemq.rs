@@ -31,7 +31,7 @@ async fn send_options_that_activemq_may_ignore_use_the_data_source_or_are_refuse
     let builder = Application::builder()
         .set("connection_factories.main.url", pasted)
         .set("connection_factories.main.send_timeout", "2m")
-        .set("data_sources.main.url", database.as_str());
+        .set("data_sources.db.url", database.as_str());
     let app = or_timeout(builder.listeners([]).start()).await.unwrap();
     let template = app.template().unwrap();
     let id = template.to(&q).delay(HOUR).convert_and_send(&2).await.unwrap();

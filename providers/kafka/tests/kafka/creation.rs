@@ -47,7 +47,7 @@ async fn answer_creates_no_topic_even_through_the_outbox() {
     let echo = ListenerDef::new("asked", async |number: u32, _inbox: Inbox| number);
     let builder = Application::builder()
         .set("connection_factories.main.url", url("&kafka.group.id=asked"))
-        .set("data_sources.main.url", format!("sqlite://{}/db?mode=rwc", directory.path().display()))
+        .set("data_sources.db.url", format!("sqlite://{}/db?mode=rwc", directory.path().display()))
         .listeners([echo.queue("asked")]);
     let app = or_timeout(builder.start()).await.unwrap();
     let session = connect(&url("")).await.unwrap();
