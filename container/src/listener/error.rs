@@ -42,6 +42,7 @@ struct Details {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Condition {
     Outage,
+    Interruption,
     Duplicate,
 }
 
@@ -133,6 +134,19 @@ impl ListenerError {
             return Self::postpone(SCHEMA_RETRY_DELAY, error).into_outage();
         }
         Self::dead_letter(error)
+    }
+
+    /// Marks the error as the end of a call that was cut short from outside, as by a shutdown. The message is redelivered at
+    /// once and flagged, and uses up no attempt.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_interruption(mut self) -> Self {
+        self.0.condition = Some(Condition::Interruption);
+        self
+    }
+
+    pub(crate) fn is_interruption(&self) -> bool {
+        self.0.condition == Some(Condition::Interruption)
     }
 
     pub(crate) fn is_outage(&self) -> bool {

@@ -1,12 +1,14 @@
-//! Lets a handler see that its listener is stopping, and stop early.
+//! Lets a handler see that its listener is stopping or its message is lost, and stop early.
 
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
 
+use corriere_core::client::LossWatch;
 use tokio_util::sync::CancellationToken;
 
-/// A handler argument that tells whether the listener has begun to stop, as it does during a deployment.
+/// A handler argument that tells whether the listener has begun to stop, as it does during a deployment. It is also
+/// requested when the broker has taken the handler's message back, for example because the connection was lost.
 ///
 /// A handler that is still running after `shutdown_timeout` (default: 20 s) is aborted. A long one can instead save its
 /// progress and return [`ShuttingDown`]. Either way, the message is redelivered and the stop costs it no attempt, unless
@@ -28,31 +30,43 @@ use tokio_util::sync::CancellationToken;
 /// A listener with a lower `phase` sees the request only when its turn has come. `Shutdown::default()` is never
 /// requested, which suits a test that calls the handler directly.
 #[derive(Clone, Debug, Default)]
-// Every handler call clones this value, and cloning the token itself would take a lock.
-pub struct Shutdown(Arc<CancellationToken>);
+pub struct Shutdown {
+    // Every handler call clones this value, and cloning the token itself would take a lock.
+    stop: Arc<CancellationToken>,
+    message: Option<LossWatch>,
+}
 
 impl Shutdown {
-    /// Returns whether the listener has begun to stop.
+    /// Returns whether the listener has begun to stop, or has lost the message.
     #[must_use]
     pub fn is_requested(&self) -> bool {
-        self.0.is_cancelled()
+        self.stop.is_cancelled() || self.message.as_ref().is_some_and(LossWatch::is_lost)
     }
 
-    /// Waits until the listener begins to stop. Cancel safe.
+    /// Waits until the listener begins to stop, or loses the message. Cancel safe.
     pub async fn requested(&self) {
-        self.0.cancelled().await;
+        match &self.message {
+            Some(message) => _ = self.stop.run_until_cancelled(message.wait_until(LossWatch::is_lost)).await,
+            None => self.stop.cancelled().await,
+        }
+    }
+
+    /// Returns a handle that the loss of `message` requests too.
+    #[inline]
+    pub(crate) fn watching(&self, message: Option<LossWatch>) -> Self {
+        Self { stop: Arc::clone(&self.stop), message }
     }
 
     /// Lets a handler stop early with `?`.
     ///
     /// # Errors
-    /// Returns [`ShuttingDown`] if the listener has begun to stop.
+    /// Returns [`ShuttingDown`] if the handler should stop.
     pub fn check(&self) -> Result<(), ShuttingDown> {
         if self.is_requested() { Err(ShuttingDown) } else { Ok(()) }
     }
 
     pub(crate) fn request(&self) {
-        self.0.cancel();
+        self.stop.cancel();
     }
 }
 
@@ -61,13 +75,13 @@ impl Shutdown {
 /// The handler's transaction is rolled back, and its message or batch is redelivered without using up an attempt. This
 /// also holds if another error wraps this one, whatever its disposition. The error handler is not called.
 ///
-/// If the listener is not stopping, this is an ordinary failure.
+/// Without such a request, this is an ordinary failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShuttingDown;
 
 /// The cause of every [`ShuttingDown`]. A transparent error variant hides the error that it wraps, but not its cause.
 #[derive(Debug, thiserror::Error)]
-#[error("the listener is stopping")]
+#[error("the listener is stopping or has lost the message")]
 struct Marker;
 
 impl ShuttingDown {

@@ -291,7 +291,10 @@ impl ListenerContainer {
                 .then(|| FULL_OF_RETRIES.to_owned()),
         };
         let problem = match shared.state() {
-            ContainerState::Running => windows.iter().find_map(|(_, window)| window.problem()),
+            ContainerState::Running => windows
+                .iter()
+                .filter(|(worker, _)| !shared.pool().is_replaced(*worker))
+                .find_map(|(_, window)| window.problem()),
             _ => None,
         };
         let (outage, stuck) = match problem {
@@ -303,7 +306,7 @@ impl ListenerContainer {
         };
         ContainerStatus {
             held_up,
-            stuck,
+            stuck: stuck.or_else(|| shared.losses.problem()),
             state: shared.state(),
             workers: summary.workers,
             busy: summary.busy,

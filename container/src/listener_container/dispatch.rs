@@ -8,13 +8,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
-use corriere_core::client::Output;
+use corriere_core::client::{LossWatch, Output};
 use corriere_core::provider::CauseKind;
 use corriere_core::{Delivery, Message};
 use tracing::{Instrument, Span};
 
 use super::chain::Chain;
 use super::failure::Refusal;
+use super::loss::RunningCall;
 use super::settler::Settler;
 use super::shared::Shared;
 use super::window::{Call, Gathered, Job, SentReply, Window, deliveries_of};
@@ -77,7 +78,7 @@ fn group_of(message: &Message) -> Option<u64> {
 /// Calls the handler, and returns when the worker is free for the next message. Returns whether the worker should
 /// yield to the runtime first.
 pub(super) async fn handle(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     chain: &Chain,
     settler: &Settler<'_>,
     shutdown: &Shutdown,
@@ -89,13 +90,19 @@ pub(super) async fn handle(
     // The session must stay open until a message that is alone has been settled.
     let _running = session.enter_handler();
     let converter = Arc::clone(&shared.settings.converter);
+    let watch = LossWatch::new(&delivery, deliveries_of(&delivery, &batch).last().unwrap_or(&delivery));
+    // No other consumer gets a dead letter that is being retried.
+    let can_return = shared.settings.outlives_connection() && !admitted.is_dead_letter;
+    let shutdown = shutdown.watching(can_return.then(|| watch.clone()));
     let mut invocation = Invocation::new(shared.listener.id, delivery, converter, Arc::clone(&chain.beans));
-    (invocation.thread, invocation.shutdown) = (admitted.thread.clone(), Some(shutdown.clone()));
+    (invocation.thread, invocation.shutdown) = (admitted.thread.clone(), Some(shutdown));
     invocation.is_dead_letter = admitted.is_dead_letter;
     if let Some(batch) = batch {
         invocation.set_deliveries(batch.to_vec());
     }
     if admitted.is_redelivered {
+        // Another worker may still be running the lost delivery of this message.
+        shared.losses.wait_for_grace_periods().await;
         for delivery in invocation.deliveries() {
             delivery.attempt_recorded().await;
         }
@@ -104,12 +111,19 @@ pub(super) async fn handle(
     let outcome = {
         // Pinning the future keeps each wrapper from storing and copying it.
         let called = pin!(Next::new(&chain.layers, &shared.listener).run(&mut invocation));
-        if inputs.is_empty() && span.is_none() {
-            called.await
-        } else {
-            inputs.clone().scope(called).instrument(span.clone()).await
-        }
+        let called = pin!(async {
+            if inputs.is_empty() && span.is_none() {
+                called.await
+            } else {
+                inputs.clone().scope(called).instrument(span.clone()).await
+            }
+        });
+        let started_at = admitted.started_at;
+        RunningCall { shared, chain, settler, watch: &watch, can_return, started_at }.run(called).await
     };
+    if admitted.is_redelivered && !watch.is_lost() {
+        shared.losses.remove(invocation.delivery());
+    }
     let has_participant = invocation.has_participant() || invocation.has_success_actions();
     let should_yield = match outcome {
         // Only the ack remains, so no user code can need the call any more.

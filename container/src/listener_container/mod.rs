@@ -21,6 +21,8 @@ mod failure;
 pub mod inspection;
 mod lanes;
 mod loopback;
+mod loss;
+mod loss_record;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod observer;

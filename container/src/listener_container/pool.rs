@@ -22,6 +22,8 @@ pub(super) struct Pool {
 #[derive(Debug, Default)]
 struct Entry {
     subscribed: bool,
+    /// Whether the worker only finishes the handler of a lost message. It does not count towards the concurrency.
+    is_replaced: bool,
     /// The unsettled messages of the worker's session, if it has one.
     window: Option<Arc<Window>>,
     /// Whether the worker released its last message for redelivery. With blocking redelivery, it receives
@@ -70,7 +72,7 @@ impl Entry {
     }
 
     fn is_available(&self) -> bool {
-        !self.is_handling() && !self.awaits_redelivery
+        !self.is_replaced && !self.is_handling() && !self.awaits_redelivery
     }
 }
 
@@ -107,7 +109,7 @@ impl Pool {
             busy: count(|worker| worker.window.as_deref().is_some_and(Window::is_busy)),
             available: count(Entry::is_available),
             subscribed: count(|worker| worker.subscribed),
-            ready: count(|worker| worker.subscribed || worker.is_handling()),
+            ready: count(|worker| worker.subscribed || (worker.is_handling() && !worker.is_replaced)),
         }
     }
 
@@ -118,7 +120,7 @@ impl Pool {
 
     /// Adds a worker if the pool is below its minimum size, and returns the new worker's id.
     pub(super) fn add_missing(&mut self) -> Option<u64> {
-        if self.workers.len() >= self.concurrency.lower() {
+        if self.size() >= self.concurrency.lower() {
             return None;
         }
         Some(self.add())
@@ -129,7 +131,7 @@ impl Pool {
         if !self.may_grow() {
             return Vec::new();
         }
-        let size = self.workers.len();
+        let size = self.size();
         let added = (size / 2).clamp(1, self.concurrency.upper() - size);
         (0..added).map(|_| self.add()).collect()
     }
@@ -137,7 +139,7 @@ impl Pool {
     /// Returns whether the pool is below its maximum size, and at most a tenth of it is available. A large pool always has
     /// some workers that are between two messages.
     pub(super) fn may_grow(&self) -> bool {
-        let size = self.workers.len();
+        let size = self.size();
         size < self.concurrency.upper()
             && self.workers.values().filter(|worker| worker.is_available()).count() <= size / 10
     }
@@ -146,6 +148,28 @@ impl Pool {
         self.last_id += 1;
         self.workers.insert(self.last_id, Entry::default());
         self.last_id
+    }
+
+    /// Returns the number of workers that count towards the concurrency.
+    fn size(&self) -> usize {
+        self.workers.values().filter(|worker| !worker.is_replaced).count()
+    }
+
+    /// Returns `false` once replaced workers could double the concurrency. A flapping connection would pile them up.
+    pub(super) fn may_replace(&self) -> bool {
+        self.workers.len() - self.size() < self.concurrency.upper()
+    }
+
+    /// Adds a worker in the place of `id`, and returns the new worker's id.
+    pub(super) fn replace(&mut self, id: u64) -> u64 {
+        if let Some(worker) = self.workers.get_mut(&id) {
+            (worker.is_replaced, worker.subscribed) = (true, false);
+        }
+        self.add()
+    }
+
+    pub(super) fn is_replaced(&self, id: u64) -> bool {
+        self.workers.get(&id).is_some_and(|worker| worker.is_replaced)
     }
 
     pub(super) fn set_task(&mut self, id: u64, task: AbortHandle) {
@@ -225,7 +249,7 @@ impl Pool {
     }
 
     pub(super) fn has_surplus(&self) -> bool {
-        self.workers.len() > self.concurrency.upper()
+        self.size() > self.concurrency.upper()
     }
 
     /// Removes the worker if the pool exceeds its maximum size. Returns `true` if the worker was removed.
@@ -250,7 +274,7 @@ impl Pool {
     }
 
     fn retire(&mut self, id: u64, bound: usize) -> bool {
-        self.workers.len() > bound && self.workers.remove(&id).is_some()
+        self.size() > bound && self.workers.remove(&id).is_some()
     }
 
     pub(super) fn tasks(&self) -> Vec<AbortHandle> {

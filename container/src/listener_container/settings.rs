@@ -64,7 +64,7 @@ pub struct ContainerSettings {
     /// Delay before the first reconnect attempt. The delay doubles after each failed attempt, up to
     /// `maximum_recovery_interval`, and resets when a message is received. Default: 500 ms.
     pub recovery_interval: Duration,
-    /// Maximum delay between reconnect attempts. Default: 30 s.
+    /// Maximum delay between reconnect attempts. Default: 2 s.
     pub maximum_recovery_interval: Duration,
     /// The lifecycle, batching and failure handling options.
     pub options: ListenerOptions,
@@ -205,6 +205,11 @@ impl ContainerSettings {
         factory.provider().is_ok_and(|it| {
             it.consumer_group(destination, subscription, factory.client_id(), cursor).is_some()
         })
+    }
+
+    /// Returns whether the broker delivers an unsettled message again after the listener's connection has ended.
+    pub(crate) fn outlives_connection(&self) -> bool {
+        !self.destination.is_temporary() && (!self.destination.is_topic() || self.subscription.is_durable())
     }
 
     /// Returns whether closing a worker's consumer makes its prefetched messages available to other

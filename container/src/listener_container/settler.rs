@@ -34,7 +34,7 @@ use crate::settlement::{
 pub(super) struct Settler<'a> {
     shared: &'a Arc<Shared>,
     chain: &'a Chain,
-    worker: u64,
+    pub(super) worker: u64,
     pub(super) window: Arc<Window>,
     clock: Clock,
     /// Whether the pool may take the worker to be waiting for a redelivery.

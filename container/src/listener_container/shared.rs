@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use super::chain::Chain;
 use super::connector::Connector;
+use super::loss_record::LossRecord;
 use super::offers::Offers;
 use super::pool::{Pool, Summary};
 use super::recorder::Recorder;
@@ -29,6 +30,7 @@ pub(super) struct Shared {
     pub(super) counters: Counters,
     pub(super) recorder: Recorder,
     pub(super) offers: Offers,
+    pub(super) losses: LossRecord,
     #[cfg(feature = "metrics")]
     pub(super) metrics: super::metrics::ListenerMetrics,
     /// The container's lifecycle state. The channel is also used to wake the workers when the concurrency
@@ -87,6 +89,7 @@ impl Shared {
             counters: Counters::default(),
             recorder: Recorder::new(settings.clock.clone()),
             offers: Offers::default(),
+            losses: LossRecord::default(),
             state: watch::Sender::new(ContainerState::Stopped),
             summary: watch::Sender::new(Summary::default()),
             report: Mutex::new(watch::Sender::new(Some(StopReport::default()))),

@@ -52,7 +52,7 @@ pub(super) async fn work(shared: Arc<Shared>, id: u64) {
     let worker = Worker { shared, id };
     // The batch size limit outlives a session, because a failed batch can make its session unusable.
     let mut batcher = worker.shared.listener.batch.then(|| Batcher::new(&worker.shared.settings.options));
-    loop {
+    while !worker.shared.pool().is_replaced(id) {
         let session = tokio::select! {
             biased;
             () = worker.shared.wait_for_stop() => return,
@@ -171,6 +171,9 @@ impl ReceiveLoop<'_> {
     async fn review(&mut self) -> State {
         let Worker { shared, id } = self.worker;
         let current = *self.container_state.borrow_and_update();
+        if shared.pool().is_replaced(*id) {
+            return State::Leaving(Next::Exit);
+        }
         if shared.pool().has_surplus() {
             // A stopping container waits only for the workers in its pool.
             self.window.flush().await;
@@ -741,6 +744,15 @@ impl Shared {
             self.spawn(*id);
         }
         !added.is_empty()
+    }
+
+    /// Starts a worker in the place of `id`, which exits when its handler has returned.
+    pub(super) fn replace(self: &Arc<Self>, id: u64) {
+        if !self.is_stopping() {
+            self.spawn(self.update(|pool| pool.replace(id)));
+            // The old worker finds out at its next review.
+            self.state.send_modify(|_| {});
+        }
     }
 
     fn spawn(self: &Arc<Self>, id: u64) {

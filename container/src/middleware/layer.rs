@@ -37,7 +37,7 @@ pub trait Middleware: Send + Sync + 'static {
     /// Processes one message or batch. Call `next.run(invocation)` to run the remaining middleware and the
     /// handler.
     ///
-    /// The container drops the returned future if the shutdown timeout expires.
+    /// The container drops the returned future if the shutdown timeout expires, or to stop the work on a lost message.
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome;
 
     /// Returns a [`Pause`] to stop the workers from receiving messages temporarily, or `None` to let them
@@ -47,6 +47,13 @@ pub trait Middleware: Send + Sync + 'static {
     /// container ignores a pause whose end time has passed.
     fn pause(&self) -> Option<Pause> {
         None
+    }
+
+    /// Returns whether a call holds something that the next consumer of its message would wait for, such as a database
+    /// transaction. The container then cancels a call whose message is lost.
+    #[doc(hidden)]
+    fn excludes_others(&self) -> bool {
+        false
     }
 }
 

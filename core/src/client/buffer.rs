@@ -3,9 +3,9 @@
 //! The session lock must be taken before a buffer lock. The sink never takes a session lock. No lock is held
 //! across an await.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
@@ -26,6 +26,12 @@ pub(super) struct Sink {
     interrupted: AtomicBool,
     failure: OnceLock<ProviderError>,
     buffers: RwLock<LookupMap<SubscriptionId, Arc<Buffer>>>,
+    /// The buffers of closed consumers. Each lives until its messages are settled, and they can be revoked until then.
+    closed: Mutex<Vec<(SubscriptionId, Weak<Buffer>)>>,
+    /// The highest delivery number before the latest [`Event::Interrupted`].
+    last_stale_number: AtomicU64,
+    /// Notified when the broker has taken messages back.
+    losses: Notify,
     slow_consumers: SlowConsumerNotifier,
     exception_listener: ExceptionListener,
 }
@@ -65,7 +71,29 @@ impl Sink {
     }
 
     pub(super) fn remove(&self, subscription: SubscriptionId) {
-        self.buffers.write().remove(&subscription);
+        let mut buffers = self.buffers.write();
+        let Some(buffer) = buffers.remove(&subscription) else { return };
+        let mut closed = self.closed.lock();
+        if closed.len() == closed.capacity() {
+            closed.retain(|(_, buffer)| buffer.strong_count() > 0);
+        }
+        closed.push((subscription, Arc::downgrade(&buffer)));
+    }
+
+    /// Returns whether the delivery `number` came over a connection to the broker that has ended.
+    pub(super) fn is_stale(&self, number: u64) -> bool {
+        self.failure().is_some() || number <= self.last_stale_number.load(Ordering::Acquire)
+    }
+
+    pub(super) fn losses(&self) -> &Notify {
+        &self.losses
+    }
+
+    fn open_or_closed_buffer(&self, subscription: SubscriptionId) -> Option<Arc<Buffer>> {
+        if let Some(buffer) = self.buffers.read().get(&subscription) {
+            return Some(Arc::clone(buffer));
+        }
+        self.closed.lock().iter().find(|(id, _)| *id == subscription)?.1.upgrade()
     }
 
     fn for_each_buffer(&self, action: impl Fn(&Buffer)) {
@@ -110,11 +138,21 @@ impl DeliverySink for Sink {
             Event::ConnectionLost { error } => {
                 let error = self.failure.get_or_init(|| error);
                 self.for_each_buffer(|buffer| buffer.close(CloseReason::Failed(error.clone())));
+                self.losses.notify_waiters();
             }
-            Event::Interrupted { requeued } => {
+            Event::Interrupted { requeued, last_number } => {
                 let buffers = self.buffers.read();
                 requeued.iter().filter_map(|id| buffers.get(id)).for_each(|buffer| buffer.clear());
                 self.interrupted.store(true, Ordering::Release);
+                self.last_stale_number.store(last_number, Ordering::Release);
+                self.losses.notify_waiters();
+            }
+            Event::Revoked { subscription, numbers } => {
+                if let Some(buffer) = self.open_or_closed_buffer(subscription) {
+                    buffer.state.lock().revoked = numbers.into_iter().collect();
+                    buffer.has_revoked.store(true, Ordering::Release);
+                    self.losses.notify_waiters();
+                }
             }
             Event::Resumed => self.interrupted.store(false, Ordering::Release),
             Event::CommandFailed { error } => self.exception_listener.report(&error.into()),
@@ -172,6 +210,8 @@ pub(super) struct Buffer {
     /// A copy of the length of the queue in `state` that can be read without locking. A listener checks the
     /// length several times per message.
     len: AtomicUsize,
+    /// Whether a message has ever been revoked. Until then, no receive takes the lock to ask.
+    has_revoked: AtomicBool,
     changed: Notify,
 }
 
@@ -189,6 +229,8 @@ struct BufferState {
     is_full_of_retries: bool,
     /// See [`Event::HealthChanged`].
     problem: Option<ConsumerProblem>,
+    /// See [`Event::Revoked`].
+    revoked: BTreeSet<u64>,
     close_reason: Option<CloseReason>,
 }
 
@@ -303,6 +345,11 @@ impl Buffer {
 
     pub(super) fn is_suspended(&self) -> bool {
         self.state.lock().is_suspended()
+    }
+
+    #[inline]
+    pub(super) fn is_revoked(&self, number: u64) -> bool {
+        self.has_revoked.load(Ordering::Acquire) && self.state.lock().revoked.contains(&number)
     }
 
     pub(super) fn close_reason(&self) -> Option<CloseReason> {

@@ -349,7 +349,7 @@ impl ConnectionInner {
         &self.clock
     }
 
-    pub(super) fn sink(&self) -> &Sink {
+    pub(super) fn sink(&self) -> &Arc<Sink> {
         &self.sink
     }
 

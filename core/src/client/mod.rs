@@ -24,8 +24,8 @@ pub use factory::ConnectionFactory;
 pub use names::validate_name;
 #[doc(hidden)]
 pub use session::{
-    Access, BlockedTime, Committing, HandlerGuard, Output, OwnedSession, Rejected, Rejection, RunTransaction,
-    SendCapture, Sending, SessionOwner,
+    Access, BlockedTime, Committing, HandlerGuard, LossWatch, Output, OwnedSession, Rejected, Rejection,
+    RunTransaction, SendCapture, Sending, SessionOwner,
 };
 pub use session::{
     AcknowledgeMode, Consumer, ConsumerOptions, Delivery, ListenerFailure, Messages, Producer, QueueBrowser,

@@ -206,7 +206,10 @@ impl State {
         batch.iter_mut().for_each(|dispatch| self.subscriptions.on_delivery(dispatch));
     }
 
-    pub(super) fn on_event(&mut self, event: &Event) {
+    pub(super) fn on_event(&mut self, event: &mut Event) {
+        if let Event::Revoked { numbers, .. } = event {
+            self.subscriptions.on_revoked(numbers);
+        }
         if let Event::SubscriptionEnded { subscription, error } = event {
             self.resolve(|entry| {
                 (opened_subscription(&entry.command) == Some(*subscription)).then(|| Err(error.clone()))
@@ -245,7 +248,7 @@ impl State {
             drop(link.connection.submit(Command::Close));
         }
         self.intact_transactions.clear();
-        let mut events = vec![Event::Interrupted { requeued: self.subscriptions.interrupt() }];
+        let mut events = vec![self.subscriptions.interrupt()];
         self.resolve(|entry| {
             entry.interruptions = entry.interruptions.saturating_add(1);
             match &entry.command {

@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 
 use crate::id::SubscriptionId;
-use crate::provider::{Ack, AckKind, Command, Credit, Dispatch, Subscribe};
+use crate::provider::{Ack, AckKind, Command, Credit, Dispatch, Event, Subscribe};
 
 #[derive(Debug, Default)]
 pub(super) struct Subscriptions {
@@ -102,18 +102,24 @@ impl Subscriptions {
         }
     }
 
+    pub(super) fn on_revoked(&self, numbers: &mut [u64]) {
+        for number in numbers {
+            *number += self.offset;
+        }
+    }
+
     pub(super) fn remove(&mut self, subscription: SubscriptionId) {
         self.open.remove(&subscription);
     }
 
-    /// Marks all deliveries as stale, and returns the subscriptions that must discard their prefetched
+    /// Marks all deliveries as stale, and names the subscriptions that must discard their prefetched
     /// messages. Pull consumers are excluded: a `receive` call has already spent its credit on the buffered
     /// message, so it would not get a replacement.
-    pub(super) fn interrupt(&mut self) -> Vec<SubscriptionId> {
+    pub(super) fn interrupt(&mut self) -> Event {
         self.offset = self.highest_number;
         let requeued =
             self.open.iter().filter(|(_, open)| open.survives_link && open.flow != Credit::Explicit);
-        requeued.map(|(id, _)| *id).collect()
+        Event::Interrupted { requeued: requeued.map(|(id, _)| *id).collect(), last_number: self.offset }
     }
 
     /// Updates a `Subscribe` command with the subscription's current credit setting, so that the command can

@@ -67,8 +67,8 @@ impl Supervisor {
                 Some(Input::Event(Event::BrokersListed { urls })) => {
                     self.connector.learn(&inbox.broker, &urls);
                 }
-                Some(Input::Event(event)) => {
-                    self.state.lock().on_event(&event);
+                Some(Input::Event(mut event)) => {
+                    self.state.lock().on_event(&mut event);
                     self.sink.notify(event);
                 }
                 Some(Input::Outcome(key, outcome)) => {

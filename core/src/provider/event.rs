@@ -56,6 +56,8 @@ pub enum Event {
         /// The subscriptions that must discard their prefetched messages, because the broker will dispatch
         /// those messages again. The subscriptions' epochs (`Dispatch::epoch`) do not change.
         requeued: Vec<SubscriptionId>,
+        /// The highest [`Dispatch::number`] so far. Every later delivery has a higher one, whatever its subscription.
+        last_number: u64,
     },
     /// A `failover:` connection has reconnected after [`Event::Interrupted`].
     Resumed,
@@ -74,6 +76,14 @@ pub enum Event {
         subscription: SubscriptionId,
         /// The reason the subscription was closed.
         error: ProviderError,
+    },
+    /// The broker has taken messages back, for example in a rebalance, and another consumer may have them. The client
+    /// must still settle them, but that has no effect on the broker.
+    Revoked {
+        /// The subscription, which may be closed.
+        subscription: SubscriptionId,
+        /// The delivery numbers of all of its revoked messages that are not settled yet.
+        numbers: Vec<u64>,
     },
     /// A queue browser has received every message in its snapshot of the queue.
     BrowseEnded {

@@ -316,7 +316,7 @@ impl Consumer {
     }
 
     /// Only silence says no if this connection attends itself, so that answer takes all of `patience`.
-    async fn is_in_use_within(&self, patience: Duration) -> Result<bool, Failure> {
+    pub(crate) async fn is_in_use_within(&self, patience: Duration) -> Result<bool, Failure> {
         let subject = self.connection.endpoint.subjects.presence(&self.stream, &self.name);
         let reply = self.connection.request(subject.into(), HeaderMap::new(), Bytes::new()).await?;
         match timeout(patience, reply.wait()).await.unwrap_or(Err(Failure::TimedOut)) {

@@ -84,8 +84,11 @@ impl Invocation {
         self.shutdown.clone().unwrap_or_default()
     }
 
-    /// Returns whether `error` says that the handler has stopped early because its listener is stopping.
+    /// Returns whether `error` says that the handler was cancelled, or has stopped early on request.
     pub(crate) fn is_interrupted_by(&self, error: &ListenerError) -> bool {
+        if error.is_interruption() {
+            return true;
+        }
         self.shutdown.as_ref().is_some_and(Shutdown::is_requested)
             && catch_panic_sync(|| ShuttingDown::is_cause_of(error.source())).unwrap_or(false)
     }

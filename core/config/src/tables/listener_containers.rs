@@ -54,7 +54,7 @@ pub struct ListenerContainerConfig {
     #[key(default = "500ms", positive, equivalent = "`recoveryInterval`, `backOff`")]
     pub recovery_interval: Duration,
     /// Maximum delay between reconnect attempts.
-    #[key(default = "30s", positive, equivalent = "`backOff`")]
+    #[key(default = "2s", positive, equivalent = "`backOff`")]
     pub maximum_recovery_interval: Duration,
     /// The settings that the listener container uses as they are.
     #[key(flatten)]

@@ -14,6 +14,7 @@ mod delivery;
 mod flush_timer;
 mod handler;
 mod listener;
+mod loss;
 mod number_set;
 mod owner;
 mod producer;
@@ -56,6 +57,7 @@ pub use consumer::{Consumer, Messages};
 pub use delivery::{Delivery, Release};
 pub use handler::{HandlerGuard, with_session, with_session_sync};
 pub use listener::ListenerFailure;
+pub use loss::LossWatch;
 pub use owner::{
     Committing, Output, OwnedSession, Rejected, Rejection, RunTransaction, Sending, SessionOwner,
 };

@@ -38,8 +38,8 @@ impl Wait {
 /// The result of polling the prefetch buffer.
 pub(super) struct Next {
     pub(super) delivery: Option<Delivery>,
-    /// Whether any expired messages were discarded.
-    skipped_expired: bool,
+    /// Whether any expired or revoked messages were discarded.
+    has_skipped: bool,
 }
 
 impl Receiver {
@@ -97,7 +97,7 @@ impl Receiver {
             self.fetch(session).await?;
             let next = self.try_next(session, auto_ack)?;
             // If the fetched messages had expired, the broker may have more.
-            if next.delivery.is_some() || !next.skipped_expired {
+            if next.delivery.is_some() || !next.has_skipped {
                 return Ok(next.delivery);
             }
         }
@@ -123,14 +123,14 @@ impl Receiver {
     #[inline]
     pub(super) fn try_next(&self, session: &Arc<SessionInner>, auto_ack: bool) -> Result<Next, CloseReason> {
         if !session.connection().sink().is_started() {
-            return Ok(Next { delivery: None, skipped_expired: false });
+            return Ok(Next { delivery: None, has_skipped: false });
         }
-        let (dispatch, expired) = session.deliver_next(self.subscription, &self.buffer, auto_ack)?;
+        let (dispatch, skipped) = session.deliver_next(self.subscription, &self.buffer, auto_ack)?;
         if let Some(pull) = &self.pull {
-            pull.lock().on_taken(expired + usize::from(dispatch.is_some()));
+            pull.lock().on_taken(skipped + usize::from(dispatch.is_some()));
         }
         let delivery = dispatch.map(|dispatch| Delivery::new(Session::from_inner(session), dispatch));
-        Ok(Next { delivery, skipped_expired: expired > 0 })
+        Ok(Next { delivery, has_skipped: skipped > 0 })
     }
 
     /// Tops up the broker's credit so that the broker can dispatch one message per pending `receive` call.

@@ -170,7 +170,7 @@ impl DeliveryTracker {
 
 impl SessionInner {
     /// Takes the next unexpired delivery from the buffer, acknowledging it if `auto_ack` is set. Also returns
-    /// the number of expired messages skipped.
+    /// the number of expired and revoked messages skipped.
     pub(in crate::client) fn deliver_next(
         &self,
         subscription: SubscriptionId,
@@ -187,20 +187,24 @@ impl SessionInner {
             return Err(CloseReason::Closed);
         }
         self.replenish_credit(subscription, tracker);
-        let mut expired = 0;
+        let mut skipped = 0;
         let dispatch = loop {
             let Some(dispatch) = buffer.pop(!tracker.has_earlier)? else {
                 self.flush_on_idle(subscription, tracker);
                 self.adapt_prefetch(subscription, tracker, None);
-                return Ok((None, expired));
+                return Ok((None, skipped));
             };
             let expiration = dispatch.message.headers().expiration;
-            if expiration.is_none_or(|expiration| self.connection.clock().now() < expiration) {
+            let kind = if buffer.is_revoked(dispatch.number) {
+                AckKind::Unmatched
+            } else if expiration.is_some_and(|expiration| expiration <= self.connection.clock().now()) {
+                AckKind::Expired
+            } else {
                 break dispatch;
-            }
-            expired += 1;
+            };
+            skipped += 1;
             self.flush_batch(subscription, tracker);
-            drop(self.acknowledge(subscription, dispatch.number, dispatch.number, AckKind::Expired, None));
+            drop(self.acknowledge(subscription, dispatch.number, dispatch.number, kind, None));
         };
         let bytes = dispatch.message.size();
         self.adapt_prefetch(subscription, tracker, Some(bytes));
@@ -213,7 +217,7 @@ impl SessionInner {
             // The broker may delay writing a one-way ack, so this ack requests a response.
             tracker.last_delivered = number;
             drop(self.acknowledge(subscription, number, number, AckKind::Standard, None));
-            return Ok((Some(dispatch), expired));
+            return Ok((Some(dispatch), skipped));
         }
         let is_due = tracker.record_delivery(&dispatch, bytes);
         if tracker.unreported_bytes >= PREFETCH_REPORT_BYTES {
@@ -236,7 +240,7 @@ impl SessionInner {
                 self.connection.submit_oneway(mark);
             }
         }
-        Ok((Some(dispatch), expired))
+        Ok((Some(dispatch), skipped))
     }
 
     /// Takes the receipt of the `MarkDelivered` command for the consumer's latest redelivered message. The

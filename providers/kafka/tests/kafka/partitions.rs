@@ -321,3 +321,33 @@ async fn only_the_record_that_kills_the_process_is_dead_lettered() {
     child.wait().unwrap();
     assert!(letters.receive_no_wait().await.unwrap().is_none());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn revoked_record_is_cancelled_and_its_prefetched_followers_are_skipped() {
+    /// Each call's number, with a sender that closes when the call ends.
+    static CALLS: Mutex<Vec<(u32, tokio::sync::oneshot::Sender<()>)>> = Mutex::new(Vec::new());
+    create_topics(&["revoked"], 2).await;
+    let hangs = async |number: u32| {
+        let (sender, never) = tokio::sync::oneshot::channel();
+        CALLS.lock().push((number, sender));
+        _ = never.await;
+    };
+    let listener = ListenerDef::new("revoked", hangs).queue("revoked").set("concurrency", "2-2");
+    let listener = listener.set("prefetch", "10").set("shutdown_timeout", "10ms");
+    let url = url("&kafka.group.id=revoked&kafka.max.poll.interval.ms=6000")
+        .replace("session.timeout.ms=60000", "session.timeout.ms=6000");
+    let first = start(&url, listener.clone()).await;
+    or_timeout(first.container("revoked").unwrap().ready()).await;
+    for partition in 0..2 {
+        fill("revoked", partition, (0..3).map(|number| (partition.to_string(), number)));
+    }
+    wait_until("both partitions have a running record", || CALLS.lock().len() >= 2).await;
+
+    let second = start(&url, listener).await;
+    wait_until("a call is cancelled", || CALLS.lock().iter().any(|(_, call)| call.is_closed())).await;
+    wait_until("its record runs again", || CALLS.lock().len() > 2).await;
+    or_timeout(second.stop()).await;
+    or_timeout(first.stop()).await;
+    assert!(CALLS.lock().iter().all(|(number, _)| *number == 0));
+}

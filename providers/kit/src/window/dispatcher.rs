@@ -108,8 +108,17 @@ impl<T> Consumer<T> {
         self.prefetched.iter().map(|(_, entry)| entry).chain(self.delivered.values())
     }
 
-    pub(super) fn entries_mut(&mut self) -> impl Iterator<Item = &mut Entry<T>> {
-        self.prefetched.iter_mut().map(|(_, entry)| entry).chain(self.delivered.values_mut())
+    /// Marks the matching messages as revoked, and returns the delivery numbers of all that are.
+    pub(super) fn revoke(&mut self, mut matches: impl FnMut(&T) -> bool) -> Vec<u64> {
+        let prefetched = self.prefetched.iter_mut().map(|(number, entry)| (&*number, entry));
+        let mut numbers = Vec::new();
+        for (number, entry) in self.delivered.iter_mut().chain(prefetched) {
+            entry.is_revoked |= matches(&entry.incoming.tag);
+            if entry.is_revoked {
+                numbers.push(*number);
+            }
+        }
+        numbers
     }
 
     fn suspects(&self, entry: &Entry<T>) -> bool {

@@ -285,10 +285,13 @@ impl<T> Window<T> {
     }
 
     /// Forgets the messages that the broker has taken back, for example in a rebalance. The kit does not redeliver,
-    /// release or acknowledge them. A consumer that has already prefetched one still processes it.
+    /// release or acknowledge them. Consumers skip those that they have prefetched, and a running handler is told to stop.
     pub fn revoke(&mut self, mut is_revoked: impl FnMut(&T) -> bool) {
-        for entry in self.consumers.values_mut().flat_map(Consumer::entries_mut) {
-            entry.is_revoked |= is_revoked(&entry.incoming.tag);
+        for (&subscription, consumer) in &mut self.consumers {
+            let numbers = consumer.revoke(&mut is_revoked);
+            if !numbers.is_empty() {
+                self.events.push(Event::Revoked { subscription, numbers });
+            }
         }
         self.backlog.revoke(is_revoked);
         self.assign_ready();

@@ -60,6 +60,8 @@ pub(crate) struct PullReceiver {
     pull: Pull,
     /// The stream positions of the unsettled messages.
     held: HashSet<u64>,
+    /// When the oldest of their acknowledgement timeouts began, at the earliest. `None` while there are none.
+    extended_at: Option<Instant>,
     /// The due times and the positions of the messages that this receiver has left on the server for a retry.
     retries: BTreeSet<(Instant, u64)>,
     /// The subjects that the listener wants, if the consumer that it has named selects all.
@@ -135,6 +137,7 @@ impl PullReceiver {
             deliveries,
             pull: Pull::new(0, BatchConfig::default(), 0),
             held: HashSet::new(),
+            extended_at: None,
             retries: BTreeSet::new(),
             wanted: is_unfiltered.then(|| connection.endpoint.subjects.filters(&subscription.destination)),
             unconfirmed_ack: None,
@@ -241,6 +244,13 @@ impl PullReceiver {
     }
 
     pub(super) async fn adjust(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        if self.held.is_empty() {
+            self.extended_at = None;
+        } else if self.has_lapsed() {
+            Box::pin(self.resolve_lapse(window)).await?;
+        } else if self.extended_at.is_none() {
+            self.extended_at = Some(Instant::now());
+        }
         if let Some(crashes) = &mut self.crashes {
             crashes.set_running(window.running_suspect().map(|tag| tag.sequence)).await;
         }
@@ -321,7 +331,33 @@ impl PullReceiver {
         self.config.ack_wait / 3
     }
 
-    pub(super) async fn extend(&self, tags: Vec<&Tag>) -> Result<(), ProviderError> {
+    /// Returns whether this process has stood still for so long that NATS considers its messages abandoned.
+    fn has_lapsed(&self) -> bool {
+        self.extended_at.is_some_and(|time| time.elapsed() > self.config.ack_wait)
+    }
+
+    /// Gives the messages up if another process can have received them. NATS does not tell whether one has.
+    async fn resolve_lapse(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        self.extended_at = None;
+        if !self.consumer.is_in_use_within(INTERRUPTED_PULL_TIMEOUT).await.unwrap_or(false) {
+            let tags = window.tags().collect();
+            return self.extend(tags).await;
+        }
+        tracing::warn!(
+            consumer = self.consumer.name,
+            "`ack_wait` has passed; giving up the unacknowledged messages"
+        );
+        window.revoke(|_| true);
+        self.held.clear();
+        Ok(())
+    }
+
+    pub(super) async fn extend(&mut self, tags: Vec<&Tag>) -> Result<(), ProviderError> {
+        if self.has_lapsed() {
+            // The next `adjust` decides whose messages they are.
+            return Ok(());
+        }
+        self.extended_at = Some(Instant::now());
         for tag in tags {
             self.consumer.connection.notify(tag.ack_subject.clone(), AckKind::Progress.into()).await?;
         }

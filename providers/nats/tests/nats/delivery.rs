@@ -269,3 +269,37 @@ async fn single_worker_keeps_its_order_if_it_restarts_during_a_retry() {
     wait_until(async || CALLS.lock().unwrap().len() >= 4).await;
     assert_eq!(*CALLS.lock().unwrap(), [1, 1, 2, 3]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn handler_is_told_that_its_message_has_moved_on_while_its_process_stood_still() {
+    static CALLS: AtomicUsize = AtomicUsize::new(0);
+    let nats = Nats::start(1, "");
+    let url = format!("{}?nats.ackWait=1000", nats.url());
+    let session = connect(&url).await.unwrap();
+    send(&session, "q", &Message::from_text("1")).await.unwrap();
+    let (frozen, has_frozen) = tokio::sync::oneshot::channel();
+    let (thaw, thawed) = std::sync::mpsc::channel();
+    let process = async move {
+        let handler = async |shutdown: corriere::listener::Shutdown| {
+            CALLS.fetch_add(1, Ordering::Relaxed);
+            shutdown.requested().await;
+        };
+        let app = start(&url, [ListenerDef::new("slow", handler).queue("q")]).await;
+        wait_until(async || CALLS.load(Ordering::Relaxed) > 0).await;
+        frozen.send(()).unwrap();
+        thawed.recv().unwrap();
+        // The process may have begun to count later than the server.
+        std::thread::sleep(Duration::from_secs(1));
+        wait_until(async || app.container("slow").unwrap().status().handled > 0).await;
+        app.stop().await;
+    };
+    let process = spawn_blocking(|| {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(process);
+    });
+    has_frozen.await.unwrap();
+    let consumer = consume(&session, "q").await.unwrap();
+    next(&consumer).await.acknowledge().await.unwrap();
+    thaw.send(()).unwrap();
+    process.await.unwrap();
+}

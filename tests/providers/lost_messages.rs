@@ -1,0 +1,189 @@
+//! Tests what happens to a running handler when the broker takes its message back.
+
+use std::sync::{Arc, Mutex};
+
+use corriere::listener::{ListenerDef, Shutdown};
+use corriere::listener_container::{ContainerSettings, ListenerContainer};
+use corriere_core::{AcknowledgeMode, ConnectionFactory, Delivery, Destination};
+use corriere_templates::{JmsTemplate, JsonConverter};
+use corriere_tests::fault_proxy::FaultProxy;
+use tokio::sync::Semaphore;
+
+use crate::peer::{Peer, or_timeout, wait_until};
+
+/// What the calls of a handler have done. A message's body says how many of its calls wait for `gate`.
+struct Calls {
+    events: Mutex<Vec<String>>,
+    gate: Semaphore,
+}
+
+impl Calls {
+    fn add(&self, event: &str) {
+        self.events.lock().unwrap().push(event.to_owned());
+    }
+
+    fn count(&self, event: &str) -> usize {
+        self.events.lock().unwrap().iter().filter(|other| *other == event).count()
+    }
+
+    async fn handle(self: Arc<Self>, slow_calls: usize, delivery: Delivery, shutdown: Shutdown) {
+        if self.count("began") >= slow_calls {
+            return self.add("quick");
+        }
+        if delivery.session().mode() == AcknowledgeMode::Individual {
+            delivery.acknowledge_durably().await.unwrap();
+        }
+        self.add("began");
+        let end = End(&self);
+        tokio::select! {
+            () = shutdown.requested() => self.add("told"),
+            _ = self.gate.acquire() => {}
+        }
+        _ = self.gate.acquire().await;
+        drop(end);
+    }
+}
+
+struct End<'a>(&'a Calls);
+
+impl Drop for End<'_> {
+    fn drop(&mut self) {
+        self.0.add(if self.0.gate.is_closed() { "finished" } else { "cancelled" });
+    }
+}
+
+/// A listener behind a proxy, and a sender that bypasses it.
+struct Service {
+    proxy: FaultProxy,
+    container: ListenerContainer,
+    template: JmsTemplate,
+    calls: Arc<Calls>,
+}
+
+impl Service {
+    /// `form` is a URL in which `{}` stands for that of the proxy.
+    async fn start(peer: &Peer, form: &str, destination: Destination, concurrency: &str, ack: &str) -> Self {
+        let address = peer.url().split(['/', '@', '?']).find(|part| part.starts_with("127.0.0.1:")).unwrap();
+        let proxy = FaultProxy::start(&format!("tcp://{address}")).await;
+        let url = form.replace("{}", &peer.url().replace(address, proxy.url().trim_start_matches("tcp://")));
+        let calls = Arc::new(Calls { events: Mutex::default(), gate: Semaphore::new(0) });
+        let shared = Arc::clone(&calls);
+        let handler = move |slow_calls: usize, delivery: Delivery, shutdown: Shutdown| {
+            Arc::clone(&shared).handle(slow_calls, delivery, shutdown)
+        };
+        let factory = ConnectionFactory::from_url(&url).unwrap();
+        let settings = ContainerSettings {
+            concurrency: concurrency.parse().unwrap(),
+            acknowledge: ack.parse().unwrap(),
+            ..ContainerSettings::new(factory, destination, Arc::new(JsonConverter::new()))
+        };
+        let container = ListenerContainer::start(ListenerDef::new("slow", handler), settings).unwrap();
+        or_timeout(container.ready()).await;
+        Self { proxy, container, template: JmsTemplate::builder(peer.factory("")).build().unwrap(), calls }
+    }
+
+    async fn send(&self, slow_calls: usize, group: Option<&str>) {
+        let mut send = self.template.to(&self.container.settings().destination);
+        if let Some(group) = group {
+            send = send.group(group);
+        }
+        or_timeout(send.convert_and_send(&slow_calls)).await.unwrap();
+    }
+
+    async fn wait_for(&self, event: &str, count: usize) {
+        wait_until(&format!("{count} calls are `{event}`"), || self.calls.count(event) >= count).await;
+    }
+
+    async fn cut_during_call(&self, number: usize) {
+        self.wait_for("began", number).await;
+        self.proxy.cut();
+    }
+
+    async fn assert_ends_with(self, events: &[&str]) {
+        self.calls.gate.close();
+        let workers = self.container.settings().concurrency.upper();
+        wait_until("the listener is idle and healthy, and has no extra worker", || {
+            let status = self.container.status();
+            (status.workers, status.busy, status.problem()) == (workers, 0, None)
+        })
+        .await;
+        assert_eq!(*self.calls.events.lock().unwrap(), events);
+        assert!(or_timeout(self.container.stop()).await.is_clean());
+    }
+}
+
+async fn listener_receives_while_the_handler_of_a_lost_message_finishes(peer: &Peer, form: &str) {
+    let service = Service::start(peer, form, peer.queue("plain"), "1", "auto").await;
+    service.send(1, None).await;
+    service.cut_during_call(1).await;
+    service.send(0, None).await;
+    service.wait_for("quick", 2).await;
+    service.assert_ends_with(&["began", "told", "quick", "quick", "finished"]).await;
+}
+
+async fn grouped_handler_is_cancelled_before_its_message_runs_again(peer: &Peer, form: &str) {
+    let service = Service::start(peer, form, peer.queue("grouped"), "2-2", "transacted").await;
+    service.send(1, Some("a")).await;
+    service.cut_during_call(1).await;
+    service.wait_for("quick", 1).await;
+    service.assert_ends_with(&["began", "told", "cancelled", "quick"]).await;
+}
+
+async fn run_scenarios(peer: Peer, form: &str) {
+    tokio::join!(
+        Box::pin(listener_receives_while_the_handler_of_a_lost_message_finishes(&peer, form)),
+        Box::pin(grouped_handler_is_cancelled_before_its_message_runs_again(&peer, form)),
+    );
+}
+
+#[tokio::test]
+async fn loss_ends_the_work_on_corriere() {
+    for form in ["{}", "failover:({})"] {
+        run_scenarios(Peer::corriere().await, form).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn loss_ends_the_work_on_activemq() {
+    for form in ["{}", "failover:({})"] {
+        run_scenarios(Peer::activemq(), form).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn loss_ends_the_work_on_rabbitmq() {
+    listener_receives_while_the_handler_of_a_lost_message_finishes(&Peer::rabbitmq(), "{}").await;
+}
+
+#[tokio::test]
+async fn repeated_losses_degrade_health_and_do_not_pile_up_handlers() {
+    let peer = Peer::corriere().await;
+    let service = Service::start(&peer, "{}", peer.queue("repeated"), "1", "auto").await;
+    service.send(3, None).await;
+    service.cut_during_call(1).await;
+    service.wait_for("began", 2).await;
+    assert_eq!(service.container.status().problem(), None);
+    service.cut_during_call(2).await;
+    service.wait_for("began", 3).await;
+    assert!(service.container.status().stuck.unwrap().contains("back 2 times"));
+    service
+        .assert_ends_with(&["began", "told", "began", "told", "cancelled", "began", "finished", "finished"])
+        .await;
+}
+
+#[tokio::test]
+async fn handler_is_left_alone_if_its_message_will_not_come_again() {
+    let peer = Peer::corriere().await;
+    for (destination, ack) in [(peer.topic("volatile"), "auto"), (peer.queue("acknowledged"), "individual")] {
+        let service = Service::start(&peer, "{}", destination, "1", ack).await;
+        service.send(1, Some("a")).await;
+        service.cut_during_call(1).await;
+        wait_until("the worker is replaced", || service.container.status().workers == 2).await;
+        or_timeout(service.container.ready()).await;
+        service.send(0, None).await;
+        service.wait_for("quick", 1).await;
+        service.assert_ends_with(&["began", "quick", "finished"]).await;
+    }
+}
