@@ -45,6 +45,8 @@ struct ProxyState {
     generation: u64,
     /// If `true`, the proxy keeps connections open but forwards no data.
     is_blackholed: bool,
+    /// Like `generation`, but incrementing it leaves the existing connections open and silent.
+    silences: u64,
     /// Bytes to forward to the broker before closing the connection.
     upstream_budget: Option<usize>,
     /// The number of bytes to forward to the client before closing the connection, or `None` for no limit.
@@ -92,6 +94,11 @@ impl FaultProxy {
     /// Stops forwarding data but keeps the connections open.
     pub fn blackhole(&self) {
         self.state.send_modify(|state| state.is_blackholed = true);
+    }
+
+    /// Makes the existing connections silent for good, as if their host had vanished. New connections still succeed.
+    pub fn silence_open_connections(&self) {
+        self.state.send_modify(|state| state.silences += 1);
     }
 
     /// Ends a [`Self::blackhole`]. The connections that have sent anything meanwhile stay open and silent.
@@ -164,6 +171,7 @@ async fn forward(
     let mut buffer = vec![0; 16 * 1024];
     // Bytes forwarded since the budget was set.
     let mut forwarded = 0;
+    let silences = state.borrow().silences;
     loop {
         let read @ 1.. = from.read(&mut buffer).await? else { return Ok(()) };
         let current = *state.borrow();
@@ -171,7 +179,7 @@ async fn forward(
         if current.generation != generation {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
-        if current.is_blackholed {
+        if current.is_blackholed || current.silences != silences {
             return std::future::pending().await;
         }
         let remaining = budget(current).map(|bytes| bytes.saturating_sub(forwarded));

@@ -1,6 +1,7 @@
 //! Tests the transactional outbox and inbox against each supported database.
 
 mod brokers;
+mod connections;
 #[cfg(unix)]
 mod crashes;
 mod delays;
@@ -106,7 +107,6 @@ async fn outage_dead_letters_nothing(database: &mut Database) {
 #[tokio::test]
 async fn invalid_data_source_fails_startup() {
     assert_startup_fails(&format!("oracle://shop:{PASSWORD}@db/shop"), "invalid database URL").await;
-    assert_startup_fails(&format!("postgres://shop:{PASSWORD}@127.0.0.1:1/shop"), "cannot connect to").await;
     assert_startup_fails("sqlite:unused.db", "a `url` for this kind of database").await;
 }
 

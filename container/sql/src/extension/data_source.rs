@@ -19,6 +19,7 @@ use sqlx::{Any, Database, Executor};
 
 #[cfg(feature = "postgres")]
 use super::own_pool::OwnPool;
+use super::startup::wait_for_database;
 use super::{schema, target};
 use crate::dead_letters::DeadLetterTable;
 use crate::inbox::transaction_arguments;
@@ -37,8 +38,7 @@ struct PoolType {
     add_to: AddPool,
 }
 
-type AddPool =
-    fn(BeanInstance, &DataSource, &DataSourceConfig, &Arc<Failover>) -> Result<BeanInstance, SqlError>;
+type AddPool = fn(BeanInstance, &DataSource, &DataSourceConfig, &Outbox) -> Result<BeanInstance, SqlError>;
 
 impl PoolType {
     fn of<DB: Database>() -> Self
@@ -47,11 +47,13 @@ impl PoolType {
     {
         Self {
             request: BeanRequest::of::<sqlx::Pool<DB>>(),
-            add_to: |bean, source, table, failover| {
+            add_to: |bean, source, table, outbox| {
                 let options = PoolOptions::<DB>::new().max_connections(table.max_connections);
                 let options =
-                    failover.guard(source.dialect(), options.acquire_timeout(table.acquire_timeout));
-                Ok(bean.and(Bean::new(source.pool(options)?)))
+                    outbox.failover().guard(source.dialect(), options.acquire_timeout(table.acquire_timeout));
+                let pool = source.pool(options)?;
+                outbox.watch_pool(&pool);
+                Ok(bean.and(Bean::new(pool)))
             },
         }
     }
@@ -138,7 +140,11 @@ fn define_valid(
         None => pools,
     };
     let (table, target) = (table.clone(), target::describe(plan, source.clone(), factory));
+    let is_test = plan.is_test;
     let build = async move {
+        if !is_test {
+            wait_for_database(&source).await;
+        }
         let (target, failover) = (target(), Arc::<Failover>::default());
         let options = outbox_options(&table, target.queues.is_some());
         let outbox =
@@ -147,11 +153,11 @@ fn define_valid(
         let mut bean =
             BeanInstance::new(outbox.clone()).and_interface::<_, dyn JobStores>(&outbox, Some(|it| it));
         for pool in &pools {
-            bean = (pool.add_to)(bean, &source, &table, &failover).map_err(build_error)?;
+            bean = (pool.add_to)(bean, &source, &table, &outbox).map_err(build_error)?;
         }
         #[cfg(feature = "postgres")]
         if let Some(pool) = own_pool {
-            bean = pool.add_to(bean, &source, &failover).await.map_err(build_error)?;
+            bean = pool.add_to(bean, &source, &outbox).await.map_err(build_error)?;
         }
         if table.collect_dead_letters {
             let options = PoolOptions::<Any>::new().max_connections(DEAD_LETTER_CONNECTIONS);

@@ -77,6 +77,12 @@ async fn check_database(outbox: &Outbox, timeout: Duration) -> ComponentHealth {
     if let Some(detail) = failure {
         return ComponentHealth::new(HealthStatus::Down, detail);
     }
+    if outbox.failover().is_recovering() {
+        return ComponentHealth::new(
+            HealthStatus::Down,
+            "the pool's connections do not answer; replacing them",
+        );
+    }
     let detail = match (outbox.succeeding_broker(), outbox.last_status().failing) {
         (None, 0) => return ComponentHealth::UP,
         (None, failing) => {

@@ -9,7 +9,7 @@ use corriere_container::listener_container::ContainerSettings;
 use corriere_core::RedeliveryOverrides;
 use corriere_database::Dialect;
 
-use crate::inbox::{TrackResponder, transaction_arguments};
+use crate::inbox::{TrackResponder, WatchTransaction, transaction_arguments};
 use crate::saga::{SagaInput, SagaLayer};
 
 /// What a listener is, and what it should be instead.
@@ -45,6 +45,9 @@ fn add_layers(plan: &mut ListenerPlans<'_>) {
         }
         if let Some(layer) = SagaLayer::of(listener, settings) {
             settings.layers.push(Arc::new(layer));
+        }
+        if let Some(argument) = transaction_arguments(listener).next() {
+            settings.layers.push(Arc::new(WatchTransaction(argument)));
         }
     }
 }

@@ -10,6 +10,7 @@ use corriere_database::{DataSource, Dialect, SqlError};
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{ConnectOptions, Executor, PgPool};
 
+use crate::outbox::Outbox;
 use crate::outbox::failover::{Failover, read_only_query};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,11 +48,12 @@ impl OwnPool {
         self,
         bean: BeanInstance,
         source: &DataSource,
-        failover: &Arc<Failover>,
+        outbox: &Outbox,
     ) -> Result<BeanInstance, SqlError> {
         let select = source.namespace().sql("SELECT 1 FROM corriere_inbox WHERE false");
         self.pool.execute(select).await.map_err(source.error("use the given pool for the inbox in"))?;
-        tokio::spawn(sweep(self.pool.clone(), Arc::downgrade(failover)));
+        tokio::spawn(sweep(self.pool.clone(), Arc::downgrade(outbox.failover())));
+        outbox.watch_pool(&self.pool);
         Ok(bean.and(Bean::new(self.pool)))
     }
 }

@@ -1,10 +1,7 @@
 //! Extracts the [`Inbox`] argument of a handler.
 
-use std::sync::Arc;
-
 use corriere_container::beans::{BeanArgument, BeanRequest};
 use corriere_container::listener::{FromDelivery, Invocation, ListenerDef, ListenerError};
-use corriere_core::Delivery;
 use sqlx::Pool;
 
 use super::unit_of_work::{UnitOfWork, WAIT_FOR_DATABASE};
@@ -22,9 +19,8 @@ impl<DB: Driver> FromDelivery for Inbox<DB> {
             return work.take_inbox(&outbox).ok_or_else(|| ListenerError::new(WAIT_FOR_DATABASE, reason));
         }
         UnitOfWork::check(invocation, &outbox)?;
-        let messages = invocation.deliveries().iter().map(Delivery::message).collect();
         let (inbox, transaction) =
-            Self::begin(&pool, Arc::clone(outbox.route()), invocation.listener(), messages)
+            Self::begin(&pool, &outbox, invocation.listener(), invocation.deliveries())
                 .await
                 .map_err(begin_error)?;
         UnitOfWork::new(invocation, outbox).with_transaction(transaction).join(invocation);

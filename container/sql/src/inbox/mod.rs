@@ -3,6 +3,8 @@
 
 mod argument;
 mod deadlock;
+mod key_lock;
+mod layer;
 mod unit_of_work;
 
 use std::fmt::Debug;
@@ -10,21 +12,23 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use corriere_core::{Delivery, Message};
-use corriere_database::{Dialect, Namespace};
 use futures_util::future::BoxFuture;
-use sqlx::{Any, Pool, Transaction};
+use sqlx::{Any, Pool};
 use thiserror::Error;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 pub(crate) use self::argument::{begin_error, transaction_arguments};
 pub(crate) use self::deadlock::TrackResponder;
+pub(crate) use self::key_lock::KeyLock;
+pub(crate) use self::layer::WatchTransaction;
 pub(crate) use self::unit_of_work::UnitOfWork;
-use crate::outbox::{BeginWrite, Driver, Route, keys};
+use crate::outbox::begin::BEGIN_WRITE;
+use crate::outbox::{Driver, HandlerTransaction, Outbox, Route, keys};
 
 /// A handler argument that applies the handler's database changes exactly once per message.
 ///
 /// The argument dereferences to a connection with an open transaction, so pass `&mut *inbox` to `sqlx`. The
-/// transaction has already inserted the message's deduplication key. If the handler returns `Ok`, the
+/// transaction has already locked the message's deduplication key. If the handler returns `Ok`, the
 /// container writes the handler's sends and its reply to the outbox, commits, and then acknowledges the
 /// message. Otherwise it rolls back. A message whose key is already recorded is acknowledged without calling
 /// the handler. If the queues are in the same PostgreSQL database, that one commit also sends and acknowledges.
@@ -32,7 +36,7 @@ use crate::outbox::{BeginWrite, Driver, Route, keys};
 /// `DB` is the `sqlx` driver, such as `Postgres`. The default, `Any`, works with every database but supports
 /// only basic column types.
 #[derive(Debug)]
-pub struct Inbox<DB: Driver = Any>(pub(crate) OwnedMutexGuard<Transaction<'static, DB>>);
+pub struct Inbox<DB: Driver = Any>(pub(crate) OwnedMutexGuard<HandlerTransaction<DB>>);
 
 impl<DB: Driver> Deref for Inbox<DB> {
     type Target = DB::Connection;
@@ -93,103 +97,46 @@ pub(crate) struct Work<'a> {
 /// Commits the transaction that has processed `deliveries`.
 pub(crate) async fn commit<DB: Driver>(
     route: &Route,
-    transaction: Transaction<'static, DB>,
+    transaction: HandlerTransaction<DB>,
     deliveries: &[Delivery],
 ) -> Result<(), InboxError> {
     if route.commit(transaction, deliveries).await? { Ok(()) } else { Err(InboxError::LeaseLost) }
 }
 
 impl<DB: Driver> Inbox<DB> {
-    /// Begins a transaction that records the idempotency keys of `messages`. If another transaction has
-    /// already inserted one of the keys, the table's primary key constraint blocks this call until that
-    /// transaction ends.
+    /// Begins the transaction for `deliveries`. Waits while another transaction is processing one of their duplicates.
     async fn begin(
         pool: &Pool<DB>,
-        route: Arc<Route>,
+        outbox: &Outbox,
         listener: &str,
-        messages: Vec<&Message>,
+        deliveries: &[Delivery],
     ) -> Result<(Self, Box<dyn InboxTransaction>), InboxError> {
-        let keys: Option<Vec<_>> = messages.into_iter().map(keys::inbox_key).collect();
-        let mut keys = keys.ok_or(InboxError::MissingKey)?;
-        // A common lock order prevents deadlocks between overlapping batches.
-        keys.sort_unstable();
-        let listener = keys::bounded(listener.to_owned());
-        let mut transaction = pool.begin_write().await?;
-        for key in &keys {
-            insert_key::<DB>(&mut transaction, &route.namespace, &listener, key).await?;
-        }
-        let transaction = Arc::new(Mutex::new(transaction));
+        let keys: Option<Vec<_>> = deliveries.iter().map(Delivery::message).map(keys::inbox_key).collect();
+        let lock =
+            KeyLock::new(outbox, keys::bounded(listener.to_owned()), keys.ok_or(InboxError::MissingKey)?);
+        let transaction = Arc::new(Mutex::new(lock.begin(outbox, pool, BEGIN_WRITE, deliveries).await?));
         let inbox = Self(Arc::clone(&transaction).lock_owned().await);
-        let key = keys.pop().unwrap_or_default();
-        Ok((inbox, Box::new(OpenTransaction { transaction, route, listener, key })))
+        Ok((inbox, Box::new(OpenTransaction { transaction, route: Arc::clone(outbox.route()), lock })))
     }
 }
 
 #[derive(Debug)]
 struct OpenTransaction<DB: Driver> {
-    transaction: Arc<Mutex<Transaction<'static, DB>>>,
+    transaction: Arc<Mutex<HandlerTransaction<DB>>>,
     route: Arc<Route>,
-    listener: String,
-    key: String,
+    lock: KeyLock,
 }
 
 impl<DB: Driver> InboxTransaction for OpenTransaction<DB> {
     fn commit(self: Box<Self>, work: Work<'_>) -> BoxFuture<'_, Result<(), InboxError>> {
-        let Self { transaction, route, listener, key } = *self;
+        let Self { transaction, route, lock } = *self;
         Box::pin(async move {
             let mut transaction = Arc::into_inner(transaction).ok_or(InboxError::StillInUse)?.into_inner();
-            verify_open::<DB>(&mut transaction, &route.namespace, &listener, &key).await?;
+            lock.record::<DB>(&mut transaction).await?;
             for message in work.sends {
                 route.send::<DB>(&mut transaction, Arc::unwrap_or_clone(message), None).await?;
             }
             commit(&route, transaction, work.deliveries).await
         })
-    }
-}
-
-/// Records that `listener` has processed the message with the deduplication key `key`.
-pub(crate) async fn insert_key<DB: Driver>(
-    connection: &mut DB::Connection,
-    namespace: &Namespace,
-    listener: &str,
-    key: &str,
-) -> Result<(), InboxError> {
-    let insert = match DB::dialect(connection) {
-        // `verify_open` reads this setting, which lasts until the transaction ends.
-        Dialect::Postgres => {
-            "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?) \
-             RETURNING set_config('corriere.inbox_key', message_key, true)"
-        }
-        Dialect::MySql | Dialect::Sqlite => {
-            "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)"
-        }
-    };
-    match DB::execute(connection, namespace.sql(insert), &[listener, key], None).await {
-        Ok(_) => Ok(()),
-        Err(sqlx::Error::Database(error)) if error.is_unique_violation() => Err(InboxError::Duplicate),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Fails if the transaction that inserted `key` has been aborted, in which case `COMMIT` would still report success.
-pub(crate) async fn verify_open<DB: Driver>(
-    connection: &mut DB::Connection,
-    namespace: &Namespace,
-    listener: &str,
-    key: &str,
-) -> Result<(), InboxError> {
-    // PostgreSQL caches a sequential scan as the plan for a table that it has analysed while empty, so the table is
-    // only consulted if the transaction has ended. The key still exists if the handler has committed by itself.
-    if DB::dialect(connection) == Dialect::Postgres {
-        let is_open = "SELECT 1 WHERE current_setting('corriere.inbox_key', true) = ?";
-        if DB::execute(connection, namespace.sql(is_open), &[key], None).await? > 0 {
-            return Ok(());
-        }
-    }
-    let verify =
-        "UPDATE corriere_inbox SET processed_at = processed_at WHERE listener = ? AND message_key = ?";
-    match DB::execute(connection, namespace.sql(verify), &[listener, key], None).await? {
-        0 => Err(InboxError::RolledBack),
-        _ => Ok(()),
     }
 }

@@ -1,7 +1,7 @@
 //! The database transaction of a running handler, which takes part in the commit of its delivery.
 
 use std::any::Any;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use corriere_container::beans::Bean;
@@ -34,6 +34,7 @@ pub(crate) struct UnitOfWork {
     /// The value of `Session::redelivery_requests` when the transaction began. A change means that the
     /// handler has released a message, so the transaction must not commit.
     redelivery_requests: u64,
+    begun_at: Instant,
     _writer: Option<Writer>,
 }
 
@@ -68,6 +69,7 @@ impl UnitOfWork {
             _writer: (outbox.dialect() == Dialect::Sqlite).then(|| Writer::register(session, &outbox)),
             inbox: Mutex::default(),
             transaction: None,
+            begun_at: Instant::now(),
             sends: session.capture_sends(),
             outbox,
             redelivery_requests: session.redelivery_requests(),
@@ -107,11 +109,6 @@ impl UnitOfWork {
         (self.inbox.get_mut() as &mut dyn Any).downcast_mut::<Option<Inbox<DB>>>()?.take()
     }
 
-    /// Drops the kept handle. Returns `false` if an argument has taken it.
-    pub(crate) fn drop_inbox(&mut self) -> bool {
-        self.inbox.get_mut().take().is_some()
-    }
-
     /// Sets the transaction that is committed if the handler succeeds.
     pub(crate) fn set_transaction(&mut self, transaction: Box<dyn InboxTransaction>) {
         self.transaction = Some(transaction);
@@ -129,7 +126,8 @@ impl Participant for Slot {
     }
 
     async fn commit(&mut self, invocation: &Invocation) -> Result<(), ListenerError> {
-        let Some(UnitOfWork { inbox, transaction, sends, outbox, redelivery_requests, .. }) = self.0.take()
+        let Some(UnitOfWork { inbox, transaction, sends, outbox, redelivery_requests, begun_at, .. }) =
+            self.0.take()
         else {
             return Ok(());
         };
@@ -144,10 +142,11 @@ impl Participant for Slot {
         }
         let sends = sends.finish();
         let has_sends = !sends.is_empty();
-        transaction
-            .commit(Work { sends, deliveries: invocation.deliveries() })
-            .await
-            .map_err(commit_error)?;
+        let commit = transaction.commit(Work { sends, deliveries: invocation.deliveries() });
+        match outbox.failover().unless_lost(begun_at, commit).await {
+            Ok(result) => result.map_err(commit_error)?,
+            Err(error) => return Err(ListenerError::redeliver(error).into_interruption()),
+        }
         if has_sends {
             outbox.announce_sends();
         }
@@ -158,7 +157,8 @@ impl Participant for Slot {
 /// A connection that breaks without a reason counts as an attempt, because a slow handler can be the cause.
 fn commit_error(error: InboxError) -> ListenerError {
     let is_outage = match &error {
-        InboxError::LeaseLost => true,
+        // The next delivery of a duplicate is skipped.
+        InboxError::LeaseLost | InboxError::Duplicate => true,
         InboxError::Database(error) => is_read_only(error) || is_shutdown(error),
         _ => false,
     };

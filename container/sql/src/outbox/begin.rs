@@ -4,6 +4,14 @@ use corriere_database::Dialect;
 use sqlx::{Pool, Transaction};
 
 use super::driver::Driver;
+use super::failover::in_time;
+
+/// Chooses the statement that begins a transaction, or `None` for the driver's default.
+pub(crate) type BeginStatement = fn(Dialect) -> Option<&'static str>;
+
+/// The statement of [`BeginWrite::begin_write`].
+pub(crate) const BEGIN_WRITE: BeginStatement =
+    |dialect| (dialect == Dialect::Sqlite).then_some("BEGIN IMMEDIATE");
 
 /// Begins transactions that write.
 pub trait BeginWrite<DB: Driver> {
@@ -20,21 +28,21 @@ pub trait BeginWrite<DB: Driver> {
 
 impl<DB: Driver> BeginWrite<DB> for Pool<DB> {
     async fn begin_write(&self) -> sqlx::Result<Transaction<'static, DB>> {
-        begin(self, |dialect| (dialect == Dialect::Sqlite).then_some("BEGIN IMMEDIATE")).await
+        begin(self, BEGIN_WRITE).await
     }
 }
 
 /// Begins a transaction with the statement that `statement` returns, or with the driver's default. Cancel safe.
 pub(crate) async fn begin<DB: Driver>(
     pool: &Pool<DB>,
-    statement: fn(Dialect) -> Option<&'static str>,
+    statement: BeginStatement,
 ) -> sqlx::Result<Transaction<'static, DB>> {
-    let pool = pool.clone();
+    let connection = pool.acquire().await?;
     // If it were cancelled, the MySQL driver would return a connection with an open transaction to the pool.
     let begin = tokio::spawn(async move {
-        let connection = pool.acquire().await?;
         let dialect = DB::dialect(&connection);
-        Transaction::begin(connection, statement(dialect).map(|statement| dialect.sql(statement))).await
+        in_time(Transaction::begin(connection, statement(dialect).map(|statement| dialect.sql(statement))))
+            .await
     });
     begin.await.map_err(|_| sqlx::Error::WorkerCrashed)?
 }

@@ -8,10 +8,10 @@ use corriere_core::client::DelayStore;
 use corriere_core::provider::ProviderError;
 use corriere_database::{Dialect, column};
 use sqlx::{Any, Transaction};
-use tokio::time::timeout;
 
 use super::begin::BeginWrite;
-use super::relay::{RESPONSE_TIMEOUT, Relay};
+use super::failover::in_time;
+use super::relay::Relay;
 use super::row::{self, NewRow};
 use super::{delay, keys};
 
@@ -27,7 +27,7 @@ impl DelayStore for Relay {
         let reason = |error: sqlx::Error| {
             format!("the outbox in `{}` cannot hold the delayed message: {error}", self.source)
         };
-        let transaction = match in_time(self.writers.begin_write()).await {
+        let transaction = match self.failover.repeating(|| self.writers.begin_write()).await {
             Ok(transaction) => transaction,
             // The sender itself may hold SQLite's write lock, which no retry would change.
             Err(error @ sqlx::Error::Database(_)) if self.source.dialect() == Dialect::Sqlite => {
@@ -57,10 +57,6 @@ impl DelayStore for Relay {
             }
         }
     }
-}
-
-async fn in_time<T>(request: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
-    timeout(RESPONSE_TIMEOUT, request).await.map_err(|elapsed| sqlx::Error::Io(elapsed.into()))?
 }
 
 impl Relay {

@@ -3,7 +3,9 @@
 use corriere_database::Dialect;
 use futures_util::future::BoxFuture;
 use sqlx::pool::PoolConnection;
-use sqlx::{Database, SqlStr, Transaction};
+use sqlx::{Database, Executor, SqlStr, Transaction};
+
+use super::failover::in_time;
 
 /// A `sqlx` driver that the outbox and the inbox support: `Postgres`, `MySql`, `Sqlite` or `Any`.
 pub trait Driver: Database {
@@ -19,6 +21,10 @@ pub trait Driver: Database {
         texts: &[&str],
         blob: Option<&[u8]>,
     ) -> BoxFuture<'a, sqlx::Result<u64>>;
+
+    /// Runs statements in one round trip, without preparing them, and returns the sum of their affected rows.
+    #[doc(hidden)]
+    fn execute_script(connection: &mut Self::Connection, script: SqlStr) -> BoxFuture<'_, sqlx::Result<u64>>;
 }
 
 /// A `sqlx` transaction, connection or pooled connection, on which a message can be sent.
@@ -78,7 +84,14 @@ macro_rules! driver {
                 if let Some(blob) = blob {
                     query = query.bind(blob);
                 }
-                Box::pin(async move { Ok(query.execute(connection).await?.rows_affected()) })
+                Box::pin(async move { Ok(in_time(query.execute(connection)).await?.rows_affected()) })
+            }
+
+            fn execute_script(
+                connection: &mut Self::Connection,
+                script: SqlStr,
+            ) -> BoxFuture<'_, sqlx::Result<u64>> {
+                Box::pin(async move { Ok(in_time(connection.execute(script)).await?.rows_affected()) })
             }
         }
     };

@@ -1,22 +1,39 @@
-//! Replaces the connections that lead to a former primary.
+//! Replaces the connections that lead to a former primary, and ends the work that waits on them.
 //!
 //! After a failover, that server may be a read-only standby. A connection to it stays open and answers every ping, so a
-//! pool would hand it out forever.
+//! pool would hand it out forever. Or the server has vanished without closing its sockets, which the
+//! [sentinel](super::sentinel) reports.
 
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use corriere_database::Dialect;
 use parking_lot::Mutex;
 use sqlx::pool::PoolOptions;
-use sqlx::{Database, Executor};
+use sqlx::{Connection, Database, Executor, Pool};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
 /// How long a connection is reused while the database cannot be written. Reading may still work.
 const MAX_SUSPECT_AGE: Duration = Duration::from_secs(1);
+/// The time after which a statement or a broker that does not respond is given up, even if nothing else is wrong.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for a ping, which waits for no lock.
+pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the ping at a connection's release stands in for the one before its next use.
+const PING_VALIDITY: Duration = Duration::from_millis(5);
+pub(super) const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What the pools of one data source know about the server's ability to write.
 #[derive(Debug, Default)]
-pub(crate) struct Failover(Mutex<State>);
+pub(crate) struct Failover {
+    state: Mutex<State>,
+    /// The connections that were open at this time are dead. It changes once a new connection works.
+    lost_at: watch::Sender<Option<Instant>>,
+    /// Has a clone for each [`Self::begin_recovery`] that has not ended.
+    recoveries: Arc<()>,
+}
 
 #[derive(Clone, Copy, Debug, Default)]
 enum State {
@@ -29,7 +46,7 @@ enum State {
 }
 
 impl Failover {
-    /// Makes a pool report a read-only server, and close the connections that may lead to one.
+    /// Makes a pool report a read-only server, and close the connections that may lead to one or do not answer.
     pub(crate) fn guard<DB: Database>(
         self: &Arc<Self>,
         dialect: Dialect,
@@ -44,19 +61,88 @@ impl Failover {
             let (failover, row) = (Arc::clone(&on_connect), connection.fetch_optional(query));
             Box::pin(async move {
                 if row.await?.is_some() {
-                    *failover.0.lock() = State::Suspected;
+                    *failover.state.lock() = State::Suspected;
                 }
                 Ok(())
             })
         });
-        options.before_acquire(move |_, connection| {
-            Box::pin(std::future::ready(Ok(on_acquire.trusts(connection.age))))
-        })
+        // The pool's own pings have no time limit. The one at a release would keep its place in the pool forever.
+        let options = options.test_before_acquire(false).before_acquire(move |connection, metadata| {
+            let is_trusted = on_acquire.trusts(metadata.age);
+            Box::pin(async move {
+                Ok(is_trusted && (metadata.idle_for < PING_VALIDITY || answers(connection).await))
+            })
+        });
+        options.after_release(|connection, _| Box::pin(async move { Ok(answers(connection).await) }))
+    }
+
+    /// Records that a new connection works, and that those which were open at `lost_at` never will again.
+    pub(super) fn replace_connections(&self, lost_at: Instant) {
+        let mut state = self.state.lock();
+        if !matches!(*state, State::Suspected) {
+            *state = State::Recovered(Instant::now());
+        }
+        self.lost_at.send_replace(Some(lost_at));
+    }
+
+    /// Runs `work` until the connections that were open at `since` turn out to be dead.
+    pub(crate) async fn unless_lost<T>(
+        &self,
+        since: Instant,
+        work: impl Future<Output = T>,
+    ) -> sqlx::Result<T> {
+        let mut lost_at = self.lost_at.subscribe();
+        tokio::select! {
+            biased;
+            output = work => Ok(output),
+            _ = lost_at.wait_for(|time| time.is_some_and(|time| since <= time)) => {
+                Err(silence("the connection to the database was lost".to_owned()))
+            }
+        }
+    }
+
+    /// Runs `request` [in time](in_time), and starts it again whenever the connections are replaced. It may be waiting
+    /// for a dead one, or for an attempt to connect to the former server.
+    pub(crate) async fn repeating<T, F>(&self, request: impl Fn() -> F) -> sqlx::Result<T>
+    where
+        F: Future<Output = sqlx::Result<T>>,
+    {
+        let mut lost_at = self.lost_at.subscribe();
+        loop {
+            tokio::select! {
+                biased;
+                result = in_time(Box::pin(request())) => return result,
+                _ = lost_at.changed() => {}
+            }
+        }
+    }
+
+    /// Makes the data source unready until the result is dropped.
+    pub(super) fn begin_recovery(&self) -> Arc<()> {
+        Arc::clone(&self.recoveries)
+    }
+
+    pub(crate) fn is_recovering(&self) -> bool {
+        Arc::strong_count(&self.recoveries) > 1
+    }
+
+    /// Empties `pool` after each replacement, which has recovered only when the pool hands out a connection again.
+    pub(super) async fn restore<DB: Database>(self: Arc<Self>, pool: Pool<DB>) {
+        let mut lost_at = self.lost_at.subscribe();
+        while lost_at.changed().await.is_ok() {
+            let _recovery = self.begin_recovery();
+            for connection in (0..pool.num_idle()).map_while(|_| pool.try_acquire()) {
+                drop(connection.detach());
+            }
+            while pool.size() > 0 && !pool.is_closed() && pool.acquire().await.is_err() {
+                sleep(RECONNECT_INTERVAL).await;
+            }
+        }
     }
 
     /// Records the result of a write.
     pub(super) fn observe<T>(&self, result: &sqlx::Result<T>) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         match (result, *state) {
             (Ok(_), State::Suspected) => *state = State::Recovered(Instant::now()),
             (Err(error), _) if is_read_only(error) || matches!(error, sqlx::Error::Io(_)) => {
@@ -68,12 +154,26 @@ impl Failover {
 
     /// Returns whether a connection of this age cannot stem from a disturbance.
     pub(crate) fn trusts(&self, age: Duration) -> bool {
-        match *self.0.lock() {
+        match *self.state.lock() {
             State::Undisturbed => true,
             State::Suspected => age < MAX_SUSPECT_AGE,
             State::Recovered(time) => age < time.elapsed(),
         }
     }
+}
+
+async fn answers(connection: &mut impl Connection) -> bool {
+    matches!(timeout(PING_TIMEOUT, connection.ping()).await, Ok(Ok(())))
+}
+
+/// Fails `request` after [`RESPONSE_TIMEOUT`].
+pub(crate) async fn in_time<T>(request: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
+    let response = timeout(RESPONSE_TIMEOUT, request).await;
+    response.map_err(|_| silence(format!("the database did not respond within {RESPONSE_TIMEOUT:?}")))?
+}
+
+fn silence(reason: String) -> sqlx::Error {
+    io::Error::new(io::ErrorKind::TimedOut, reason).into()
 }
 
 /// Returns a query that has a row if the session cannot write.

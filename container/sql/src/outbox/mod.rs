@@ -7,6 +7,7 @@ mod delay_store;
 mod driver;
 mod entry;
 pub(crate) mod failover;
+mod handler_transaction;
 mod holds;
 mod install;
 mod job;
@@ -21,6 +22,7 @@ mod route;
 pub(crate) mod row;
 mod send;
 mod send_target;
+mod sentinel;
 mod statement;
 pub(crate) mod tables;
 mod withdraw;
@@ -34,16 +36,20 @@ use corriere_core::{Clock, ConnectionFactory, Destination};
 use corriere_database::{DataSource, Dialect, SqlError};
 use corriere_templates::outboxes;
 use parking_lot::Mutex;
-use sqlx::Any;
 use sqlx::pool::PoolOptions;
+use sqlx::{Any, Database, Pool};
 use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 pub use self::begin::BeginWrite;
 use self::broker_record::{BrokerName, BrokerRecord};
 pub use self::driver::{Driver, SqlConnection};
-use self::failover::Failover;
+use self::failover::{Failover, PING_TIMEOUT, in_time};
+use self::handler_transaction::HandlerShares;
+pub(crate) use self::handler_transaction::HandlerTransaction;
 pub use self::keys::MESSAGE_KEY;
 pub use self::operations::FailingRow;
 pub(crate) use self::queues::Queues;
@@ -77,6 +83,9 @@ pub(crate) struct Target {
 pub struct Outbox {
     relay: Arc<Relay>,
     task: Mutex<Option<AbortOnDropHandle<()>>>,
+    /// The tasks that find and replace dead connections.
+    watchers: Mutex<JoinSet<()>>,
+    pub(crate) handler_shares: HandlerShares,
 }
 
 impl Outbox {
@@ -134,7 +143,23 @@ impl Outbox {
         relay.route.factory.add_delay_store(Arc::<Relay>::downgrade(&relay));
         outboxes::register(Arc::<Relay>::downgrade(&relay));
         let task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&relay).run()));
-        Ok(Self { relay, task: Mutex::new(Some(task)) })
+        let mut watchers = JoinSet::new();
+        sentinel::start(Arc::clone(&relay), &mut watchers).await.map_err(relay.source.error("connect to"))?;
+        Ok(Self {
+            relay,
+            task: Mutex::new(Some(task)),
+            watchers: Mutex::new(watchers),
+            handler_shares: HandlerShares::default(),
+        })
+    }
+
+    pub(crate) fn failover(&self) -> &Arc<Failover> {
+        &self.relay.failover
+    }
+
+    /// Makes the data source's recovery from a failover include `pool`, which the application uses.
+    pub(crate) fn watch_pool<DB: Database>(&self, pool: &Pool<DB>) {
+        self.watchers.lock().spawn(Arc::clone(self.failover()).restore(pool.clone()));
     }
 
     /// Lets the relay publish. Call this method once the application's subscriptions exist.
@@ -194,7 +219,7 @@ impl Outbox {
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn status(&self) -> Result<OutboxStatus, SqlError> {
-        self.relay.tables.status().await.map_err(self.relay.source.error("query"))
+        in_time(self.relay.tables.status()).await.map_err(self.relay.source.error("query"))
     }
 
     /// Returns the backlog as of the relay's last successful measurement. The relay measures it every 5 s.
@@ -208,7 +233,7 @@ impl Outbox {
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn is_idle(&self) -> Result<bool, SqlError> {
-        Ok(!self.relay.tables.has_due_rows().await.map_err(self.relay.source.error("query"))?)
+        Ok(!in_time(self.relay.tables.has_due_rows()).await.map_err(self.relay.source.error("query"))?)
     }
 
     /// Stops the relay after its current batch. The remaining rows are published by another instance or after
@@ -219,10 +244,13 @@ impl Outbox {
         if let Some(task) = task {
             _ = task.await;
         }
+        self.watchers.lock().abort_all();
         if let Some(broker) = &self.relay.broker {
             broker.release().await;
         }
-        self.relay.tables.pool.close().await;
-        self.relay.writers.close().await;
+        for pool in [&self.relay.tables.pool, &self.relay.writers] {
+            // A dead connection may never return to its pool.
+            _ = timeout(PING_TIMEOUT, pool.close()).await;
+        }
     }
 }

@@ -4,10 +4,10 @@
 
 use corriere_core::provider::ProviderError;
 use corriere_core::{ConnectionFactory, Delivery, Message};
-use sqlx::Transaction;
 
 use super::driver::Driver;
 use super::entry::Entry;
+use super::handler_transaction::HandlerTransaction;
 
 #[derive(Debug)]
 pub(crate) enum Queues {}
@@ -39,7 +39,7 @@ impl Queues {
 
     pub(super) async fn commit<DB: Driver>(
         &self,
-        _: Transaction<'static, DB>,
+        _: HandlerTransaction<DB>,
         _: &[Delivery],
     ) -> sqlx::Result<bool> {
         match *self {}

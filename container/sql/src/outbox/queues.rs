@@ -5,10 +5,11 @@ use std::any::Any;
 use corriere_core::provider::ProviderError;
 use corriere_core::{ConnectionFactory, Delivery, Message};
 use corriere_postgres::{Connection, Placement, QueueError};
-use sqlx::{AnyConnection, PgConnection, Transaction};
+use sqlx::{AnyConnection, PgConnection};
 
 use super::driver::Driver;
 use super::entry::Entry;
+use super::handler_transaction::HandlerTransaction;
 
 #[derive(Debug)]
 pub(crate) struct Queues(corriere_postgres::Queues);
@@ -59,7 +60,7 @@ impl Queues {
     /// See [`Route::commit`](super::Route::commit).
     pub(super) async fn commit<DB: Driver>(
         &self,
-        mut transaction: Transaction<'static, DB>,
+        mut transaction: HandlerTransaction<DB>,
         deliveries: &[Delivery],
     ) -> sqlx::Result<bool> {
         let connection = postgres(&mut *transaction)?;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::broker_record::{BrokerRecord, RENEWAL_INTERVAL};
-use super::failover::Failover;
+use super::failover::{Failover, RESPONSE_TIMEOUT};
 use super::publish::publish;
 use super::route::Route;
 use super::send_target::SendTarget;
@@ -26,8 +26,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// other destinations.
 const REJECTIONS_TO_SUSPEND: usize = 10;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
-/// The time after which a database or a broker that does not respond is considered unavailable.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The settings of an [`Outbox`](crate::Outbox). An application reads them from `[data_sources.NAME]`.
 #[derive(Clone, Debug)]
@@ -81,7 +79,7 @@ impl Relay {
 
     /// Fails if the database cannot be written.
     pub(super) async fn probe(&self) -> sqlx::Result<()> {
-        let result = self.tables.probe().await;
+        let result = self.failover.repeating(|| self.tables.probe()).await;
         self.failover.observe(&result);
         result
     }
@@ -129,9 +127,10 @@ impl Relay {
         };
         let Some(session) = session? else { return Ok(false) };
         state.suspended.retain(|(_, since)| since.elapsed() < self.options.lease);
-        let skipped = state.suspended.iter().map(|(destination, _)| destination.clone()).collect();
+        let skipped: Vec<_> = state.suspended.iter().map(|(destination, _)| destination.clone()).collect();
         let broker = self.broker.as_ref().map(BrokerRecord::expected);
-        let Some(rows) = self.tables.claim(self.options.lease, broker, skipped).await? else {
+        let claim = || self.tables.claim(self.options.lease, broker.clone(), skipped.clone());
+        let Some(rows) = self.failover.repeating(claim).await? else {
             return Ok(false);
         };
         let has_rows = !rows.is_empty();
@@ -143,7 +142,7 @@ impl Relay {
             // Closing the connection discards any sends that are still waiting in it.
             state.broker = None;
         }
-        self.tables.complete(&result).await?;
+        self.failover.repeating(|| self.tables.complete(&result)).await?;
         let rejecting = result.rejections.into_iter().filter(|(_, count)| *count >= REJECTIONS_TO_SUSPEND);
         state.suspended.extend(rejecting.map(|(destination, _)| (destination, Instant::now())));
         Ok(has_rows)
@@ -153,7 +152,7 @@ impl Relay {
         &self,
         state: &mut PublisherState,
     ) -> Result<Option<Session>, Box<dyn StdError + Send + Sync>> {
-        if !self.tables.has_due_rows().await? {
+        if !self.failover.repeating(|| self.tables.has_due_rows()).await? {
             return Ok(None);
         }
         Ok(Some(self.session(state).await?))
@@ -181,12 +180,11 @@ impl Relay {
         let mut is_failing = false;
         loop {
             sleep(if broker.is_embedded() { RENEWAL_INTERVAL } else { MAINTENANCE_INTERVAL }).await;
-            let round = async {
+            let round = || async {
                 self.probe().await?;
                 broker.refresh().await
             };
-            let result = timeout(RESPONSE_TIMEOUT, round).await;
-            let result = result.unwrap_or_else(|elapsed| Err(sqlx::Error::Io(elapsed.into())));
+            let result = self.failover.repeating(round).await;
             match (&result, std::mem::replace(&mut is_failing, result.is_err())) {
                 (Err(error), false) => {
                     tracing::warn!(database = %self.source, %error, "cannot write to the database");
@@ -203,12 +201,12 @@ impl Relay {
     /// that it continues while the broker is unavailable.
     async fn maintain(&self) {
         loop {
-            let round = async {
+            let round = || async {
                 let status = self.tables.status().await?;
                 *self.last_status.lock() = status;
                 self.tables.delete_expired_keys(self.options.inbox_retention).await
             };
-            if let Ok(Err(error)) = timeout(RESPONSE_TIMEOUT, round).await {
+            if let Err(error) = self.failover.repeating(round).await {
                 tracing::warn!(database = %self.source, %error, "cannot measure the outbox lag or delete expired inbox keys");
             }
             sleep(MAINTENANCE_INTERVAL).await;

@@ -5,10 +5,11 @@ use std::sync::{Arc, Weak};
 use corriere_core::{ConnectionFactory, Delivery, Destination, Message, Value};
 use corriere_database::{Dialect, Namespace};
 use parking_lot::Mutex;
-use sqlx::Transaction;
 use tokio_util::sync::CancellationToken;
 
 use super::driver::Driver;
+use super::failover::in_time;
+use super::handler_transaction::HandlerTransaction;
 use super::holds::Holds;
 use super::keys;
 use super::queues::Queues;
@@ -89,7 +90,7 @@ impl Route {
         if let Some(queues) = self.queues_for(message)
             && !follows_outbox_row::<DB>(connection, &self.namespace, message, sender).await?
         {
-            return queues.send::<DB>(connection, message).await;
+            return in_time(queues.send::<DB>(connection, message)).await;
         }
         NewRow::of(message, sender).insert::<DB>(connection, &self.namespace).await
     }
@@ -98,11 +99,11 @@ impl Route {
     /// Returns `false`, and rolls back, if another consumer may have taken them over.
     pub(crate) async fn commit<DB: Driver>(
         &self,
-        transaction: Transaction<'static, DB>,
+        transaction: HandlerTransaction<DB>,
         deliveries: &[Delivery],
     ) -> sqlx::Result<bool> {
         match &self.queues {
-            Some(queues) => queues.commit(transaction, deliveries).await,
+            Some(queues) => in_time(queues.commit(transaction, deliveries)).await,
             None => transaction.commit().await.map(|()| true),
         }
     }

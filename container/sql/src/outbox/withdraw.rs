@@ -10,6 +10,7 @@ use corriere_core::{
 use corriere_database::Dialect;
 use corriere_templates::outboxes::{self, Listing, RunningOutbox, Withdrawal};
 
+use super::failover::in_time;
 use super::keys;
 use super::relay::Relay;
 use super::row::WITHDRAWAL;
@@ -29,7 +30,9 @@ impl RunningOutbox for Relay {
     fn list<'a>(&'a self, destination: &'a Destination) -> Listing<'a> {
         Box::pin(async move {
             let mut list = Vec::new();
-            for (due, encoded) in self.tables.delayed(&keys::bounded(destination.to_string())).await? {
+            for (due, encoded) in
+                in_time(self.tables.delayed(&keys::bounded(destination.to_string()))).await?
+            {
                 let message = encoded.decode().ok_or("the `headers` column is corrupt")?;
                 list.push((Timestamp(due.unsigned_abs()), message));
             }
@@ -59,7 +62,7 @@ impl Relay {
         let (key, name) = (keys::bounded(id.to_owned()), keys::bounded(destination.to_string()));
         let mut is_deleted = false;
         // Usually the row is gone. Reading first then takes no lock, which the caller's own transaction might hold.
-        for (row, message) in self.tables.find(&key, &name).await? {
+        for (row, message) in in_time(self.tables.find(&key, &name)).await? {
             if message.decode().is_some_and(|it| matches!(Schedule::of(&it), Ok(Some(_)))) {
                 if let Some(session) = self.session_with_write_lock() {
                     let mut withdrawal = Message::new(Body::Empty);
@@ -69,12 +72,12 @@ impl Relay {
                     session.send(destination, &withdrawal, &SendOptions::default()).await?;
                     return Ok(true);
                 }
-                is_deleted |= self.tables.delete(row).await?;
+                is_deleted |= in_time(self.tables.delete(row)).await?;
             }
         }
         // A relay in any process may have read the row already. It holds the lease until it has published the row.
-        if is_deleted && let Some(lease) = self.tables.current_lease(self.options.lease).await? {
-            while self.tables.current_lease(self.options.lease).await? == Some(lease) {
+        if is_deleted && let Some(lease) = in_time(self.tables.current_lease(self.options.lease)).await? {
+            while in_time(self.tables.current_lease(self.options.lease)).await? == Some(lease) {
                 tokio::time::sleep(LEASE_POLL_INTERVAL).await;
             }
         }

@@ -160,7 +160,7 @@ impl SagaCall {
         let (store, outbox) = (invocation.bean::<SagaStore>()?, invocation.bean::<Outbox>()?);
         UnitOfWork::check(invocation, &outbox)?;
         let (step, inbox) =
-            store.begin(saga, route.name, key, invocation.message()).await.map_err(begin_error)?;
+            store.begin(saga, route.name, key, invocation.delivery()).await.map_err(begin_error)?;
         UnitOfWork::new(invocation, outbox).with_inbox(inbox).join(invocation);
         let (context, key) = (context(invocation)?, step.instance.key());
         context.target = Some(SagaTarget {
@@ -280,7 +280,6 @@ impl SagaCall {
         state: Option<S>,
     ) -> Result<(), ListenerError> {
         let listener = listener(invocation)?;
-        self.step.is_shared = !UnitOfWork::of(invocation).is_some_and(UnitOfWork::drop_inbox);
         if let Some(state) = state {
             write_state(&mut self.step.instance, &state)?;
         }

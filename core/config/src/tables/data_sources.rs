@@ -26,8 +26,8 @@ pub struct DataSourceConfig {
     #[key(expects = "a database URL such as \"postgres://user:password@host/shop\"")]
     #[key(equivalent = "`spring.datasource.url`")]
     pub url: Setting<Password>,
-    /// The size of the pool. Each running handler with an `Inbox` argument uses one connection. The outbox relay
-    /// opens two additional connections, and up to four more for jobs and delayed sends.
+    /// The size of the pool. Each running handler with an `Inbox` argument uses one connection, and together they leave
+    /// a fifth of the pool free. Corriere opens three additional connections, and up to four more for jobs and delayed sends.
     #[key(default = 10, min = 1, max = 10_000, equivalent = "`spring.datasource.hikari.maximum-pool-size`")]
     pub max_connections: u32,
     /// How long a caller waits for a connection from the pool.

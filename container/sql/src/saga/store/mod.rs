@@ -45,8 +45,6 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 /// How soon due messages are tried again if another transaction had their rows.
 const LOCKED_INTERVAL: Duration = Duration::from_millis(100);
-/// The time after which a database that does not respond is considered unavailable.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The saga instances in one database. Any number of processes can share the database.
 ///
@@ -183,8 +181,7 @@ impl Shared {
     async fn poll(&self) {
         let mut is_failing = false;
         loop {
-            let result = timeout(RESPONSE_TIMEOUT, self.release_due()).await;
-            let result = result.unwrap_or_else(|elapsed| Err(sqlx::Error::Io(elapsed.into())));
+            let result = self.outbox.failover().repeating(|| self.release_due()).await;
             if let Err(error) = &result
                 && !is_failing
             {
@@ -203,7 +200,7 @@ impl Shared {
 
     async fn maintain(&self, retention: Duration) {
         loop {
-            if let Ok(Err(error)) = timeout(RESPONSE_TIMEOUT, self.measure_and_purge(retention)).await {
+            if let Err(error) = self.outbox.failover().repeating(|| self.measure_and_purge(retention)).await {
                 tracing::warn!(database = %self.source, %error, "cannot count failing sagas or delete old ones");
             }
             sleep(MAINTENANCE_INTERVAL).await;

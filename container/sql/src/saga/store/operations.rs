@@ -117,16 +117,19 @@ impl SagaStore {
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn find(&self, saga: &str, key: &str) -> sqlx::Result<Option<Instance>> {
-        let mut connection = self.shared.tables.pool.acquire().await?;
-        Instance::read(
-            &mut connection,
-            &self.shared.tables.namespace,
-            saga,
-            key,
-            self.shared.clock.now(),
-            false,
-        )
-        .await
+        let read = || async {
+            let mut connection = self.shared.tables.pool.acquire().await?;
+            Instance::read(
+                &mut connection,
+                &self.shared.tables.namespace,
+                saga,
+                key,
+                self.shared.clock.now(),
+                false,
+            )
+            .await
+        };
+        self.shared.outbox.failover().repeating(read).await
     }
 
     /// Sends the failed messages of an instance again. Returns `false` if the instance is not failing.

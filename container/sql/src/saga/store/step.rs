@@ -3,15 +3,17 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-use corriere_core::Message;
+use corriere_core::Delivery;
 use futures_util::future::BoxFuture;
-use sqlx::{Any, Transaction};
+use sqlx::Any;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::envelope::{self, deduplication_key};
+use super::tables::BEGIN;
 use super::{Instance, SagaStore, Shared};
-use crate::inbox::{Inbox, InboxError, InboxTransaction, Work, commit, insert_key, verify_open};
-use crate::outbox::{Driver, keys};
+use crate::inbox::{Inbox, InboxError, InboxTransaction, KeyLock, Work, commit};
+use crate::outbox::failover::in_time;
+use crate::outbox::{HandlerTransaction, keys};
 
 /// The lock of each instance that a step of this process uses or waits for, by saga and key.
 pub(super) type Turns = HashMap<(String, String), Weak<Mutex<()>>>;
@@ -20,21 +22,18 @@ pub(super) type Turns = HashMap<(String, String), Weak<Mutex<()>>>;
 /// the instance, and dropping it rolls back.
 #[derive(Debug)]
 pub struct Step {
-    transaction: Arc<Mutex<Transaction<'static, Any>>>,
+    transaction: Arc<Mutex<HandlerTransaction<Any>>>,
     turn: OwnedMutexGuard<()>,
     store: Arc<Shared>,
-    listener: String,
-    inbox_key: String,
+    lock: KeyLock,
     /// The locked instance.
     pub(crate) instance: Instance,
-    /// Whether the application has used the transaction, and may have ignored an error that aborted it.
-    pub(crate) is_shared: bool,
     /// Whether the message can return with the same key, and must not be skipped as a duplicate then.
     pub(crate) can_return: bool,
 }
 
 impl SagaStore {
-    /// Begins the transaction in which `method` processes `message`, and waits for the lock on the instance `key`.
+    /// Begins the transaction in which `method` processes `delivery`, and waits for the lock on the instance `key`.
     /// Drop the returned `Inbox` before the commit.
     ///
     /// # Errors
@@ -44,29 +43,25 @@ impl SagaStore {
         saga: &str,
         method: &str,
         key: &str,
-        message: &Message,
+        delivery: &Delivery,
     ) -> Result<(Step, Inbox), InboxError> {
+        let (message, Shared { outbox, tables, .. }) = (delivery.message(), &*self.shared);
         let message_key = deduplication_key(message).ok_or(InboxError::MissingKey)?;
-        let (listener, inbox_key) = inbox_row(saga, method, &message_key);
+        let lock = KeyLock::new(
+            outbox,
+            keys::bounded(format!("saga {saga} {method}")),
+            vec![keys::bounded(message_key)],
+        );
         let turn = self.wait_for_turn(saga, key).await;
-        let mut transaction = self.shared.tables.begin().await?;
-        let namespace = &self.shared.tables.namespace;
-        insert_key::<Any>(&mut transaction, namespace, &listener, &inbox_key).await?;
+        let mut transaction = lock.begin(outbox, &tables.pool, BEGIN, std::slice::from_ref(delivery)).await?;
         let mut instance =
-            Instance::lock(&mut transaction, namespace, saga, key, self.shared.clock.now()).await?;
+            in_time(Instance::lock(&mut transaction, &tables.namespace, saga, key, self.shared.clock.now()))
+                .await?;
         instance.forget_failed(method, message);
         let transaction = Arc::new(Mutex::new(transaction));
         let inbox = Inbox(Arc::clone(&transaction).lock_owned().await);
-        let step = Step {
-            transaction,
-            turn,
-            store: Arc::clone(&self.shared),
-            listener,
-            inbox_key,
-            instance,
-            is_shared: false,
-            can_return: false,
-        };
+        let step =
+            Step { transaction, turn, store: Arc::clone(&self.shared), lock, instance, can_return: false };
         Ok((step, inbox))
     }
 
@@ -86,28 +81,14 @@ impl SagaStore {
     }
 }
 
-/// Returns the primary key of the inbox row that records that `method` has processed a message.
-fn inbox_row(saga: &str, method: &str, message_key: &str) -> (String, String) {
-    (keys::bounded(format!("saga {saga} {method}")), keys::bounded(message_key.to_owned()))
-}
-
 impl InboxTransaction for Step {
     fn commit(self: Box<Self>, work: Work<'_>) -> BoxFuture<'_, Result<(), InboxError>> {
-        let Self { transaction, turn, store, listener, inbox_key, instance, is_shared, can_return } = *self;
+        let Self { transaction, turn, store, lock, instance, can_return } = *self;
         Box::pin(async move {
             let mut transaction = Arc::into_inner(transaction).ok_or(InboxError::StillInUse)?.into_inner();
-            if is_shared {
-                verify_open::<Any>(&mut transaction, &store.tables.namespace, &listener, &inbox_key).await?;
-            }
+            lock.record::<Any>(&mut transaction).await?;
             if can_return {
-                let delete = "DELETE FROM corriere_inbox WHERE listener = ? AND message_key = ?";
-                Any::execute(
-                    &mut transaction,
-                    store.tables.namespace.sql(delete),
-                    &[&listener, &inbox_key],
-                    None,
-                )
-                .await?;
+                lock.forget::<Any>(&mut transaction).await?;
             }
             let route = store.outbox.route();
             for message in work.sends {
@@ -115,7 +96,7 @@ impl InboxTransaction for Step {
                 envelope::strip(&mut message);
                 route.send::<Any>(&mut transaction, message, Some(&instance.sender())).await?;
             }
-            let saved = instance.save(&mut transaction, route).await?;
+            let saved = in_time(instance.save(&mut transaction, route)).await?;
             commit(route, transaction, work.deliveries).await?;
             drop(turn);
             store.announce(saved);

@@ -7,7 +7,7 @@ use corriere_database::{Dialect, Namespace, Schema, column};
 use sqlx::{Any, AnyConnection, AnyPool, Row, Transaction};
 
 use super::record::{Record, Status};
-use crate::outbox::begin::begin;
+use crate::outbox::begin::{BeginStatement, begin};
 use crate::outbox::keys::{blob, text};
 use crate::outbox::row::stored;
 use crate::outbox::{Driver, Route};
@@ -63,18 +63,19 @@ pub(super) struct Tables {
     pub(super) namespace: Namespace,
 }
 
+/// Begins a transaction in which a locked row shows its latest version. At MySQL's default isolation level,
+/// locking a missing row would also lock the gap around it, and two starts would deadlock.
+pub(super) const BEGIN: BeginStatement = |dialect| {
+    Some(match dialect {
+        Dialect::Postgres => "BEGIN ISOLATION LEVEL READ COMMITTED",
+        Dialect::MySql => "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; BEGIN",
+        Dialect::Sqlite => "BEGIN IMMEDIATE",
+    })
+};
+
 impl Tables {
-    /// Begins a transaction in which a locked row shows its latest version. At MySQL's default isolation level,
-    /// locking a missing row would also lock the gap around it, and two starts would deadlock.
     pub(super) async fn begin(&self) -> sqlx::Result<Transaction<'static, Any>> {
-        let statement = |dialect| {
-            Some(match dialect {
-                Dialect::Postgres => "BEGIN ISOLATION LEVEL READ COMMITTED",
-                Dialect::MySql => "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; BEGIN",
-                Dialect::Sqlite => "BEGIN IMMEDIATE",
-            })
-        };
-        begin(&self.pool, statement).await
+        begin(&self.pool, BEGIN).await
     }
 
     /// Sends a batch of the due messages of `sagas`. If none is due, looks ahead as far as `horizon`.

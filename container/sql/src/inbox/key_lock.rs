@@ -1,0 +1,222 @@
+//! Begins a handler's transaction, and keeps the duplicates of its messages out until it ends.
+//!
+//! On MySQL and SQLite, inserting a key does that. On PostgreSQL, a transaction that has written keeps the whole database
+//! from removing dead rows, which slows every queue down. There, an advisory lock stands in for the key until the commit.
+//! The table's primary key still has the last word.
+
+use std::collections::VecDeque;
+use std::fmt::Write;
+use std::time::{Duration, Instant};
+
+use corriere_core::{ConnectionId, Delivery};
+use corriere_database::{Dialect, Namespace};
+use corriere_templates::requests;
+use parking_lot::Mutex;
+use sha2::{Digest, Sha256};
+use sqlx::Pool;
+
+use super::InboxError;
+use crate::outbox::begin::BeginStatement;
+use crate::outbox::{Driver, HandlerTransaction, Outbox};
+
+/// How many keys of a batch are locked. The server's lock table has room for 64 locks per connection.
+const MAX_LOCKS: usize = 50;
+const MIN_PAUSE: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// How long a redelivered message waits for its key before it takes the holder for its former consumer.
+const PATIENCE: Duration = Duration::from_secs(5);
+const REMEMBERED_EVICTIONS: usize = 1_000;
+
+/// The latest locks whose holders this process has ended. The holder can also be a live duplicate, which will return the
+/// favour, so each eviction makes the next one wait longer until one of the two can finish.
+static EVICTIONS: Mutex<VecDeque<i64>> = Mutex::new(VecDeque::new());
+
+/// The inbox keys of one handler call.
+#[derive(Debug)]
+pub(crate) struct KeyLock {
+    namespace: Namespace,
+    listener: String,
+    /// Sorted, because a common lock order prevents deadlocks between overlapping batches.
+    keys: Vec<String>,
+    /// The value of a setting on PostgreSQL, from the lock on. A rollback undoes it.
+    token: ConnectionId,
+}
+
+enum Attempt<DB: Driver> {
+    Locked(HandlerTransaction<DB>),
+    Busy(HandlerTransaction<DB>),
+    Refused(InboxError),
+}
+
+impl KeyLock {
+    pub(crate) fn new(outbox: &Outbox, listener: String, mut keys: Vec<String>) -> Self {
+        keys.sort_unstable();
+        Self { namespace: outbox.route().namespace.clone(), listener, keys, token: ConnectionId::unique() }
+    }
+
+    /// Begins the transaction for `deliveries`, as soon as no other has one of the keys. Cancel safe.
+    pub(crate) async fn begin<DB: Driver>(
+        &self,
+        outbox: &Outbox,
+        pool: &Pool<DB>,
+        statement: BeginStatement,
+        deliveries: &[Delivery],
+    ) -> Result<HandlerTransaction<DB>, InboxError> {
+        if self.keys.windows(2).any(|pair| pair[0] == pair[1]) {
+            return Err(InboxError::Duplicate);
+        }
+        let is_redelivered = deliveries.iter().any(|delivery| delivery.headers().redelivered());
+        let mut busy_since = None;
+        loop {
+            let attempt = || self.try_begin(outbox, pool, statement, deliveries);
+            let mut transaction = match outbox.failover().repeating(attempt).await? {
+                Attempt::Locked(transaction) => return Ok(transaction),
+                Attempt::Busy(transaction) => transaction,
+                Attempt::Refused(error) => return Err(error),
+            };
+            let waited = busy_since.get_or_insert_with(Instant::now).elapsed();
+            if is_redelivered && waited >= self.patience() {
+                self.evict_holders::<DB>(&mut transaction).await?;
+                busy_since = None;
+            }
+            // Waiting in the database would take a connection for as long as the other handler runs.
+            drop(transaction);
+            tokio::time::sleep(waited.clamp(MIN_PAUSE, MAX_PAUSE)).await;
+        }
+    }
+
+    async fn try_begin<DB: Driver>(
+        &self,
+        outbox: &Outbox,
+        pool: &Pool<DB>,
+        statement: BeginStatement,
+        deliveries: &[Delivery],
+    ) -> sqlx::Result<Attempt<DB>> {
+        // A request may use the reserve, because its callers may be the handlers that hold all the rest.
+        let is_request = deliveries.iter().any(|delivery| requests::is_request(delivery.message()));
+        let permit = if is_request { None } else { Some(outbox.handler_shares.acquire(pool).await?) };
+        let mut transaction = HandlerTransaction::begin(pool, statement, permit).await?;
+        if outbox.dialect() == Dialect::Postgres {
+            return self.try_lock(transaction).await;
+        }
+        let insert = "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";
+        for key in &self.keys {
+            if let Err(error) =
+                DB::execute(&mut transaction, self.namespace.sql(insert), &[&self.listener, key], None).await
+            {
+                return Ok(Attempt::Refused(insert_error(error)));
+            }
+        }
+        Ok(Attempt::Locked(transaction))
+    }
+
+    async fn try_lock<DB: Driver>(
+        &self,
+        mut transaction: HandlerTransaction<DB>,
+    ) -> sqlx::Result<Attempt<DB>> {
+        let locks: Vec<_> = self.locks().map(|lock| format!("pg_try_advisory_xact_lock({lock})")).collect();
+        let keys: Vec<_> = self.keys.iter().map(|key| literal(key)).collect();
+        let (locks, keys) = (locks.join(" AND "), keys.join(", "));
+        let (listener, token) = (literal(&self.listener), literal(self.token.as_str()));
+        // The first statement fails on a standby, before the handler has run in vain. The last one needs a snapshot from
+        // after the lock. If it were prepared, it could keep the sequential scan that was planned for an empty table.
+        let script = format!(
+            "DELETE FROM corriere_inbox WHERE false; \
+             SELECT set_config('corriere.inbox', {token}, false) WHERE {locks}; \
+             SELECT 1 FROM corriere_inbox WHERE listener = {listener} AND message_key IN ({keys}) \
+             AND current_setting('corriere.inbox', true) = {token}"
+        );
+        Ok(match DB::execute_script(&mut transaction, self.namespace.sql(&script)).await? {
+            0 => Attempt::Busy(transaction),
+            1 => Attempt::Locked(transaction),
+            _ => Attempt::Refused(InboxError::Duplicate),
+        })
+    }
+
+    /// Makes the keys part of the commit. Fails if the transaction has been rolled back, in which case `COMMIT` would still
+    /// report success. It does not fail if the handler has committed by itself.
+    pub(crate) async fn record<DB: Driver>(&self, connection: &mut DB::Connection) -> Result<(), InboxError> {
+        let rows = if DB::dialect(connection) == Dialect::Postgres {
+            let insert = "INSERT INTO corriere_inbox (processed_at, listener, message_key) \
+                SELECT {now}, ?, json_array_elements_text(?::json) WHERE current_setting('corriere.inbox', true) = ?";
+            let keys = serde_json::json!(self.keys).to_string();
+            let texts: [&str; 3] = [&self.listener, &keys, self.token.as_str()];
+            DB::execute(connection, self.namespace.sql(insert), &texts, None).await.map_err(insert_error)?
+        } else {
+            let verify = "UPDATE corriere_inbox SET processed_at = processed_at WHERE listener = ? AND message_key = ?";
+            DB::execute(connection, self.namespace.sql(verify), &[&self.listener, &self.keys[0]], None)
+                .await?
+        };
+        if rows == 0 { Err(InboxError::RolledBack) } else { Ok(()) }
+    }
+
+    /// Takes the keys out of the commit again, so that their messages can return.
+    pub(crate) async fn forget<DB: Driver>(&self, connection: &mut DB::Connection) -> sqlx::Result<()> {
+        let delete = "DELETE FROM corriere_inbox WHERE listener = ? AND message_key = ?";
+        for key in &self.keys {
+            DB::execute(connection, self.namespace.sql(delete), &[&self.listener, key], None).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the idle transactions that hold the locks. The server may not notice a vanished client for hours.
+    async fn evict_holders<DB: Driver>(&self, connection: &mut DB::Connection) -> sqlx::Result<()> {
+        let terminate = format!(
+            "SELECT pg_terminate_backend(pid)::text FROM pg_stat_activity \
+             WHERE datname = current_database() AND state LIKE 'idle in transaction%' AND pid IN (\
+                 SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 1 \
+                 AND ((classid::bigint << 32) | objid::bigint) IN ({}))",
+            self.locks().collect::<Vec<_>>().join(", ")
+        );
+        if DB::execute_script(connection, self.namespace.sql(&terminate)).await? > 0 {
+            tracing::warn!(
+                listener = self.listener,
+                "ended the transaction of a redelivered message's former consumer"
+            );
+            let mut evictions = EVICTIONS.lock();
+            evictions.push_front(self.hash(&self.keys[0]));
+            evictions.truncate(REMEMBERED_EVICTIONS);
+        }
+        Ok(())
+    }
+
+    fn patience(&self) -> Duration {
+        let own = self.hash(&self.keys[0]);
+        let evictions = EVICTIONS.lock().iter().filter(|lock| **lock == own).count();
+        PATIENCE * 4_u32.saturating_pow(evictions as u32)
+    }
+
+    /// Returns the id of each advisory lock.
+    fn locks(&self) -> impl Iterator<Item = String> {
+        let keys = self.keys.iter().take(MAX_LOCKS);
+        keys.map(|key| self.hash(key).to_string())
+    }
+
+    /// Instances of different releases must agree on this value.
+    fn hash(&self, key: &str) -> i64 {
+        let schema = self.namespace.schema().unwrap_or_default();
+        let digest = Sha256::digest(format!("{schema}\0{}\0{key}", self.listener));
+        i64::from_be_bytes(std::array::from_fn(|index| digest[index])) & i64::MAX
+    }
+}
+
+fn insert_error(error: sqlx::Error) -> InboxError {
+    match error {
+        sqlx::Error::Database(error) if error.is_unique_violation() => InboxError::Duplicate,
+        error => error.into(),
+    }
+}
+
+/// Quotes untrusted `text` for PostgreSQL. No punctuation remains, so neither does a quote or a token of a portable statement.
+fn literal(text: &str) -> String {
+    let mut literal = "E'".to_owned();
+    for character in text.chars() {
+        if character.is_ascii() && !character.is_ascii_alphanumeric() {
+            // Writing to a string cannot fail.
+            _ = write!(literal, "\\x{:02x}", u32::from(character));
+        } else {
+            literal.push(character);
+        }
+    }
+    literal + "'"
+}

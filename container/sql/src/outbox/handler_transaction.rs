@@ -1,0 +1,110 @@
+//! The transaction of a handler, and the share of a pool that such transactions may take.
+
+use std::any::TypeId;
+use std::collections::HashMap;
+use std::fmt;
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sqlx::pool::PoolConnection;
+use sqlx::{Pool, SqlStr};
+use sqlx_core::transaction::TransactionManager;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+use super::begin::BeginStatement;
+use super::driver::Driver;
+use super::failover::{PING_TIMEOUT, in_time};
+
+/// Handlers leave one in this many connections to the rest of the application.
+const RESERVE_DIVISOR: u32 = 5;
+
+/// The connections that handlers may hold, for the pool of each driver.
+#[derive(Debug, Default)]
+pub(crate) struct HandlerShares(Mutex<HashMap<TypeId, Arc<Semaphore>>>);
+
+impl HandlerShares {
+    /// Waits for a place in the share, for as long as `pool` would for a connection.
+    pub(crate) async fn acquire<DB: Driver>(&self, pool: &Pool<DB>) -> sqlx::Result<OwnedSemaphorePermit> {
+        let size = pool.options().get_max_connections();
+        let new = || Arc::new(Semaphore::new((size - size.div_ceil(RESERVE_DIVISOR)).max(1) as usize));
+        let share = Arc::clone(self.0.lock().entry(TypeId::of::<DB>()).or_insert_with(new));
+        match timeout(pool.options().get_acquire_timeout(), share.acquire_owned()).await {
+            Ok(Ok(permit)) => Ok(permit),
+            Ok(Err(_)) | Err(_) => Err(sqlx::Error::PoolTimedOut),
+        }
+    }
+}
+
+/// Like [`sqlx::Transaction`], but dropping it frees its place in the pool even if the connection is dead. The hooks that
+/// otherwise see to that are missing from a pool that the application has built.
+pub(crate) struct HandlerTransaction<DB: Driver> {
+    connection: PoolConnection<DB>,
+    stage: Stage,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+#[derive(Debug)]
+enum Stage {
+    Beginning,
+    Open,
+    Committed,
+}
+
+impl<DB: Driver> HandlerTransaction<DB> {
+    /// Begins a transaction, which holds `permit` until its connection is free again. Cancel safe.
+    pub(crate) async fn begin(
+        pool: &Pool<DB>,
+        statement: BeginStatement,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> sqlx::Result<Self> {
+        let mut this = Self { connection: pool.acquire().await?, stage: Stage::Beginning, permit };
+        let statement = statement(DB::dialect(&this.connection)).map(SqlStr::from_static);
+        DB::TransactionManager::begin(&mut *this.connection, statement).await?;
+        this.stage = Stage::Open;
+        Ok(this)
+    }
+
+    pub(crate) async fn commit(mut self) -> sqlx::Result<()> {
+        in_time(DB::TransactionManager::commit(&mut *self.connection)).await?;
+        self.stage = Stage::Committed;
+        Ok(())
+    }
+}
+
+impl<DB: Driver> Drop for HandlerTransaction<DB> {
+    fn drop(&mut self) {
+        match self.stage {
+            // The driver does not know whether the server has begun the transaction.
+            Stage::Beginning => return self.connection.close_on_drop(),
+            Stage::Open => DB::TransactionManager::start_rollback(&mut *self.connection),
+            Stage::Committed => {}
+        }
+        let (returned, permit) = (self.connection.return_to_pool(), self.permit.take());
+        tokio::spawn(async move {
+            _ = timeout(PING_TIMEOUT, returned).await;
+            drop(permit);
+        });
+    }
+}
+
+impl<DB: Driver> Deref for HandlerTransaction<DB> {
+    type Target = DB::Connection;
+
+    fn deref(&self) -> &Self::Target {
+        &self.connection
+    }
+}
+
+impl<DB: Driver> DerefMut for HandlerTransaction<DB> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.connection
+    }
+}
+
+impl<DB: Driver> fmt::Debug for HandlerTransaction<DB> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HandlerTransaction").field("stage", &self.stage).finish_non_exhaustive()
+    }
+}
