@@ -96,6 +96,9 @@ impl KeyLock {
         let is_request = deliveries.iter().any(|delivery| requests::is_request(delivery.message()));
         let permit = if is_request { None } else { Some(outbox.handler_shares.acquire(pool).await?) };
         let mut transaction = HandlerTransaction::begin(pool, statement, permit).await?;
+        if !outbox.route().enlist::<DB>(&mut transaction, deliveries).await? {
+            return Ok(Attempt::Refused(InboxError::LeaseLost));
+        }
         if outbox.dialect() == Dialect::Postgres {
             return self.try_lock(transaction).await;
         }

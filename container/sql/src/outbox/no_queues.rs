@@ -37,6 +37,14 @@ impl Queues {
         match *self {}
     }
 
+    pub(super) async fn enlist<DB: Driver>(
+        &self,
+        _: &mut DB::Connection,
+        _: &[Delivery],
+    ) -> sqlx::Result<bool> {
+        match *self {}
+    }
+
     pub(super) async fn commit<DB: Driver>(
         &self,
         _: HandlerTransaction<DB>,

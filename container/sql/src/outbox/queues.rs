@@ -57,6 +57,20 @@ impl Queues {
         self.0.send(connection, message).await.map_err(into_sql_error)
     }
 
+    /// See [`Route::enlist`](super::Route::enlist).
+    pub(super) async fn enlist<DB: Driver>(
+        &self,
+        connection: &mut DB::Connection,
+        deliveries: &[Delivery],
+    ) -> sqlx::Result<bool> {
+        let connection = postgres(connection)?;
+        match self.0.enlist(connection, deliveries).await {
+            Ok(()) => Ok(true),
+            Err(QueueError::LeaseLost) => Ok(false),
+            Err(error) => Err(into_sql_error(error)),
+        }
+    }
+
     /// See [`Route::commit`](super::Route::commit).
     pub(super) async fn commit<DB: Driver>(
         &self,

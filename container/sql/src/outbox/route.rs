@@ -95,6 +95,19 @@ impl Route {
         NewRow::of(message, sender).insert::<DB>(connection, &self.namespace).await
     }
 
+    /// Ties a new transaction to the lease on `deliveries`, if the queues are in this database, so that a takeover ends it.
+    /// Returns `false` if the lease has already ended.
+    pub(crate) async fn enlist<DB: Driver>(
+        &self,
+        connection: &mut DB::Connection,
+        deliveries: &[Delivery],
+    ) -> sqlx::Result<bool> {
+        match &self.queues {
+            Some(queues) => queues.enlist::<DB>(connection, deliveries).await,
+            None => Ok(true),
+        }
+    }
+
     /// Commits the transaction that has processed `deliveries`, and with it their removal from queues in this database.
     /// Returns `false`, and rolls back, if another consumer may have taken them over.
     pub(crate) async fn commit<DB: Driver>(
