@@ -6,8 +6,11 @@ use corriere_database::Dialect;
 
 use super::tables::Tables;
 
-const ARGUMENTS: [(&str, Capability); 2] =
-    [("group_id", Capability::MessageGroups), ("replace_key", Capability::ReplaceKeys)];
+const ARGUMENTS: [(&str, Capability); 3] = [
+    ("group_id", Capability::MessageGroups),
+    ("duplicate_id", Capability::DuplicateIds),
+    ("replace_key", Capability::ReplaceKeys),
+];
 
 #[derive(Debug)]
 pub(super) struct SendTarget {
