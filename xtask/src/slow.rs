@@ -29,6 +29,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "service_with_sixty_steps_passes_with_faults",
     "test_that_a_fault_makes_hang_is_reported",
     // A minute of faults in PostgreSQL.
+    "inbox_jobs_that_fill_a_pooler_for_a_whole_lease_run_once",
     "jobs_of_25_seconds_run_once_while_a_session_is_terminated_every_two_seconds",
     // Comparisons with ActiveMQ.
     "activemq_5_client_passes_its_part_of_the_suite_against_both_brokers",

@@ -4,7 +4,7 @@ use std::fmt;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
@@ -15,6 +15,7 @@ use sqlx::{AnyConnection, ConnectOptions, Database, Executor, Pool};
 use crate::dialect::Dialect;
 use crate::error::SqlError;
 use crate::namespace::Namespace;
+use crate::rotation::Rotation;
 use crate::url_options::adapt;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,6 +34,7 @@ pub struct DataSource {
     namespace: Namespace,
     /// How the options differ from those of the given URL.
     changes: String,
+    rotation: Arc<OnceLock<Weak<Rotation>>>,
 }
 
 impl DataSource {
@@ -73,7 +75,13 @@ impl DataSource {
         sqlx::any::install_default_drivers();
         // The statements of the message store are too long to log.
         let options = options.disable_statement_logging();
-        Ok(Self { options, dialect, namespace: Namespace::of_connection(dialect), changes })
+        Ok(Self {
+            options,
+            dialect,
+            namespace: Namespace::of_connection(dialect),
+            changes,
+            rotation: Arc::default(),
+        })
     }
 
     /// Like [`Self::from_url`], for an application's database. On PostgreSQL, our tables then have a schema of their own,
@@ -118,6 +126,20 @@ impl DataSource {
         }
     }
 
+    /// Returns the means to change the login of the connections and pools that are opened from now on, also by clones.
+    /// Call it only once.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn begin_rotation(&self) -> Arc<Rotation> {
+        let rotation = Arc::new(Rotation::new(self.options.clone()));
+        self.rotation.get_or_init(|| Arc::downgrade(&rotation));
+        rotation
+    }
+
+    fn rotation(&self) -> Option<Arc<Rotation>> {
+        self.rotation.get()?.upgrade()
+    }
+
     /// Returns the kind of database.
     #[must_use]
     pub fn dialect(&self) -> Dialect {
@@ -130,7 +152,8 @@ impl DataSource {
         self.warn_about_options();
         let connect = async {
             if self.dialect != Dialect::Sqlite {
-                return self.options.connect().await;
+                let options = self.rotation().map_or_else(|| self.options.clone(), |it| it.options());
+                return options.connect().await;
             }
             if let Some(directory) = self.sqlite_file().parent() {
                 let mut builder = fs::DirBuilder::new();
@@ -207,7 +230,11 @@ impl DataSource {
                 Box::pin(async move { setup.await.map(drop) })
             });
         }
-        options.connect_lazy(self.options.database_url.as_str()).map_err(self.error("connect to"))
+        let pool = options.connect_lazy(self.driver_url()).map_err(self.error("connect to"))?;
+        if let Some(rotation) = self.rotation() {
+            rotation.add(pool.clone()).map_err(self.error("connect to"))?;
+        }
+        Ok(pool)
     }
 
     /// Returns a function that wraps a driver error in an `SqlError` that names `operation` and this

@@ -6,6 +6,7 @@ mod data_source;
 mod dialect;
 mod error;
 mod namespace;
+mod rotation;
 mod schema;
 mod url_options;
 
@@ -17,5 +18,6 @@ pub use error::{SqlError, pooler_advice};
 pub use namespace::DEFAULT_SCHEMA;
 #[doc(hidden)]
 pub use namespace::Namespace;
+pub use rotation::Rotation;
 #[doc(hidden)]
 pub use schema::{Installed, Schema};

@@ -14,7 +14,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::failure::Failure;
-use crate::settings::Settings;
+use crate::settings::{Settings, for_queues};
 
 /// The number of statements that run at once, besides the renewal of the leases.
 const MAX_CONNECTIONS: usize = 4;
@@ -62,6 +62,8 @@ pub(crate) struct Database {
     pub(crate) settings: Arc<Settings>,
     /// The options of the connection factory, whose user and password replace those of the URL.
     login: ConnectOptions,
+    /// The options of the application's pool, which replace both.
+    replacement: Mutex<Option<PgConnectOptions>>,
     permits: Semaphore,
     /// The unused connections, each with the time of its last use. The most recent one is last.
     idle: Mutex<Vec<(PgConnection, Instant)>>,
@@ -72,7 +74,14 @@ pub(crate) struct Database {
 impl Database {
     pub(crate) fn new(settings: Arc<Settings>, login: ConnectOptions) -> Self {
         let permits = Semaphore::new(MAX_CONNECTIONS);
-        Self { settings, login, permits, idle: Mutex::default(), stale: Notify::new() }
+        Self {
+            settings,
+            login,
+            replacement: Mutex::default(),
+            permits,
+            idle: Mutex::default(),
+            stale: Notify::new(),
+        }
     }
 
     pub(crate) fn is_for(&self, settings: &Arc<Settings>, login: &ConnectOptions) -> bool {
@@ -178,10 +187,18 @@ impl Database {
         })
     }
 
+    pub(crate) fn replace_options(&self, options: PgConnectOptions) {
+        *self.replacement.lock() = Some(for_queues(options));
+    }
+
     /// Returns the options for one connection attempt.
     pub(crate) async fn options(&self) -> Result<PgConnectOptions, Failure> {
-        // A pooler may refuse this parameter, and the queues have no floats.
-        let mut options = self.settings.options.clone().extra_float_digits(None);
+        if self.login.password_source.is_none()
+            && let Some(options) = self.replacement.lock().clone()
+        {
+            return Ok(options);
+        }
+        let mut options = self.settings.options.clone();
         if let Some(user) = &self.login.user {
             options = options.username(user);
         }

@@ -108,6 +108,12 @@ impl Queues {
             && (own.get_database(), user) == (database.get_database(), database.get_username())
     }
 
+    /// Makes the queues open their future connections with `options`, which must lead to the same database, for as long as
+    /// this value exists. A password source of the factory still takes precedence. Must be called in a runtime.
+    pub fn log_in_like(&self, options: &PgConnectOptions) {
+        self.instance().database.replace_options(options.clone());
+    }
+
     /// Returns the name of the schema that has the queues.
     #[must_use]
     pub fn schema(&self) -> &str {

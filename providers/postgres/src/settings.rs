@@ -69,8 +69,7 @@ impl Settings {
                 reason: reason.to_owned(),
             })?;
         }
-        let name = settings.options.get_application_name().unwrap_or("corriere").to_owned();
-        settings.options = settings.options.application_name(&name).disable_statement_logging();
+        settings.options = for_queues(settings.options);
         Ok(settings)
     }
 
@@ -111,6 +110,13 @@ impl fmt::Debug for Settings {
             .field("schema", &self.schema)
             .finish_non_exhaustive()
     }
+}
+
+/// Adapts the application's options to the provider's connections.
+pub(crate) fn for_queues(options: PgConnectOptions) -> PgConnectOptions {
+    let name = options.get_application_name().unwrap_or("corriere").to_owned();
+    // A pooler may refuse `extra_float_digits`, and the queues have no floats.
+    options.application_name(&name).extra_float_digits(None).disable_statement_logging()
 }
 
 #[cfg(test)]

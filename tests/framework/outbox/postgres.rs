@@ -1,11 +1,13 @@
 //! Tests applications whose queues are in their own PostgreSQL database.
 
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Instant;
 
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
 use corriere_tests::client_helpers::{or_timeout, wait_until};
-use corriere_tests::databases::Database;
+use corriere_tests::databases::{Database, PASSWORD};
+use corriere_tests::pgbouncer::PgBouncer;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AnyPool, AssertSqlSafe, Executor, PgPool, Postgres};
 
@@ -347,4 +349,80 @@ async fn each_test_has_a_schema_of_its_own(app: TestApp) {
     let left = "SELECT (SELECT COUNT(*) FROM pg_namespace WHERE nspname LIKE 'corriere_test%'), \
                 (SELECT COUNT(*) FROM corriere_queues.corriere_inbox)";
     assert_eq!(database.execute("corriere", left), "0|0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn rotated_password_comes_from_the_pool_or_from_a_file() {
+    const TOKEN: &str = "db:5432/?Action=connect&Key=a%2Fb+c@d";
+    let (database, file) = (Database::postgres(), tempfile::NamedTempFile::new().unwrap());
+    let rotate = async |shop: Shop, password: &str| {
+        database.execute(
+            "postgres",
+            &format!("SET password_encryption = md5; ALTER USER corriere PASSWORD '{password}'"),
+        );
+        database.execute(
+            "postgres",
+            "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE usename = 'corriere'",
+        );
+        wait_for_readiness(&shop.app, HealthStatus::Up).await;
+        shop.order(1).await.unwrap();
+        assert_eq!(shop.receive("booked").await, 1);
+        shop.stop().await;
+    };
+    let builder = || Application::builder().listeners(booking());
+
+    let pool = PgPool::connect(&database.url()).await.unwrap();
+    let shop = Shop::start(builder().data_source("database", pool.clone())).await;
+    pool.set_connect_options(PgConnectOptions::clone(&pool.connect_options()).password(TOKEN));
+    rotate(shop, TOKEN).await;
+
+    std::fs::write(&file, TOKEN).unwrap();
+    let url = database.url().replace(&format!(":{PASSWORD}"), "");
+    let with_file = builder()
+        .set("data_sources.database.url", url.as_str())
+        .set("connection_factories.default.url", url.as_str())
+        .set("connection_factories.default.password_file", file.path().to_str().unwrap());
+    let shop = Shop::start(with_file).await;
+    std::fs::write(&file, "third").unwrap();
+    rotate(shop, "third").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL, and PgBouncer in CORRIERE_PGBOUNCER"]
+async fn inbox_jobs_that_fill_a_pooler_for_a_whole_lease_run_once() {
+    const JOBS: i64 = 72;
+    static RUNS: AtomicI64 = AtomicI64::new(0);
+    async fn slow_job(id: i64, inbox: Inbox) -> sqlx::Result<i64> {
+        RUNS.fetch_add(1, Ordering::Relaxed);
+        tokio::time::sleep(secs(10)).await;
+        book(id, inbox).await
+    }
+
+    let database = Database::postgres();
+    let Some(pooler) = PgBouncer::start(&database, "ignore_startup_parameters = extra_float_digits") else {
+        return;
+    };
+    let mut shops = Vec::new();
+    for instance in 0..3 {
+        let listener = ListenerDef::new("slow", slow_job)
+            .queue("orders")
+            .set("send_to", "booked")
+            .set("concurrency", "1-8");
+        let url = format!("{}?application_name=instance{instance}", pooler.url());
+        shops.push(Shop::start(with_database_url(&url).add_listener(listener)).await);
+    }
+    for id in 0..JOBS {
+        shops[0].order(id).await.unwrap();
+    }
+    for _ in 0..JOBS {
+        shops[0].receive("booked").await;
+    }
+    assert_eq!(
+        (RUNS.load(Ordering::Relaxed), shops[0].number("SELECT COUNT(*) FROM effects").await),
+        (JOBS, JOBS)
+    );
+    for shop in shops {
+        shop.stop().await;
+    }
 }

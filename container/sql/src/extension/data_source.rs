@@ -139,9 +139,15 @@ fn define_valid(
         Some(_) => vec![PoolType::of::<Any>()],
         None => pools,
     };
+    #[cfg(feature = "postgres")]
+    let queue_factory = factory.clone();
     let (table, target) = (table.clone(), target::describe(plan, source.clone(), factory));
     let is_test = plan.is_test;
     let build = async move {
+        #[cfg(feature = "postgres")]
+        let rotation = super::credentials::follow(&source, own_pool.as_ref(), &queue_factory)
+            .await
+            .map_err(BeanBuildError::Constructor)?;
         if !is_test {
             wait_for_database(&source).await;
         }
@@ -150,6 +156,10 @@ fn define_valid(
         let outbox =
             Outbox::start(source.clone(), target, Arc::clone(&failover), options.clone(), clock.clone());
         let outbox = Bean::new(outbox.await.map_err(BeanBuildError::Constructor)?);
+        #[cfg(feature = "postgres")]
+        if let Some(task) = rotation {
+            outbox.adopt(task);
+        }
         let mut bean =
             BeanInstance::new(outbox.clone()).and_interface::<_, dyn JobStores>(&outbox, Some(|it| it));
         for pool in &pools {

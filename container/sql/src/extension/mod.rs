@@ -1,5 +1,7 @@
 //! Joins the SQL features to an application.
 
+#[cfg(feature = "postgres")]
+mod credentials;
 mod data_source;
 mod defaults;
 pub mod harness;

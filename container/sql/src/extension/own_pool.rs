@@ -20,7 +20,8 @@ const SWEEP_DURATION: Duration = Duration::from_secs(60);
 /// Adds an existing `PgPool` to an [`ApplicationBuilder`]. It is in the prelude.
 pub trait UsePgPool {
     /// Defines the data source `name` in the database of `pool`. `Bean<PgPool>` and `Inbox<Postgres>` then use `pool`.
-    /// Everything else opens its own connections with the pool's connect options, but without its callbacks.
+    /// Everything else opens its own connections with the pool's connect options, but without its callbacks. They
+    /// follow `set_connect_options`, so a password can rotate.
     #[must_use]
     fn data_source(self, name: &str, pool: PgPool) -> Self;
 }
@@ -35,7 +36,7 @@ impl UsePgPool for ApplicationBuilder {
 #[derive(Clone, Debug)]
 pub(super) struct OwnPool {
     name: String,
-    pool: PgPool,
+    pub(super) pool: PgPool,
 }
 
 impl OwnPool {
@@ -74,7 +75,7 @@ async fn sweep(pool: PgPool, failover: Weak<Failover>) {
 }
 
 /// Returns a URL for `options`. The one from the driver lacks the session's options, and misspells certificate paths.
-fn url(options: &PgConnectOptions) -> String {
+pub(super) fn url(options: &PgConnectOptions) -> String {
     let mut url = options.to_url_lossy();
     let pairs: Vec<_> = url.query_pairs().into_owned().collect();
     let mut query = url.query_pairs_mut();

@@ -83,7 +83,7 @@ pub(crate) struct Target {
 pub struct Outbox {
     relay: Arc<Relay>,
     task: Mutex<Option<AbortOnDropHandle<()>>>,
-    /// The tasks that find and replace dead connections.
+    /// The tasks that find and replace dead connections, and renew their login.
     watchers: Mutex<JoinSet<()>>,
     pub(crate) handler_shares: HandlerShares,
 }
@@ -160,6 +160,12 @@ impl Outbox {
     /// Makes the data source's recovery from a failover include `pool`, which the application uses.
     pub(crate) fn watch_pool<DB: Database>(&self, pool: &Pool<DB>) {
         self.watchers.lock().spawn(Arc::clone(self.failover()).restore(pool.clone()));
+    }
+
+    /// Keeps `task` running until the outbox stops.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn adopt(&self, task: AbortOnDropHandle<()>) {
+        self.watchers.lock().spawn(async { _ = task.await });
     }
 
     /// Lets the relay publish. Call this method once the application's subscriptions exist.
