@@ -195,9 +195,6 @@ END $$;
 
 CREATE OR REPLACE FUNCTION corriere.send_to_queues(p_entries corriere.send_entry[], p_bytes bytea)
 RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    -- As in `queue_send`, the transaction needs its id before the messages get theirs.
-    v_transaction xid8 := pg_current_xact_id();
 BEGIN
     PERFORM FROM unnest(p_entries)
     WHERE destination NOT LIKE 'queue:%' OR num_nonnulls(replace_key, duplicate_id, delay_ms) > 0 LIMIT 1;

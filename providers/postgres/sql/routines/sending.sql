@@ -7,8 +7,6 @@ CREATE OR REPLACE FUNCTION corriere.queue_send(
     p_duplicate_id bytea, p_delay_ms bigint, p_job_id text
 ) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    -- `queue_renew` relies on a transaction having its own id before it takes that of a message.
-    v_transaction xid8 := pg_current_xact_id();
     v_is_topic boolean := p_destination LIKE 'topic:%' OR p_destination LIKE 'temp-topic:%';
     v_outcome text := 'stored';
     v_revision bigint;
