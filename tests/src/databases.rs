@@ -55,6 +55,18 @@ impl Database {
         server.initialize(&format!("CREATE USER corriere IDENTIFIED BY '{PASSWORD}'"))
     }
 
+    /// Copies this PostgreSQL server, and starts the copy as its streaming replica.
+    #[must_use]
+    pub fn start_replica(&self) -> Self {
+        let mut replica = Self::new(true);
+        let mut backup = replica.command(postgres_program("pg_basebackup"));
+        backup.args(["-D", "data", "-U", "root", "--write-recovery-conf", "--checkpoint=fast", "--no-sync"]);
+        run(backup.args(["-p", &self.port.to_string(), "-h"]).arg(self.directory.path())).unwrap();
+        replica.port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        replica.start();
+        replica
+    }
+
     fn new(is_postgres: bool) -> Self {
         // Unlike `TMPDIR`, this directory is accessible to every user and short enough for socket paths.
         let directory = tempfile::tempdir_in("/tmp").unwrap();

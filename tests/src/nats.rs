@@ -68,13 +68,6 @@ impl Nats {
         format!("nats://{}", servers.join(","))
     }
 
-    /// Returns whether a server leads a stream or a consumer.
-    #[must_use]
-    pub fn is_leader(&self, node: usize) -> bool {
-        let groups = self.0[node].get("/raftz?acc=$G").unwrap_or_default();
-        groups.contains("\"LEADER\"")
-    }
-
     /// Kills a server with SIGKILL.
     pub fn kill(&mut self, node: usize) {
         self.0[node].kill();

@@ -9,8 +9,4 @@ mod endurance;
 #[cfg(unix)]
 mod order_service;
 #[cfg(unix)]
-mod other_brokers;
-#[cfg(unix)]
-mod postgres;
-#[cfg(unix)]
-mod process;
+mod service_suite;

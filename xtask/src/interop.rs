@@ -91,7 +91,7 @@ const SLOW_PACKAGES: &[(&str, &str)] = &[
 
 /// The variable that names an installation of RabbitMQ 4. If it is set, the tests use that installation instead
 /// of Debian's RabbitMQ 3.
-const RABBITMQ4_VARIABLE: &str = "CORRIERE_RABBITMQ4";
+pub(crate) const RABBITMQ4_VARIABLE: &str = "CORRIERE_RABBITMQ4";
 const RABBITMQ4_PACKAGE: &str = "rabbitmq-server=4.2";
 
 /// The file that pins Kafka and Spring Kafka.
@@ -110,8 +110,8 @@ const APICURIO_VERSION: &str = "2.3.1.Final";
 const COPY_ARTIFACT_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy";
 
 const ARTEMIS_TEST: &str = "artemis_conforms";
-/// The fault tests on three nodes of NATS and Kafka, which only `soak` has time for.
-pub(crate) const OTHER_CLUSTERS_TESTS: &str = "other_brokers::faults_";
+/// The seeds and the further deployments of the service suite, which only `soak` has time for.
+pub(crate) const LONG_SERVICE_TESTS: &str = "service_suite::long::";
 
 /// The variable that sets the duration of each chaos scenario.
 pub(crate) const CHAOS_SECONDS_VAR: &str = "CORRIERE_CHAOS_SECONDS";
@@ -127,7 +127,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     // The chaos tests and the mixed soak are short here. `cargo xtask soak` runs them for longer.
     for tier in Tier::ALL {
         let mut ignored = tier.cargo_test(workspace).args(["--", "--ignored"]);
-        for name in SLOW_TESTS.iter().chain([&ARTEMIS_TEST, &OTHER_CLUSTERS_TESTS]) {
+        for name in SLOW_TESTS.iter().chain([&ARTEMIS_TEST, &LONG_SERVICE_TESTS]) {
             ignored = ignored.args(["--skip", name]);
         }
         if shell.var_os(ORDERS_VARIABLE).is_none() {
@@ -372,7 +372,7 @@ fn build_axis_transport(workspace: &Workspace) -> Result<()> {
 }
 
 /// Returns the directory of RabbitMQ 4. Debian does not package it, so the default comes from conda-forge.
-fn find_or_install_rabbitmq4(workspace: &Workspace) -> Result<PathBuf> {
+pub(crate) fn find_or_install_rabbitmq4(workspace: &Workspace) -> Result<PathBuf> {
     let shell = &workspace.shell;
     if let Some(directory) = shell.var_os(RABBITMQ4_VARIABLE) {
         return std::fs::canonicalize(&directory)

@@ -12,6 +12,7 @@ use crate::{checks, dist, package, platforms, slow};
 
 pub(crate) const CASES_VAR: &str = "CORRIERE_CASES";
 const SEED_VAR: &str = "CORRIERE_SEED";
+const PGBOUNCER_VAR: &str = "CORRIERE_PGBOUNCER";
 const SERVER_VAR: &str = "CORRIERE_SOAK_SERVER";
 const OUTPUT_VAR: &str = "CORRIERE_SOAK_OUTPUT";
 /// Number of chaos scenarios. Each runs for the time set in [`CHAOS_SECONDS_VAR`].
@@ -31,10 +32,13 @@ pub(crate) struct Options {
     /// Number of random cases that each randomized test runs per round.
     #[arg(long, default_value_t = 200)]
     cases: u64,
-    /// Number of faults to inject into the simulated cluster, and into the real one. NATS, Kafka and PostgreSQL
-    /// each get a quarter as many. Use 0 to skip these tests, and that of the Helm chart.
+    /// Number of faults to inject into the simulated cluster, and into the real one. Use 0 to skip these tests, and
+    /// that of the Helm chart.
     #[arg(long, default_value_t = 200)]
     cluster_faults: u64,
+    /// Number of seeds that the service suite runs on each deployment. Use 0 to skip the suite.
+    #[arg(long, default_value_t = 10)]
+    service_seeds: u64,
     /// How long to run the mixed soak against the release server, in minutes. Use 0 to skip it. The variable
     /// `CORRIERE_SOAK_SERVER` names a server that is already built, and `CORRIERE_SOAK_OUTPUT` the directory for
     /// the charts.
@@ -55,6 +59,9 @@ pub(crate) struct Options {
     /// Run only the slow tests, which CI leaves out.
     #[arg(long, conflicts_with_all = ["only_mixed", "only_chart"])]
     only_slow: bool,
+    /// Run only the service suite.
+    #[arg(long, conflicts_with_all = ["only_mixed", "only_chart", "only_slow"])]
+    only_service: bool,
 }
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
@@ -69,6 +76,9 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let first_seed = seed.unwrap_or_else(|| RandomState::new().hash_one(0));
     if only_mixed {
         return run_mixed(workspace, options, first_seed);
+    }
+    if options.only_service {
+        return run_service_suite(workspace, options.service_seeds, first_seed);
     }
     let randomized = workspace.test_group("randomized")?;
     let timing = workspace.test_group("timing")?.concat();
@@ -99,7 +109,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         let reproduce = || {
             format!(
                 "to reproduce: cargo xtask soak --minutes 0 --chaos-minutes 0 --cluster-faults 0 --mixed-minutes 0 \
-                 --seed {seed} --cases {cases}"
+                 --service-seeds 0 --seed {seed} --cases {cases}"
             )
         };
         tests(cases).arg("--lib").run().with_context(reproduce)?;
@@ -116,26 +126,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         let env = [(SEED_VAR, first_seed.to_string()), ("CORRIERE_FAULTS", cluster_faults.to_string())];
         let tests = workspace.cargo_test().args(["--test=cluster", "--test=cli"]).envs(env);
         tests.args(["--", "--ignored", "--nocapture", "cluster_keeps_its_guarantees"]).run()?;
-
-        let faults = cluster_faults.div_ceil(4);
-        eprintln!(
-            "\n==> NATS and Kafka clusters and queues in PostgreSQL, {faults} faults each, seed {first_seed}"
-        );
-        interop::install_nats(workspace)?;
-        interop::install_kafka(workspace)?;
-        let env = [(SEED_VAR, first_seed.to_string()), ("CORRIERE_FAULTS", faults.to_string())];
-        let test = [
-            "--test=stress",
-            "--",
-            "--ignored",
-            "--nocapture",
-            "--test-threads=1",
-            interop::OTHER_CLUSTERS_TESTS,
-            "postgres::three_instances_",
-        ];
-        workspace.cargo_test().args(test).envs(env).run()?;
         dist::test_chart(workspace)?;
     }
+
+    run_service_suite(workspace, options.service_seeds, first_seed)?;
 
     if minutes > 0 {
         slow::run(workspace)?;
@@ -181,6 +175,27 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         }
     }
     run_mixed(workspace, options, first_seed)
+}
+
+fn run_service_suite(workspace: &Workspace, seeds: u64, first_seed: u64) -> Result<()> {
+    if seeds == 0 {
+        return Ok(());
+    }
+    eprintln!("\n==> service suite, {seeds} seeds from {first_seed}");
+    interop::install_packages(&workspace.shell)?;
+    interop::install_nats(workspace)?;
+    interop::install_kafka(workspace)?;
+    let mut tests = workspace
+        .cargo_test()
+        .args(["--test=stress", "--", "--ignored", "--nocapture", "--test-threads=1"])
+        .arg(interop::LONG_SERVICE_TESTS)
+        .env(interop::RABBITMQ4_VARIABLE, interop::find_or_install_rabbitmq4(workspace)?)
+        .envs([(SEED_VAR, first_seed.to_string()), ("CORRIERE_SEEDS", seeds.to_string())]);
+    if workspace.shell.var_os(PGBOUNCER_VAR).is_none() {
+        eprintln!("warning: skipping PgBouncer, because {PGBOUNCER_VAR} does not name version 1.21 or later");
+        tests = tests.args(["--skip", "pgbouncer"]);
+    }
+    Ok(tests.run()?)
 }
 
 fn run_mixed(workspace: &Workspace, options: &Options, seed: u64) -> Result<()> {

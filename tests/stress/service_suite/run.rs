@@ -1,0 +1,301 @@
+//! Performs the steps of one scenario.
+
+use std::collections::VecDeque;
+use std::fs;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+use tokio::time::sleep;
+
+use super::client::Client;
+use super::history::{self, Event, Health, History, Outcome, Reader, Record};
+use super::network::{Network, ports_in};
+use super::process::Process;
+use super::scenario::{Scenario, Step, Work};
+use super::service::{self, OUTAGE_FILE, RELEASE_FILE};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// More jobs than one instance has workers, so that some are left for the others.
+const MAX_PROBES_AT_ONCE: u64 = 12;
+
+/// The run has given up waiting, and its history says for what.
+pub(super) struct Stalled;
+
+struct Instance {
+    process: Process,
+    network: Network,
+}
+
+pub(super) struct Run {
+    scenario: Scenario,
+    directory: PathBuf,
+    /// The instances' connection factory and data source, with the servers' own addresses.
+    connections: String,
+    /// The limit of each wait.
+    patience: Duration,
+    steps: VecDeque<Step>,
+    /// The victim is first.
+    instances: Vec<Instance>,
+    client: Client,
+    reader: Reader,
+    history: History,
+}
+
+impl Run {
+    /// `factory` and `data_source` are lines of configuration.
+    pub(super) async fn new(
+        scenario: Scenario,
+        directory: PathBuf,
+        factory: &str,
+        data_source: &str,
+        patience: Duration,
+    ) -> Self {
+        fs::create_dir(&directory).unwrap();
+        let reader = Reader::create(&directory);
+        history::append(&directory, &Record::Note(format!("{scenario:?}")));
+        Self {
+            client: Client::start(&scenario, factory, &directory).await,
+            connections: format!("{factory}\n{data_source}"),
+            steps: scenario.steps.iter().copied().chain([Step::Drain]).collect(),
+            instances: Vec::new(),
+            history: History::default(),
+            scenario,
+            directory,
+            patience,
+            reader,
+        }
+    }
+
+    /// Performs the steps before the next fault of the server, which all runs share. Stops the service after the last.
+    pub(super) async fn advance(&mut self) -> Result<(), Stalled> {
+        while !self.awaits_server_fault() {
+            match self.steps.pop_front() {
+                Some(step) => self.perform(step).await?,
+                None if self.instances.is_empty() => break,
+                None => self.stop_victim().await?,
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn awaits_server_fault(&self) -> bool {
+        matches!(self.steps.front(), Some(Step::ServerFault(_)))
+    }
+
+    pub(super) async fn prepare_for_server_fault(&mut self) -> Result<(), Stalled> {
+        let step = self.steps.pop_front().unwrap();
+        self.perform(step).await
+    }
+
+    pub(super) async fn finish(mut self) -> (Scenario, History) {
+        self.client.stop().await;
+        self.reader.read_into(&mut self.history);
+        (self.scenario, self.history)
+    }
+
+    async fn perform(&mut self, step: Step) -> Result<(), Stalled> {
+        self.record(&Record::Note(format!("{step:?}")));
+        match step {
+            Step::Send(work) => {
+                self.client.submit(work, self.scenario.groups, Duration::ZERO);
+                self.wait_for("the sends", |run| run.client.has_sent_all()).await?;
+            }
+            Step::Sleep(millis) => sleep(Duration::from_millis(millis)).await,
+            Step::BeginOutage => fs::write(self.directory.join(OUTAGE_FILE), "").unwrap(),
+            Step::EndOutage => fs::remove_file(self.directory.join(OUTAGE_FILE)).unwrap(),
+            Step::Release => fs::write(self.directory.join(RELEASE_FILE), "").unwrap(),
+            Step::Start => {
+                self.start_instance();
+                let has_started =
+                    |run: &mut Self| run.ids().iter().all(|id| run.history.health.contains_key(id));
+                self.wait_for("the instance to start", has_started).await?;
+            }
+            Step::Stop => self.stop_victim().await?,
+            Step::Kill => {
+                self.hit_victim(Event::Kill);
+                self.instances.remove(0);
+            }
+            Step::Pause => self.hit_victim(Event::Pause).process.order("pause"),
+            Step::Resume => self.instances[0].process.order("resume"),
+            Step::Freeze => self.hit_victim(Event::Freeze).process.signal(Signal::SIGSTOP),
+            Step::Thaw => self.instances[0].process.signal(Signal::SIGCONT),
+            Step::Reset(count) => {
+                for _ in 0..count {
+                    self.hit_victim(Event::Reset).network.reset_oldest_connection();
+                    sleep(Duration::from_millis(700)).await;
+                }
+            }
+            Step::Silence => {
+                // An instance that is still starting is unhealthy anyway.
+                self.wait_until_ready().await?;
+                self.hit_victim(Event::Silence).network.set_silent(true);
+                self.wait_until_unhealthy(&self.ids()[..1]).await?;
+            }
+            Step::Reconnect => self.instances[0].network.set_silent(false),
+            Step::ServerFault(work) => {
+                self.wait_until_ready().await?;
+                self.client.submit(work, self.scenario.groups, Duration::from_millis(200));
+                sleep(Duration::from_secs(1)).await;
+                self.record(&Record::Event { event: Event::ServerFault, instance: None });
+            }
+            Step::AwaitCall => {
+                self.wait_for("a call", |run| run.choose_busy_victim() || run.is_drained()).await?
+            }
+            Step::AwaitFailures(count) => {
+                self.wait_for("the failures", |run| run.failures() >= count).await?
+            }
+            Step::AwaitCancellation => {
+                self.wait_for("the lost call to end", |run| !run.has_grouped_call()).await?
+            }
+            Step::Drain => self.drain().await?,
+            Step::Probe => self.probe().await?,
+        }
+        Ok(())
+    }
+
+    fn record(&self, record: &Record) {
+        history::append(&self.directory, record);
+    }
+
+    pub(super) fn ids(&self) -> Vec<u32> {
+        self.instances.iter().map(|instance| instance.process.id()).collect()
+    }
+
+    fn start_instance(&mut self) {
+        if !self.instances.is_empty() {
+            self.record(&Record::Event { event: Event::Join, instance: None });
+        }
+        let network = Network::start(&ports_in(&self.connections));
+        let process = service::start(&self.scenario, &network.reroute(&self.connections), &self.directory);
+        self.instances.push(Instance { process, network });
+    }
+
+    /// Records that `event` is about to hit the victim, and returns the victim.
+    fn hit_victim(&self, event: Event) -> &Instance {
+        let victim = &self.instances[0];
+        self.record(&Record::Event { event, instance: Some(victim.process.id()) });
+        victim
+    }
+
+    async fn stop_victim(&mut self) -> Result<(), Stalled> {
+        self.hit_victim(Event::Stop).process.order("stop");
+        let mut victim = self.instances.remove(0);
+        self.wait_for("a clean exit", |_| victim.process.exit_status().is_some_and(|status| status.success()))
+            .await
+    }
+
+    /// Makes an instance with a running call the victim. Returns whether there is one.
+    fn choose_busy_victim(&mut self) -> bool {
+        let is_busy = |id| self.history.calls.iter().any(|call| call.instance == id && call.ended.is_none());
+        let Some(index) = self.ids().into_iter().position(is_busy) else { return false };
+        self.instances.swap(0, index);
+        true
+    }
+
+    fn has_grouped_call(&self) -> bool {
+        self.history
+            .calls
+            .iter()
+            .any(|call| call.ended.is_none() && self.history.jobs[&call.jobs[0]].is_some())
+    }
+
+    fn failures(&self) -> usize {
+        let outcomes = self.history.calls.iter().filter_map(history::Call::outcome);
+        outcomes.filter(|outcome| !matches!(outcome, Outcome::Succeeded | Outcome::Interrupted)).count()
+    }
+
+    fn is_drained(&self) -> bool {
+        self.history.jobs.len() as u64 == self.client.latest_job()
+            && self.history.unfinished(self.scenario.handler.has_output()).is_empty()
+    }
+
+    pub(super) async fn drain(&mut self) -> Result<(), Stalled> {
+        self.wait_for("the jobs to finish", |run| run.is_drained()).await
+    }
+
+    async fn probe(&mut self) -> Result<(), Stalled> {
+        // What an instance has prefetched earlier does not show that it can still receive.
+        let latest_job = self.client.latest_job();
+        let idle = |run: &Self| {
+            let mut idle = run.ids();
+            for call in run.history.calls.iter().filter(|call| call.has_succeeded()) {
+                if call.jobs.iter().any(|job| *job > latest_job) {
+                    idle.retain(|id| *id != call.instance);
+                }
+            }
+            idle
+        };
+        let (mut count, mut next_round) = (0, Instant::now());
+        let has_reached_all = |run: &mut Self| {
+            if idle(run).is_empty() {
+                return true;
+            }
+            if Instant::now() >= next_round && run.client.has_sent_all() {
+                (count, next_round) = (MAX_PROBES_AT_ONCE.min(count + 2), Instant::now() + PROBE_INTERVAL);
+                // The pause lets Kafka's producer move on to another partition.
+                run.client.submit(
+                    Work { count, millis: 60, ..Work::default() },
+                    0,
+                    Duration::from_millis(10),
+                );
+            }
+            false
+        };
+        if !self.poll(has_reached_all).await {
+            return Err(self.give_up("each instance to handle a new job", idle(self)));
+        }
+        self.wait_until_ready().await
+    }
+
+    async fn wait_until_ready(&mut self) -> Result<(), Stalled> {
+        self.wait_for("readiness", |run| run.ids().iter().all(|id| run.history.health_of(*id).is_ready)).await
+    }
+
+    /// Waits until instances that cannot reach the broker say so.
+    pub(super) async fn wait_until_unhealthy(&mut self, ids: &[u32]) -> Result<(), Stalled> {
+        let down = Health { is_ready: false, is_listener_up: false };
+        if self.poll(|run| ids.iter().all(|id| run.history.health_of(*id) == down)).await {
+            return Ok(());
+        }
+        Err(self.give_up("health to show the silence", ids.to_vec()))
+    }
+
+    async fn wait_for(
+        &mut self,
+        awaited: &str,
+        condition: impl FnMut(&mut Self) -> bool,
+    ) -> Result<(), Stalled> {
+        if self.poll(condition).await { Ok(()) } else { Err(self.give_up(awaited, Vec::new())) }
+    }
+
+    /// Returns whether `condition` came true in time. Meanwhile, replaces the instances that a job has crashed.
+    async fn poll(&mut self, mut condition: impl FnMut(&mut Self) -> bool) -> bool {
+        let deadline = Instant::now() + self.patience;
+        while Instant::now() < deadline {
+            let exited = self.instances.iter_mut().position(|it| it.process.exit_status().is_some());
+            self.reader.read_into(&mut self.history);
+            if let Some(index) = exited {
+                let id = self.instances.remove(index).process.id();
+                if !self.history.was_killed(id) {
+                    println!("{}: instance {id} has exited by itself", self.scenario.name);
+                    return false;
+                }
+                self.start_instance();
+            }
+            if condition(self) {
+                return true;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        false
+    }
+
+    fn give_up(&mut self, awaited: &str, idle: Vec<u32>) -> Stalled {
+        self.record(&Record::Stalled { awaited: awaited.to_owned(), idle });
+        self.steps.clear();
+        self.instances.clear();
+        Stalled
+    }
+}

@@ -1,0 +1,202 @@
+//! The service under test. Its handlers do what each job says, and record their calls.
+//!
+//! The instances of a run share their working directory.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::process;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use corriere::observability::{self, HealthStatus};
+use corriere::prelude::*;
+use corriere::sql::sqlx::{self, Postgres};
+use nix::sys::signal::{Signal, raise};
+use tokio::time::sleep;
+
+use super::history::{self, Event, Health, Outcome, Record};
+use super::process::{Process, enter_child};
+use super::scenario::{Act, Handler, Job, POSTPONEMENT_MILLIS, Policy, Scenario};
+
+/// While this file exists, every call fails.
+pub(super) const OUTAGE_FILE: &str = "outage";
+/// When this file exists, the calls of [`Act::Hold`] end.
+pub(super) const RELEASE_FILE: &str = "release";
+pub(super) const EFFECTS_TABLE: &str = "CREATE TABLE effects (id serial, job bigint)";
+
+/// Starts an instance. `connections` configures its connection factory and its data source.
+pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) -> Process {
+    let listener = match scenario.handler {
+        Handler::Plain => handle_job::DEF.id,
+        Handler::Batch => handle_batch::DEF.id,
+        Handler::Forward => forward_job::DEF.id,
+        Handler::Inbox => store_job::DEF.id,
+    };
+    let mut lines = vec![connections.to_owned()];
+    if scenario.policy == Policy::Patient {
+        lines.push("listener_containers.default.redelivery = 'patient'".to_owned());
+    }
+    lines.push("listener_containers.default.enabled = false".to_owned());
+    lines.push(format!("[listeners.{listener}]\nenabled = true\nqueue = '{}'", scenario.name));
+    // A long job would otherwise degrade the listener, and so hide a false `UP`.
+    lines.push("stall_threshold = '1h'".to_owned());
+    if scenario.handler.has_output() {
+        lines.push(format!("send_to = '{}'", scenario.output_queue()));
+    }
+    let delay = format!("'{}ms'", scenario.policy.initial_delay_millis());
+    match scenario.policy {
+        Policy::Default => {}
+        Policy::Delay(_) => {
+            lines.push(format!("redelivery = {{ initial_delay = {delay}, delay = {delay} }}"))
+        }
+        Policy::Patient => {
+            lines.push(format!("redelivery = {{ initial_delay = {delay}, maximum_delay = '2s' }}"))
+        }
+    }
+    lines.extend_from_slice(&scenario.settings);
+    Process::start("service_suite::service::child", &lines.join("\n"), directory)
+}
+
+#[jms_listener(queue = "jobs")]
+async fn handle_job(job: Job) -> Result<(), ListenerError> {
+    Call::begin(&[job]).perform().await
+}
+
+#[jms_listener(queue = "jobs", batch(size = 10))]
+async fn handle_batch(jobs: Batch<Job>) -> Result<(), ListenerError> {
+    Call::begin(&jobs).perform().await
+}
+
+#[jms_listener(queue = "jobs", send_to = "outputs")]
+async fn forward_job(job: Job) -> Result<Job, ListenerError> {
+    Call::begin(&[job]).perform().await?;
+    Ok(job)
+}
+
+#[jms_listener(queue = "jobs", send_to = "outputs")]
+async fn store_job(job: Job, mut inbox: Inbox<Postgres>) -> Result<Job, ListenerError> {
+    let call = Call::begin(&[job]);
+    sqlx::query("INSERT INTO effects (job) VALUES ($1)").bind(job.id as i64).execute(&mut *inbox).await?;
+    call.perform().await?;
+    Ok(job)
+}
+
+/// A running call. Dropping it records its end, also if it is cancelled.
+struct Call {
+    number: u64,
+    jobs: Vec<Job>,
+    is_held: bool,
+    outcome: Outcome,
+}
+
+impl Call {
+    fn begin(jobs: &[Job]) -> Self {
+        static CALLS: AtomicU64 = AtomicU64::new(0);
+        let number = CALLS.fetch_add(1, Ordering::Relaxed);
+        let is_first = |job: &Job| File::create_new(format!("{}.held", job.id)).is_ok();
+        let is_held = jobs.iter().any(|job| job.act == Act::Hold && is_first(job));
+        record(&Record::Began {
+            instance: process::id(),
+            call: number,
+            jobs: jobs.iter().map(|job| job.id).collect(),
+        });
+        Self { number, jobs: jobs.to_vec(), is_held, outcome: Outcome::Interrupted }
+    }
+
+    async fn perform(mut self) -> Result<(), ListenerError> {
+        while self.is_held && !Path::new(RELEASE_FILE).exists() {
+            sleep(Duration::from_millis(100)).await;
+        }
+        self.outcome = act(&self.jobs).await;
+        match self.outcome {
+            Outcome::Succeeded => Ok(()),
+            Outcome::Postponed => {
+                Err(ListenerError::postpone(Duration::from_millis(POSTPONEMENT_MILLIS), "not ready"))
+            }
+            _ => Err(ListenerError::redeliver("the job has failed")),
+        }
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        record(&Record::Ended { instance: process::id(), call: self.number, outcome: self.outcome });
+    }
+}
+
+async fn act(jobs: &[Job]) -> Outcome {
+    if jobs[0].millis > 0 {
+        sleep(Duration::from_millis(jobs[0].millis)).await;
+    }
+    if Path::new(OUTAGE_FILE).exists() {
+        return Outcome::FailedInOutage;
+    }
+    for job in jobs {
+        // The file's length is the number of times that the job has acted, in any instance.
+        let counter = format!("{}.acts", job.id);
+        let acts = fs::metadata(&counter).map_or(0, |file| file.len());
+        let count =
+            || File::options().create(true).append(true).open(&counter).unwrap().write_all(b".").unwrap();
+        match job.act {
+            Act::Sleep(millis) => sleep(Duration::from_millis(millis)).await,
+            Act::Fail(times) if acts < times => {
+                // The job must still fail when its batch has been split.
+                if jobs.len() == 1 {
+                    count();
+                }
+                return Outcome::Failed;
+            }
+            Act::Postpone(times) if acts < times => {
+                count();
+                return Outcome::Postponed;
+            }
+            Act::Crash(times) if acts < times => {
+                count();
+                record(&Record::Event { event: Event::Kill, instance: Some(process::id()) });
+                raise(Signal::SIGKILL).unwrap();
+            }
+            _ => {}
+        }
+    }
+    Outcome::Succeeded
+}
+
+fn record(record: &Record) {
+    history::append(Path::new("."), record);
+}
+
+async fn report_health(checks: observability::Health, component: String) {
+    let mut reported = None;
+    loop {
+        let report = checks.readiness().await;
+        let is_listener_up =
+            report.components.get(&component).is_some_and(|it| it.status == HealthStatus::Up);
+        let health = Health { is_ready: !report.is_down(), is_listener_up };
+        if reported.replace(health) != Some(health) {
+            tracing::info!("{report:?}");
+            record(&Record::Health { instance: process::id(), health });
+        }
+        sleep(Duration::from_secs(2)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "the child process of the other tests"]
+async fn child() {
+    let Some((builder, mut orders)) = enter_child() else { return };
+    let listeners = [handle_job::DEF, handle_batch::DEF, forward_job::DEF, store_job::DEF];
+    let app = builder.listeners(listeners).start().await.unwrap();
+    let container = app.containers().remove(0);
+    let reporter =
+        tokio::spawn(report_health(app.health(), format!("listeners.{}", container.listener().id)));
+    loop {
+        match orders.recv().await.as_deref() {
+            Some("pause") => container.pause().unwrap(),
+            Some("resume") => container.resume().unwrap(),
+            _ => break,
+        }
+    }
+    reporter.abort();
+    app.stop().await;
+}
