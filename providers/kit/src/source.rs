@@ -374,17 +374,23 @@ impl<L: Link> Task<L> {
 
     /// Records the latest failures, and returns the messages to the broker whose delay holds back no consumer.
     async fn store_retries(&mut self) -> Result<(), ProviderError> {
+        let mut replaceable = Vec::new();
         for (due, arrival) in take(&mut self.window.backlog.unrecorded) {
             if let Some(message) = self.window.backlog.delayed_message(due, arrival) {
                 self.receiver.record_attempt(message, false);
+                if message.key.is_none() && message.may_be_replaced() {
+                    replaceable.push((due, arrival));
+                }
             }
         }
-        if self.window.backlog.retries.is_empty() {
-            return Ok(());
-        }
-        let (postponed, followers) = self.window.backlog.take_postponed(Instant::now());
+        let (postponed, mut followers) = self.window.backlog.take_postponed(Instant::now());
         for message in postponed {
             self.receiver.postpone(message);
+        }
+        // One that is still here holds back its consumer, so the messages behind it return with it.
+        let backlog = &mut self.window.backlog;
+        if replaceable.into_iter().any(|(due, arrival)| backlog.delayed_message(due, arrival).is_some()) {
+            followers.extend(backlog.take_unkeyed());
         }
         if followers.is_empty() {
             return Ok(());

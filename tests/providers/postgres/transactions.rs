@@ -192,10 +192,11 @@ async fn job_that_fails_after_its_replacement_has_run_is_dropped() {
     let schema = Schema("outdated_retry");
     let peer = schema.process("");
     let session = peer.session(AcknowledgeMode::Auto).await;
-    for delay in [Duration::from_millis(200), Duration::ZERO] {
+    // A single worker waits for its retry, and several leave it to the database.
+    for (concurrency, delay_ms) in [("1", 200), ("2-2", 200), ("2-2", 0)] {
         let (calls, may_fail) = (Calls::default(), Arc::new(tokio::sync::Notify::new()));
         let shared = (calls.clone(), Arc::clone(&may_fail));
-        let listener = ListenerDef::new("jobs", move |delivery: Delivery| {
+        let handler = move |delivery: Delivery| {
             let (calls, may_fail) = shared.clone();
             async move {
                 calls.0.lock().unwrap().push(DeliverySummary::of(&delivery));
@@ -205,12 +206,19 @@ async fn job_that_fails_after_its_replacement_has_run_is_dropped() {
                 }
                 Ok(())
             }
-        });
-        let factory =
-            peer.factory(&format!("jms.redeliveryPolicy.initialRedeliveryDelay={}", delay.as_millis()));
-        let mut settings = ContainerSettings::new(factory, jobs(), Arc::new(JsonConverter::new()));
-        settings.concurrency = "2-2".parse().unwrap();
-        let container = ListenerContainer::start(listener, settings).unwrap();
+        };
+        let start = || {
+            let options =
+                format!("jms.redeliveryPolicy.initialRedeliveryDelay={delay_ms}&jms.prefetchPolicy.all=0");
+            let mut settings = ContainerSettings::new(
+                schema.process("").factory(&options),
+                jobs(),
+                Arc::new(JsonConverter::new()),
+            );
+            settings.concurrency = concurrency.parse().unwrap();
+            ListenerContainer::start(ListenerDef::new("jobs", handler.clone()), settings).unwrap()
+        };
+        let containers = [start(), start()];
         for (count, text) in [(1, "old"), (2, "new")] {
             session.send(&jobs(), &keyed(text), &SendOptions::default()).await.unwrap();
             calls.wait_for(count).await;
@@ -218,11 +226,26 @@ async fn job_that_fails_after_its_replacement_has_run_is_dropped() {
         schema.wait_for("SELECT count(*) FROM queue_messages", "1").await;
         may_fail.notify_one();
         schema.wait_for("SELECT count(*) FROM queue_messages", "0").await;
-        assert_eq!(calls.all(), [first("old"), first("new")], "{delay:?}");
-        or_timeout(container.stop()).await;
+        assert_eq!(calls.all(), [first("old"), first("new")], "{concurrency}, {delay_ms} ms");
+        for container in containers {
+            or_timeout(container.stop()).await;
+        }
     }
     schema.sql("SELECT queue_sweep()");
     assert_eq!(schema.sql("SELECT count(*) FROM queue_replacements"), "0");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn retry_with_a_replace_key_keeps_its_attempts_and_its_place_before_a_single_worker() {
+    let peer = Schema("keyed_retry").process("");
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    session.send(&jobs(), &keyed("fail"), &SendOptions::default()).await.unwrap();
+    send(&peer, ["next"]).await;
+    let (container, calls) = listen(&peer, &format!("{IMMEDIATE_REDELIVERY}&jms.prefetchPolicy.all=10"), "1");
+    assert_eq!(calls.wait_for(4).await[3], first("next"));
+    peer.dead_letters(&jobs(), 1).await;
+    or_timeout(container.stop()).await;
 }
 
 #[tokio::test]

@@ -222,12 +222,10 @@ impl<T> Backlog<T> {
         for retry @ (due, _) in take(&mut self.retries) {
             let Some(entry) = self.delayed.get(&retry) else { continue };
             let key = entry.incoming.key;
-            // Only the broker knows whether a later message has replaced this one.
-            let may_be_replaced = matches!(entry.incoming.message.replace_key(), Ok(Some(_)));
             // A message with the same key that a consumer still has could come back, and would then overtake this one.
             if key.is_some_and(|key| self.keys.get(&key).is_some_and(|state| state.dispatched > 0)) {
                 self.retries.push(retry);
-            } else if due > now || may_be_replaced {
+            } else if due > now || entry.incoming.may_be_replaced() {
                 postponed.extend(self.delayed.remove(&retry));
                 keys.extend(key);
             }
@@ -238,6 +236,12 @@ impl<T> Backlog<T> {
                 self.extract_deliverable(|message| message.key.is_some_and(|key| keys.contains(&key)));
         }
         (self.give_back(postponed), self.give_back(followers))
+    }
+
+    /// Removes the ready and the delayed messages that have no key, and returns them with their current counts.
+    pub(crate) fn take_unkeyed(&mut self) -> Vec<Incoming<T>> {
+        let entries = self.extract_deliverable(|message| message.key.is_none());
+        self.give_back(entries)
     }
 
     pub(crate) fn forget_delayed(&mut self, due: Instant, arrival: u64) {

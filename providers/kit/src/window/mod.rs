@@ -80,6 +80,11 @@ impl<T> Incoming<T> {
         self.key = Some(hasher.finish());
         self
     }
+
+    /// Returns whether a retry must pass through the broker, which alone knows if a later message has replaced this one.
+    pub(crate) fn may_be_replaced(&self) -> bool {
+        self.retry_at.is_some() && matches!(self.message.replace_key(), Ok(Some(_)))
+    }
 }
 
 /// The messages that a receiver has taken from the broker and that are not settled yet.
