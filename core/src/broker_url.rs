@@ -50,8 +50,12 @@ pub(crate) fn has_implicit_destinations(url: &str) -> bool {
 /// the options that it has elsewhere, so its provider gets all but the client's.
 #[must_use]
 pub fn partition_options(url: &str) -> (String, String) {
+    let normalized = crate::amqp_url::normalize(url);
+    let url = normalized.as_deref().unwrap_or(url);
     let query = split_options(url).1;
-    let scheme = url.split([':', '+']).next().unwrap_or_default().to_ascii_lowercase();
+    // The brokers of a `failover:` URL share the options.
+    let first_broker = url.strip_prefix("failover:").unwrap_or(url).trim_start_matches(['/', '(', ' ']);
+    let scheme = first_broker.split([':', '+']).next().unwrap_or_default().to_ascii_lowercase();
     if ["vm", "tcp", "ssl", "nio", "auto", "failover", "discovery"].contains(&scheme.as_str()) {
         return (query.to_owned(), String::new());
     }

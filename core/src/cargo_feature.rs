@@ -19,7 +19,7 @@ pub(crate) fn of_scheme(scheme: &str) -> Option<&'static str> {
         "kafka" | "kafka+ssl" => "kafka",
         "nats" | "nats+ssl" => "nats",
         "postgres" | "postgresql" => "postgres",
-        "rabbitmq" | "rabbitmq+ssl" => "rabbitmq",
+        "rabbitmq" | "rabbitmq+ssl" | "amqp" | "amqps" => "rabbitmq",
         _ => return None,
     })
 }

@@ -46,6 +46,7 @@ macro_rules! discard_reasons {
 // Routine cases log at debug level. So does `evicted`, because flow control warns with more detail.
 discard_reasons! {
     NoSubscriber, "no_subscriber", DEBUG, "no subscription of the topic matched";
+    Unroutable, "unroutable", WARN, "no queue is bound to the exchange with this routing key";
     Unselected, "unselected", DEBUG, "no consumer of the selector-aware queue has asked for this copy";
     SubscriberClosed, "subscriber_closed", DEBUG, "the non-durable subscriber closed";
     SubscriptionDeleted, "subscription_deleted", WARN, "the durable subscription was deleted";

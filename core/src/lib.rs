@@ -4,6 +4,7 @@
 //! The client uses only the provider SPI and does not depend on any broker or wire protocol.
 
 pub mod advisory;
+mod amqp_url;
 pub mod client;
 pub mod destination;
 mod destination_pattern;

@@ -133,6 +133,12 @@ pub struct RedeliveryOverrides {
     /// The listener that the consumer belongs to.
     #[doc(hidden)]
     pub listener: Option<Arc<str>>,
+    /// Whether the consumer rejects what it gives up on, so that its queue's dead-letter exchange gets it.
+    #[doc(hidden)]
+    pub uses_dead_letter_exchange: bool,
+    /// Whether to refuse the consumer, as an invalid destination, if the queue may drop messages that it gives back.
+    #[doc(hidden)]
+    pub needs_free_returns: bool,
 }
 
 impl RedeliveryOverrides {
@@ -167,6 +173,8 @@ impl RedeliveryOverrides {
             scope: self.scope.max(base.scope),
             dead_letter_queue: self.dead_letter_queue.as_ref().or(base.dead_letter_queue.as_ref()).cloned(),
             listener: self.listener.as_ref().or(base.listener.as_ref()).cloned(),
+            uses_dead_letter_exchange: self.uses_dead_letter_exchange || base.uses_dead_letter_exchange,
+            needs_free_returns: self.needs_free_returns || base.needs_free_returns,
         }
     }
 
@@ -206,6 +214,7 @@ impl From<RedeliveryPolicy> for RedeliveryOverrides {
             scope: policy.scope,
             dead_letter_queue: policy.dead_letter_queue,
             listener: policy.listener,
+            ..Self::default()
         }
     }
 }

@@ -36,6 +36,8 @@ use proc_macro::TokenStream;
 /// | `timeout`, `stall_threshold` | The time after which a handler is cancelled (default: never) or reported as stalled (default: `"60s"`). |
 /// | `redelivery(maximum_redeliveries, initial_delay, …)` | How often and when a failed message is retried, on any broker. Default: six times, one second apart. |
 /// | `dead_letter_queue` | The queue for the messages that the listener gives up on. Default: the broker's, such as `DLQ.orders`. |
+/// | `use_dead_letter_exchange` | On RabbitMQ, rejects those messages to the queue's dead-letter exchange instead. Default: `false`. |
+/// | `owns_dead_letter_queue` | On RabbitMQ, says that nobody else's letters are in the dead-letter queue. Default: judged by its name. |
 /// | `consumer_group`, `start_position` | The Kafka consumer group or the NATS consumer, and where a new one starts: `"earliest"`, `"latest"` or a time. |
 /// | `rate_limit(messages, per)`, `circuit_breaker(failures, open_for)`, `idempotent(key, store)` | The built-in middleware. |
 /// | `error_handler`, `middleware` | The name of an error handler bean, and a list of middleware bean names. |

@@ -72,6 +72,5 @@ async fn repeated_stops_never_dead_letter_a_message(peer: &Peer) {
 over_each_peer! {
     repeated_stops_never_dead_letter_a_message,
     interrupted_handler_costs_no_attempt as "Redelivery: a graceful stop during a handler costs no attempt"
-        except ActiveMq "the stops have used up attempts"
-        except RabbitMq "the stops have used up attempts",
+        except ActiveMq "the stops have used up attempts",
 }

@@ -38,6 +38,8 @@ mod properties;
 mod pull;
 mod rabbitmq;
 mod rabbitmq_cluster;
+mod rabbitmq_neighbours;
+mod rabbitmq_returns;
 mod receive;
 mod reconnect;
 mod redelivery;

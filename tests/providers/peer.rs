@@ -92,8 +92,7 @@ impl Peer {
 
     /// Returns the RabbitMQ node shared by all tests.
     pub(crate) fn rabbitmq() -> Self {
-        static SHARED: OnceLock<RabbitMq> = OnceLock::new();
-        Self::on_rabbitmq(SHARED.get_or_init(|| RabbitMq::start(1, &std::env::temp_dir(), "")))
+        Self::on_rabbitmq(shared_rabbitmq())
     }
 
     pub(crate) fn on_rabbitmq(broker: &RabbitMq) -> Self {
@@ -271,6 +270,11 @@ pub(crate) async fn next_unacked(consumer: &Consumer) -> Delivery {
 /// sets the delay.
 pub(crate) fn redeliver(delay: Option<Duration>) -> Release {
     Release::Redeliver { delay, cause: Cause::failure("it is raining") }
+}
+
+pub(crate) fn shared_rabbitmq() -> &'static RabbitMq {
+    static SHARED: OnceLock<RabbitMq> = OnceLock::new();
+    SHARED.get_or_init(|| RabbitMq::start(1, &std::env::temp_dir(), ""))
 }
 
 pub(crate) fn shared_postgres() -> &'static Database {

@@ -25,25 +25,25 @@ use crate::peer::{
 /// A URL at which no broker listens, to show that startup validation needs no connection.
 const UNREACHABLE: &str = "rabbitmq://127.0.0.1:1";
 
-fn application(url: &str, listener: ListenerDef) -> ApplicationBuilder {
+pub(crate) fn application(url: &str, listener: ListenerDef) -> ApplicationBuilder {
     Application::builder().set("connection_factories.main.url", url).listeners([listener])
 }
 
-fn double() -> ListenerDef {
+pub(crate) fn double() -> ListenerDef {
     ListenerDef::new("double", async |number: u32| 2 * number)
 }
 
-fn amqp_url(peer: &Peer) -> String {
+pub(crate) fn amqp_url(peer: &Peer) -> String {
     peer.url().replace("rabbitmq", "amqp")
 }
 
-async fn raw_channel(peer: &Peer) -> lapin::Channel {
+pub(crate) async fn raw_channel(peer: &Peer) -> lapin::Channel {
     let connection =
         lapin::Connection::connect(&amqp_url(peer), lapin::ConnectionProperties::default()).await;
     connection.unwrap().create_channel().await.unwrap()
 }
 
-async fn declare_quorum_queue(peer: &Peer, queue: &Destination, mut arguments: FieldTable) {
+pub(crate) async fn declare_quorum_queue(peer: &Peer, queue: &Destination, mut arguments: FieldTable) {
     arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
     let channel = raw_channel(peer).await;
     channel.queue_declare(queue.name().into(), QueueDeclareOptions::durable(), arguments).await.unwrap();
@@ -55,6 +55,7 @@ async fn startup_fails_and_names_the_listener_that_needs_an_unsupported_feature(
         for (listener, feature) in [
             (double().queue("q").set("selector", "a = 1"), "message selectors"),
             (double().queue("q?consumer.priority=5"), "consumer priorities"),
+            (double().topic("t").set("use_dead_letter_exchange", "true"), "only a queue on RabbitMQ"),
             (double().queue("orders.>"), "wildcards in queue names"),
             (double().queue("q").set("send_to", "topic://VirtualTopic.t"), "virtual topics"),
         ] {
@@ -62,6 +63,22 @@ async fn startup_fails_and_names_the_listener_that_needs_an_unsupported_feature(
             assert!(error.contains("listener `double`") && error.contains(feature), "{error}");
         }
     }
+}
+
+#[test]
+fn native_url_is_accepted_unless_an_option_would_be_a_false_promise() {
+    for (url, address) in [
+        ("amqp://shop:s%2Fe&cret@mq/v?heartbeat=5&connection_timeout=9", "rabbitmq://mq/v"),
+        ("amqps://mq?cacertfile=ca.pem&verify=verify_peer", "rabbitmq+ssl://mq"),
+        ("failover:(amqp://a,amqp://b)?rabbitmq.mandatory=true", "failover:(rabbitmq://a,rabbitmq://b)"),
+    ] {
+        let factory = ConnectionFactory::from_url(url).unwrap();
+        assert_eq!(factory.url(), address);
+        assert!(factory.provider().unwrap().limits_returns(), "{url}");
+    }
+    let factory = ConnectionFactory::from_url("amqps://shop:secret@mq?auth_mechanism=external").unwrap();
+    let error = factory.provider().unwrap_err().to_string();
+    assert!(error.contains("auth_mechanism") && !error.contains("secret"), "{error}");
 }
 
 #[tokio::test]
@@ -130,6 +147,11 @@ async fn exclusive_consumer_is_rejected_on_a_queue_without_a_single_active_consu
     let (exclusive, session) = (peer.queue("q?consumer.exclusive=true"), peer.session(Auto).await);
     let error = or_timeout(session.create_consumer(&exclusive)).await.unwrap_err();
     assert!(error.to_string().contains("x-single-active-consumer"), "{error}");
+
+    let (theirs, mut arguments) = (peer.queue("theirs?consumer.exclusive=true"), FieldTable::default());
+    arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+    declare_quorum_queue(&peer, &theirs, arguments).await;
+    or_timeout(session.create_consumer(&theirs)).await.unwrap();
 }
 
 #[tokio::test]
@@ -249,7 +271,7 @@ async fn concurrent_sends_keep_their_order_and_only_the_unroutable_sends_fail() 
 
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
-async fn deleting_a_queue_fails_its_consumer_and_the_next_send() {
+async fn deleting_a_queue_fails_its_consumer_and_all_sends_until_it_returns() {
     let peer = Peer::rabbitmq();
     let (q, sender) = (peer.queue("q"), peer.session(Auto).await);
     let consumer = or_timeout(peer.session(Auto).await.create_consumer(&q)).await.unwrap();
@@ -260,6 +282,10 @@ async fn deleting_a_queue_fails_its_consumer_and_the_next_send() {
     let error =
         or_timeout(sender.send(&q, &Message::from_text("m"), &SendOptions::default())).await.unwrap_err();
     assert!(error.to_string().contains("the queue has been deleted"), "{error}");
+    let error =
+        or_timeout(sender.send(&q, &Message::from_text("m"), &SendOptions::default())).await.unwrap_err();
+    assert!(error.to_string().contains("create it again"), "{error}");
+    declare_quorum_queue(&peer, &q, FieldTable::default()).await;
     send_text(&sender, &q, "m1").await;
     assert_eq!(peer.drain(&q, 1).await, first_deliveries(1..=1));
 }
@@ -486,4 +512,13 @@ async fn provider_reports_tls_errors_denied_access_and_resource_alarms() {
     for _ in 0..10 {
         or_timeout(next(&consumer).await.acknowledge()).await.unwrap();
     }
+
+    let builder = Application::builder().set("management.health_timeout", "60s").listeners([]);
+    let url = format!("rabbitmq+ssl://127.0.0.1:{port}?tls.ca={ca}&tls.certificate={valid}");
+    let app = builder.set("connection_factories.main.url", url).start().await.unwrap();
+    let health =
+        async || app.health().readiness().await.components.remove("connection_factories.main").unwrap();
+    assert!(health().await.detail.unwrap().contains("resource alarm: low on memory"));
+    broker.control(0, "set_vm_memory_high_watermark 0.9");
+    or_timeout(async { while health().await.detail.is_some() {} }).await;
 }

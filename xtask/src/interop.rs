@@ -98,6 +98,7 @@ const RABBITMQ4_PACKAGE: &str = "rabbitmq-server=4.2";
 const KAFKA_POM: &str = "providers/kafka/tests/java/pom.xml";
 /// The file that pins the ActiveMQ 6 client, Spring Boot and Camel.
 const CLIENTS_POM: &str = "tests/interop/java/activemq6/pom.xml";
+const SPRING_AMQP_POM: &str = "tests/providers/spring_amqp/pom.xml";
 const EXAMPLE_POM: &str = "examples/clients/java/pom.xml";
 const ARTEMIS_POM: &str = "tests/providers/artemis/pom.xml";
 const BENCH_POM: &str = "benches/peers/activemq/pom.xml";
@@ -254,6 +255,7 @@ fn install_maven(shell: &Shell) -> Result<()> {
 /// Copies the jars that the tests need to the directory `target`.
 fn install_from_maven_central(shell: &Shell, target: &Path) -> Result<()> {
     copy_jars(shell, KAFKA_POM, &target.join("kafka"))?;
+    copy_jars(shell, SPRING_AMQP_POM, &target.join("spring-amqp"))?;
     copy_jars(shell, CLIENTS_POM, &target.join("activemq6"))
 }
 

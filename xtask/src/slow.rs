@@ -67,6 +67,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "tutorial_works_on_activemq",
     "tutorial_works_on_kafka",
     "tutorial_works_on_rabbitmq",
+    "listener_that_has_become_slow_shares_what_it_has_prefetched",
     // Outages.
     "idle_listener_is_healthy_until_the_cluster_freezes_and_resumes_afterwards",
     // Networks of brokers.

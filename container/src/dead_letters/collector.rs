@@ -22,6 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a round is at least this multiple of the time for counting, which a shared queue can make long.
 const PAUSE_FACTOR: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// The first pause after a [`Setback`]. Each further one is four times as long.
+const SETBACK_PAUSE: Duration = Duration::from_secs(30);
 const PAGE_LETTERS: usize = 250;
 /// How often an idle consumer group on Kafka is joined. Kafka forgets its position after a week without members.
 const REJOIN_INTERVAL: Duration = Duration::from_hours(12);
@@ -63,8 +65,16 @@ fn report(service: &Service, listener: &'static str, result: Result<()>) {
 struct Collector {
     /// Set while the queue seems to have only the letters of others, which each pass must receive and give back.
     lull: Option<Lull>,
+    setback: Option<Setback>,
     passed_at: Option<Instant>,
     counting_time: Duration,
+}
+
+/// A failed pass that has given letters back to a queue with a delivery limit. Quick repetitions would use that up.
+struct Setback {
+    problem: Problem,
+    since: Instant,
+    pause: Duration,
 }
 
 struct Lull {
@@ -75,6 +85,11 @@ struct Lull {
 
 impl Collector {
     async fn poll(&mut self, service: &Service, table: &dyn LetterTable, owner: &Arc<Owner>) -> Result<()> {
+        if let Some(setback) = &self.setback
+            && setback.since.elapsed() < setback.pause
+        {
+            return Err(setback.problem.clone());
+        }
         let source = in_time(service.broker_source(owner)).await?;
         let source = source.ok_or_else(|| Problem::Refused(NO_QUEUE.to_owned()))?;
         let started_at = Instant::now();
@@ -95,8 +110,18 @@ impl Collector {
             self.passed_at = Some(Instant::now());
             return Ok(());
         }
+        // Take no letter while the database is away.
+        in_time(async { Ok(table.last_id(&owner.key()).await?) }).await?;
         let mut reader = in_time(source.open(Filter::All, "")).await?;
         let moved = move_all(&mut *reader, table, owner).await;
+        match &moved {
+            Ok(_) => self.setback = None,
+            Err(problem) if reader.has_limited_returns() => {
+                let pause = self.setback.as_ref().map_or(SETBACK_PAUSE, |last| last.pause.saturating_mul(4));
+                self.setback = Some(Setback { problem: problem.clone(), since: Instant::now(), pause });
+            }
+            Err(_) => {}
+        }
         let leftovers = in_time(async { Ok(reader.close().await) }).await?;
         service.forget_summary(owner.id);
         let moved = moved?;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use corriere_core::Destination;
+
 /// The reason why dead letters could not be read, retried or discarded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -52,6 +54,8 @@ pub(super) enum Problem {
     UnknownLetter(String),
     Invalid(String),
     Refused(String),
+    /// Reading the queue could make the broker drop the letters of others.
+    Shared(Destination),
     /// Another process is working on the letters.
     Busy,
     Unavailable(String),
@@ -66,6 +70,13 @@ impl Problem {
             Self::UnknownLetter(id) => DeadLetterError::UnknownLetter { listener, id },
             Self::Invalid(reason) => DeadLetterError::Invalid { listener, reason },
             Self::Refused(reason) => DeadLetterError::Refused { listener, reason },
+            Self::Shared(queue) => {
+                let reason = format!(
+                    "`{queue}` can have the letters of others, and reading past them would use up their delivery limit; \
+                     give the listener a `dead_letter_queue` of its own, and set `owns_dead_letter_queue = true`"
+                );
+                DeadLetterError::Refused { listener, reason }
+            }
             Self::Busy => {
                 let reason = "another retry or discard is in progress; wait for its end".to_owned();
                 DeadLetterError::Refused { listener, reason }

@@ -2,13 +2,18 @@
 //!
 //! Such a queue can also have the letters of other listeners. On Kafka each listener reads it with a consumer group of
 //! its own, and passes over those. Elsewhere it must hold them unacknowledged, and give them back at the end.
+//! RabbitMQ can drop a message that is given back too often, so a queue with such a limit must be the listener's own.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use corriere_core::provider::{Cursor, StartPosition};
-use corriere_core::{AcknowledgeMode, Connection, Consumer, Destination, Message, Timestamp, dead_letter};
+use corriere_core::provider::{Cursor, ProviderError, StartPosition};
+use corriere_core::{
+    AcknowledgeMode, Connection, Consumer, Destination, Error, Message, Timestamp, dead_letter,
+};
+use parking_lot::Mutex;
 
 use super::error::{Problem, Result};
 use super::model::{Access, Census, Filter};
@@ -22,9 +27,13 @@ pub(super) const ADVICE: &str = "the broker cannot be browsed, so the letters ca
 const MAX_PASSED_LETTERS: usize = 1_000;
 const MAX_PASSED_BYTES: usize = 64 << 20;
 
+/// The queues that a listener has found unsafe to read. It does not try again, because each try can cost a return.
+pub(super) type SharedQueues = Arc<Mutex<HashSet<(&'static str, Destination)>>>;
+
 pub(super) struct Ordered {
     pub(super) owner: Arc<Owner>,
     pub(super) connection: Connection,
+    pub(super) shared_queues: SharedQueues,
 }
 
 impl Ordered {
@@ -45,6 +54,9 @@ impl Ordered {
                 "the letters are not in one queue; set `dead_letter_queue`".to_owned(),
             ));
         };
+        if self.shared_queues.lock().contains(&(self.owner.id, queue.clone())) {
+            return Err(Problem::Shared(queue.clone()));
+        }
         let mut cursor = Cursor::default();
         if let Some(group) = self.group() {
             cursor = cursor.with_group(group).with_start(StartPosition::Earliest);
@@ -61,6 +73,8 @@ impl Ordered {
             passed: 0,
             passed_bytes: 0,
             has_foreign: false,
+            has_limited_returns: false,
+            shared_queues: Arc::clone(&self.shared_queues),
         })
     }
 }
@@ -92,7 +106,7 @@ impl Source for Ordered {
     }
 
     async fn keep_position(&self) -> Result<()> {
-        let reader = self.reader("")?;
+        let mut reader = self.reader("")?;
         // Without a group, every record counts. A missing topic must not be created, and has no position to keep.
         if self.count(&reader.queue, None).await? > 0 {
             let consumer = reader.subscribe().await?;
@@ -119,6 +133,8 @@ struct OrderedReader {
     passed: usize,
     passed_bytes: usize,
     has_foreign: bool,
+    has_limited_returns: bool,
+    shared_queues: SharedQueues,
 }
 
 impl OrderedReader {
@@ -126,12 +142,29 @@ impl OrderedReader {
         self.cursor.group.is_some()
     }
 
-    async fn subscribe(&self) -> Result<Consumer> {
+    async fn subscribe(&mut self) -> Result<Consumer> {
         let connection = self.owner.factory.create_connection().await?;
         connection.start()?;
         let session = connection.create_session(AcknowledgeMode::Individual).await?;
         let options = consumer_options().with_cursor(self.cursor.clone());
+        if self.owner.factory.provider().is_ok_and(|provider| provider.limits_returns()) {
+            let mut harmless = options.clone();
+            harmless.redelivery.get_or_insert_default().needs_free_returns = true;
+            match session.create_consumer_with(&self.queue, &harmless).await {
+                Err(Error::Provider(ProviderError::InvalidDestination { .. })) => {}
+                opened => return Ok(opened?),
+            }
+            if !self.owner.owns_queues {
+                return Err(self.refuse_queue());
+            }
+            self.has_limited_returns = true;
+        }
         Ok(session.create_consumer_with(&self.queue, &options).await?)
+    }
+
+    fn refuse_queue(&self) -> Problem {
+        self.shared_queues.lock().insert((self.owner.id, self.queue.clone()));
+        Problem::Shared(self.queue.clone())
     }
 
     fn owns(&self, letter: &Message) -> bool {
@@ -172,12 +205,19 @@ impl Reader for OrderedReader {
                     delivery.acknowledge().await?;
                     continue;
                 }
+                if self.has_limited_returns {
+                    return Err(self.refuse_queue());
+                }
                 self.has_foreign = true;
             }
             self.passed += 1;
             self.passed_bytes += delivery.size();
         }
         Ok(page)
+    }
+
+    fn has_limited_returns(&self) -> bool {
+        self.has_limited_returns
     }
 
     async fn close(self: Box<Self>) -> Leftovers {

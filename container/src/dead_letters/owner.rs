@@ -21,6 +21,8 @@ pub(super) struct Owner {
     pub(super) log_group: Option<String>,
     /// The queues that can have the letters. Those of a wildcard are wildcards too.
     pub(super) queues: Vec<Destination>,
+    /// Whether those queues are said to have nobody else's letters.
+    pub(super) owns_queues: bool,
     pub(super) policy: RedeliveryPolicy,
     pub(super) clock: Clock,
 }
@@ -32,13 +34,15 @@ impl Owner {
         let provider = factory.provider()?;
         let log_group = provider.consumer_group(destination, subscription, factory.client_id(), cursor);
         let mut queues = Vec::from_iter(settings.dead_letter_queue.clone());
-        if queues.is_empty() {
+        if queues.is_empty() && !settings.uses_dead_letter_exchange() {
             for queue in destination.members().flat_map(|source| provider.dead_letter_queues(&source)) {
                 if !queues.contains(&queue) {
                     queues.push(queue);
                 }
             }
         }
+        let is_named_after_source =
+            !destination.is_topic() && queues.iter().all(|queue| queue.name().contains(destination.name()));
         Ok(Self {
             id: container.listener().id,
             factory: factory.clone().without_client_id(),
@@ -51,6 +55,7 @@ impl Owner {
             ),
             log_group,
             queues,
+            owns_queues: settings.options.owns_dead_letter_queue.unwrap_or(is_named_after_source),
             policy: settings.redelivery().apply_to(&provider.redelivery_policy(destination)),
             clock: settings.clock.clone(),
         })

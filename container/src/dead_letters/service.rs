@@ -14,13 +14,13 @@ use tokio_util::task::TaskTracker;
 use super::browsed::Browsed;
 use super::error::{DeadLetterError, Problem, Result};
 use super::model::{Access, Census, Summary};
-use super::ordered::{self, Ordered};
+use super::ordered::{self, Ordered, SharedQueues};
 use super::owner::Owner;
 use super::source::Source;
 use super::table::{Collected, LetterTable};
 use crate::listener_container::{ListenerContainer, ListenerRegistry};
 
-pub(super) const NO_QUEUE: &str = "the letters are discarded, or spread over the queues of a wildcard; set `dead_letter_queue` on the listener";
+pub(super) const NO_QUEUE: &str = "the letters are discarded, passed to an exchange, or spread over the queues of a wildcard; set `dead_letter_queue` on the listener";
 const PARTIAL: &str = "only the oldest letters have been counted; for all of them, set `collect_dead_letters = true` in \
     `[data_sources.NAME]`, and if the queue is shared, `dead_letter_queue` on the listener";
 
@@ -42,6 +42,7 @@ pub(super) struct Service {
     summaries: Mutex<HashMap<&'static str, (Summary, Instant)>>,
     /// The listeners that have a running action.
     pub(super) busy: Mutex<HashSet<&'static str>>,
+    shared_queues: SharedQueues,
     /// The reason why the collector cannot get the letters of a listener.
     pub(super) collector_errors: Mutex<HashMap<&'static str, String>>,
 }
@@ -56,6 +57,7 @@ impl Service {
             connections: Mutex::default(),
             summaries: Mutex::default(),
             busy: Mutex::default(),
+            shared_queues: SharedQueues::default(),
             collector_errors: Mutex::default(),
         }
     }
@@ -100,7 +102,7 @@ impl Service {
         if can_browse {
             return Ok(Some(Box::new(Browsed { owner, connection })));
         }
-        Ok(Some(Box::new(Ordered { owner, connection })))
+        Ok(Some(Box::new(Ordered { owner, connection, shared_queues: Arc::clone(&self.shared_queues) })))
     }
 
     async fn connection(&self, factory: &ConnectionFactory) -> Result<Connection> {

@@ -39,6 +39,11 @@ pub(super) trait Reader: Send {
     /// Returns up to `limit` further letters, oldest first, or none at the end. The caller is done with the previous ones.
     async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn Held>>>;
 
+    /// Returns whether the broker may drop a letter that is given back too often.
+    fn has_limited_returns(&self) -> bool {
+        false
+    }
+
     /// Gives back what has not been removed.
     async fn close(self: Box<Self>) -> Leftovers;
 }

@@ -238,7 +238,8 @@ impl ListenerContainer {
     }
 
     /// Suspends receiving until the container is resumed. Running handlers continue. Prefetched queue
-    /// messages are released to other consumers. A topic subscription stays open, so no messages are missed.
+    /// messages are released to other consumers, except on RabbitMQ. A topic subscription stays open, so no
+    /// messages are missed.
     ///
     /// # Errors
     /// [`ContainerError::Stopped`].

@@ -186,7 +186,12 @@ impl ContainerSettings {
         let mut overrides = self.redelivery();
         overrides.listener = Some(listener.into());
         overrides.dead_letter_queue = self.dead_letter_queue.clone().map(Arc::new);
+        overrides.uses_dead_letter_exchange = self.uses_dead_letter_exchange();
         overrides
+    }
+
+    pub(crate) fn uses_dead_letter_exchange(&self) -> bool {
+        self.options.use_dead_letter_exchange.as_ref().is_some_and(|setting| setting.value)
     }
 
     /// Returns whether the listener misses what is published before it first subscribes: it consumes a topic or the

@@ -237,7 +237,11 @@ async fn check_connection(
     // A client id is exclusive, so the check must not compete with the application's connection for it.
     let factory = factory.clone().without_client_id();
     let health = match tokio::time::timeout(timeout, connect_to_any_broker(&factory)).await {
-        Ok(Ok(())) => ComponentHealth::UP,
+        // Consumers must go on, because they can end the alarm.
+        Ok(Ok(())) => match factory.provider().ok().and_then(|provider| provider.alarm()) {
+            Some(alarm) => ComponentHealth::new(HealthStatus::Degraded, alarm),
+            None => ComponentHealth::UP,
+        },
         Ok(Err(errors)) => ComponentHealth::new(HealthStatus::Down, errors),
         Err(_) => ComponentHealth::new(
             HealthStatus::Down,

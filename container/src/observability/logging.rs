@@ -92,8 +92,12 @@ where
 /// Returns the filter that `RUST_LOG` specifies, or the default filter if the value is invalid.
 #[must_use]
 pub fn log_filter() -> Targets {
-    parse_filter(&std::env::var("RUST_LOG").unwrap_or_default())
-        .unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO))
+    parse_filter(&std::env::var("RUST_LOG").unwrap_or_default()).unwrap_or_else(default_filter)
+}
+
+fn default_filter() -> Targets {
+    // RabbitMQ's client library logs expected answers as errors, such as that a queue has yet to be created.
+    Targets::new().with_default(LevelFilter::INFO).with_target("lapin", LevelFilter::OFF)
 }
 
 /// Installs `subscriber` as the global subscriber, then logs a warning if `RUST_LOG` is invalid. Does nothing
@@ -154,7 +158,7 @@ where
 fn parse_filter(value: &str) -> Option<Targets> {
     // `Targets::from_str` would treat a misspelled level as a module name and silently disable all other logging.
     let mut directives = value.split(',').map(str::trim).filter(|directive| !directive.is_empty());
-    directives.try_fold(Targets::new().with_default(LevelFilter::INFO), |filter, directive| {
+    directives.try_fold(default_filter(), |filter, directive| {
         Some(match directive.split_once('=') {
             Some(("", _) | (_, "")) => return None,
             Some((module, level)) => filter.with_target(module, level.parse::<LevelFilter>().ok()?),

@@ -163,6 +163,14 @@ impl Provider for RuledProvider {
         self.rules.provider.check_redelivery(policy)
     }
 
+    fn limits_returns(&self) -> bool {
+        self.rules.provider.limits_returns()
+    }
+
+    fn has_dead_letter_exchanges(&self) -> bool {
+        self.rules.provider.has_dead_letter_exchanges()
+    }
+
     fn fixed_prefetch(&self) -> Option<u32> {
         self.rules.provider.fixed_prefetch()
     }

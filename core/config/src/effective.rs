@@ -126,6 +126,11 @@ impl Lister<'_> {
                         }
                     }
                 }
+                (Kind::Map, _) => {
+                    if let Some(value) = value {
+                        self.user_key(table, subpath, value, lines);
+                    }
+                }
                 (kind, Some(_)) => {
                     // Values that parse as numbers, sizes and so on are never treated as secrets.
                     let may_be_secret = matches!(kind, Kind::Text(_) | Kind::Name(_) | Kind::List(_));

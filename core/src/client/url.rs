@@ -349,7 +349,7 @@ fn check_scheme(address: &str) -> Result<(), UrlError> {
 
 impl FactoryUrl {
     pub(super) fn parse(url: &str) -> Result<Self, UrlError> {
-        let rewritten = without_database_login(url);
+        let rewritten = without_database_login(url).or_else(|| crate::amqp_url::normalize(url));
         let url = rewritten.as_deref().unwrap_or(url);
         check_secrets(url)?;
         let Translation { url, ignored } = Translation::of(url)?;
@@ -364,8 +364,10 @@ impl FactoryUrl {
         if target.trim_matches('/').is_empty() {
             return Err(UrlError::NoTarget { url: address.to_owned() });
         }
+        let (client_options, provider_options) = partition_options(url);
         let (failover, rest) = if scheme.eq_ignore_ascii_case(failover::SCHEME) || is_discovery(address) {
-            let (failover, rest) = FailoverUrl::parse(address, query)?;
+            let (mut failover, rest) = FailoverUrl::parse(address, &client_options)?;
+            failover.provider_options = Password(provider_options.as_str().into());
             for broker in &failover.brokers {
                 check_scheme(broker)?;
             }
@@ -374,7 +376,6 @@ impl FactoryUrl {
             (None, None)
         };
         let mut options = Options::default();
-        let (client_options, provider_options) = partition_options(url);
         read_options(address, &rest.unwrap_or(client_options), OPTIONS, &[PASSWORD], &mut options)?;
         if options.password.is_some() && options.password_source.is_some() {
             return Err(UrlError::TwoPasswords { url: address.to_owned() });

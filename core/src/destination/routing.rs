@@ -63,6 +63,25 @@ impl Destination {
         Self::queue(&format!("DLQ.{}{}", if self.is_topic() { "topic." } else { "" }, self.name()))
     }
 
+    /// Splits a topic named `EXCHANGE/KEY`, which is Spring AMQP's notation for an address on RabbitMQ.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn exchange_and_key(&self) -> Option<(&str, &str)> {
+        if self.kind == DestinationKind::Topic { self.name.split_once('/') } else { None }
+    }
+
+    /// Returns the same [exchange](Self::exchange_and_key) with another key.
+    #[doc(hidden)]
+    pub fn with_routing_key(&self, key: &str) -> Result<Self, DestinationError> {
+        let Some((exchange, _)) = self.exchange_and_key() else {
+            return Err(invalid_name(&self.name, "`routing_key` needs an exchange, such as `topic://shop/`"));
+        };
+        if key.contains([',', '?']) {
+            return Err(invalid_name(key, "a routing key cannot contain `,` or `?`"));
+        }
+        Self::topic(&format!("{exchange}/{key}"))
+    }
+
     /// Returns `true` if this is a single queue or topic, rather than a wildcard or composite destination.
     #[must_use]
     pub fn is_physical(&self) -> bool {

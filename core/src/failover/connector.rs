@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::link::{self, Inbox, Link};
+use super::link::{Inbox, Link};
 use super::url::FailoverUrl;
 use crate::provider::{ConnectOptions, ProviderError};
 
@@ -24,7 +24,7 @@ impl Connector {
     pub(super) fn new(url: FailoverUrl, mut options: ConnectOptions) -> Result<Self, ProviderError> {
         // An embedded broker has no provider until it has started.
         for broker in url.brokers.iter().filter(|broker| !broker.starts_with("vm:")) {
-            link::provider(broker)?;
+            url.provider(broker)?;
         }
         options.wants_broker_list = url.accepts_updates != Some(false);
         Ok(Self { url, options })
@@ -68,7 +68,7 @@ impl Connector {
         loop {
             sleep(PRIORITY_CHECK_INTERVAL).await;
             for broker in brokers {
-                if let Ok(opened) = Link::open(broker, self.options.clone()).await {
+                if let Ok(opened) = Link::open(&self.url, broker, self.options.clone()).await {
                     return opened;
                 }
             }
@@ -82,7 +82,7 @@ impl Connector {
         loop {
             let mut errors = Vec::new();
             for broker in self.candidates(failed) {
-                match Link::open(&broker, self.options.clone()).await {
+                match Link::open(&self.url, &broker, self.options.clone()).await {
                     Ok(opened) => return Ok(opened),
                     // Only a configured broker can end the retries.
                     Err(error) if !self.url.brokers.contains(&broker) => errors.push(error.to_string()),

@@ -5,10 +5,9 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use super::url::split_scheme;
+use super::url::FailoverUrl;
 use crate::provider::{
-    Confirmation, ConnectOptions, DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError,
-    Receipt, provider_for,
+    Confirmation, ConnectOptions, DeliverySink, Dispatch, Event, ProviderConnection, ProviderError, Receipt,
 };
 
 pub(super) type Outcome = Result<Confirmation, ProviderError>;
@@ -39,15 +38,14 @@ pub(super) enum Input {
     Outcome(u64, Outcome),
 }
 
-pub(super) fn provider(broker: &str) -> Result<Arc<dyn Provider>, ProviderError> {
-    let (scheme, target) = split_scheme(broker);
-    provider_for(scheme, target)
-}
-
 impl Link {
-    pub(super) async fn open(broker: &str, options: ConnectOptions) -> Result<(Self, Inbox), ProviderError> {
+    pub(super) async fn open(
+        url: &FailoverUrl,
+        broker: &str,
+        options: ConnectOptions,
+    ) -> Result<(Self, Inbox), ProviderError> {
         let (sender, inputs) = unbounded_channel();
-        let connection = provider(broker)?.connect(options, Arc::new(Sink(sender.clone()))).await?;
+        let connection = url.provider(broker)?.connect(options, Arc::new(Sink(sender.clone()))).await?;
         let link = Self { connection, inputs: sender, runtime: Handle::current() };
         Ok((link, Inbox { broker: broker.to_owned(), inputs }))
     }

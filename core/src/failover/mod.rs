@@ -41,7 +41,7 @@ impl FailoverProvider {
     /// Returns a provider for each broker in the failover URL. Invalid broker URLs are skipped here and
     /// reported by `connect`.
     fn providers(&self) -> impl Iterator<Item = Arc<dyn Provider>> {
-        self.0.brokers.iter().filter_map(|broker| link::provider(broker).ok())
+        self.0.brokers.iter().filter_map(|broker| self.0.provider(broker).ok())
     }
 }
 
@@ -99,6 +99,18 @@ impl Provider for FailoverProvider {
 
     fn check_redelivery(&self, policy: &RedeliveryPolicy) -> Result<(), String> {
         self.providers().try_for_each(|provider| provider.check_redelivery(policy))
+    }
+
+    fn limits_returns(&self) -> bool {
+        self.providers().any(|provider| provider.limits_returns())
+    }
+
+    fn has_dead_letter_exchanges(&self) -> bool {
+        self.providers().all(|provider| provider.has_dead_letter_exchanges())
+    }
+
+    fn alarm(&self) -> Option<String> {
+        self.providers().find_map(|provider| provider.alarm())
     }
 
     fn fixed_prefetch(&self) -> Option<u32> {

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use crate::broker_url::{is_discovery, openwire_url};
 use crate::error::UrlError;
-use crate::provider::ConnectOptions;
+use crate::provider::{ConnectOptions, Password, Provider, ProviderError, provider_for};
 use crate::url_option::{UrlOption, flag, milliseconds, read_options};
 
 pub(crate) const SCHEME: &str = "failover";
@@ -21,6 +21,8 @@ pub(crate) struct FailoverUrl {
     pub(super) address: String,
     /// The URLs of the brokers, each with a lower-case scheme.
     pub(crate) brokers: Vec<String>,
+    /// The options that each broker's provider parses. They may contain secrets.
+    pub(crate) provider_options: Password,
     initial_delay: Duration,
     maximum_delay: Duration,
     uses_backoff: bool,
@@ -129,6 +131,15 @@ fn parse_brokers(list: &str) -> Option<Vec<String>> {
 }
 
 impl FailoverUrl {
+    /// Returns the provider of one of the brokers.
+    pub(super) fn provider(&self, broker: &str) -> Result<Arc<dyn Provider>, ProviderError> {
+        let (scheme, target) = split_scheme(broker);
+        match &*self.provider_options.0 {
+            "" => provider_for(scheme, target),
+            options => provider_for(scheme, &format!("{target}?{options}")),
+        }
+    }
+
     /// Parses a URL that has been split into `address` and `query`. Also returns the part of the query that
     /// configures the connection, such as `jms.userName`.
     pub(crate) fn parse(address: &str, query: &str) -> Result<(Self, String), UrlError> {
@@ -145,6 +156,7 @@ impl FailoverUrl {
         let mut url = Self {
             address: address.to_owned(),
             brokers,
+            provider_options: Password(Arc::default()),
             initial_delay: Duration::from_millis(10),
             maximum_delay: Duration::from_secs(30),
             uses_backoff: true,

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::key::group_of_key;
-use super::{GROUP_ID, Message, Value};
+use super::{GROUP_ID, Message, RECEIVED_EXCHANGE, RECEIVED_ROUTING_KEY, Value};
 use crate::time::Timestamp;
 
 /// The length that marks a header without a value.
@@ -85,6 +85,18 @@ impl NativeRecord {
     #[must_use]
     pub fn subject(&self) -> &str {
         &self.topic
+    }
+
+    /// Returns the RabbitMQ exchange that the sender has named, or `None` if it has sent to a queue or a plain topic.
+    #[must_use]
+    pub fn exchange(&self) -> Option<&str> {
+        str::from_utf8(self.header(RECEIVED_EXCHANGE)?).ok()
+    }
+
+    /// Returns the routing key on RabbitMQ. Without an [exchange](Self::exchange), it is the same as [`Self::topic`].
+    #[must_use]
+    pub fn routing_key(&self) -> &str {
+        self.header(RECEIVED_ROUTING_KEY).and_then(|key| str::from_utf8(key).ok()).unwrap_or(&self.topic)
     }
 
     /// Returns the Kafka partition.

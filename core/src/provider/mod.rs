@@ -162,6 +162,22 @@ pub trait Provider: Debug + Send + Sync {
         None
     }
 
+    /// Returns whether the broker counts each return of a message, even of one that was only prefetched, and may drop the
+    /// message for it. Adaptive prefetch then starts at 1, grows only with successes, and ends at [`Self::fixed_prefetch`].
+    fn limits_returns(&self) -> bool {
+        false
+    }
+
+    /// Returns whether a queue can have a dead-letter exchange, to which a consumer can reject a message.
+    fn has_dead_letter_exchanges(&self) -> bool {
+        false
+    }
+
+    /// Returns the reason why the broker is holding back this process's sends, although it accepts connections.
+    fn alarm(&self) -> Option<String> {
+        None
+    }
+
     /// Returns the number of messages in a queue or a named subscription, if the provider knows it without I/O.
     #[doc(hidden)]
     fn backlog(&self, _destination: &Destination, _subscription: Option<&str>) -> Option<u64> {

@@ -45,6 +45,8 @@ pub(super) const KEYS: &[&str] = &[
     "timeout",
     "stall_threshold",
     "dead_letter_queue",
+    "use_dead_letter_exchange",
+    "owns_dead_letter_queue",
     "consumer_group",
     "start_position",
     "error_handler",

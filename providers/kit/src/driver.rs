@@ -32,6 +32,13 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// `None`, the number adapts to the handler's speed, so [`Window::prefetch`] keeps changing.
     const PREFETCH: Option<u32> = Some(250);
 
+    /// Whether the broker may drop a message that is returned too often. A listener's prefetch then starts at 1, and grows
+    /// to [`Self::PREFETCH`] with fast successes. See also [`Receiver::keeps_messages`]. Default: `false`.
+    const LIMITS_RETURNS: bool = false;
+
+    /// Whether the receiver implements [`Receiver::reject`]. Default: `false`.
+    const HAS_DEAD_LETTER_EXCHANGES: bool = false;
+
     /// Whether a producer or a listener's worker may publish a [`Batch`] before its previous one is confirmed. Set it
     /// to `false` if a later batch can overtake one that the link has to repeat. Default: `true`.
     const CAN_PIPELINE_OUTPUTS: bool = true;
@@ -94,6 +101,11 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// Returns the reason and the remedy if the broker would take the message back before then.
     fn check_redelivery(&self, _policy: &RedeliveryPolicy) -> Result<(), String> {
         Ok(())
+    }
+
+    /// Returns the reason why the broker is holding back this process's sends, which degrades its health. Must not do I/O.
+    fn alarm(&self) -> Option<String> {
+        None
     }
 
     /// Connects and logs in with [`Context::options`]. Dropping the future must not leak a connection.
@@ -312,6 +324,21 @@ pub trait Receiver: Send + 'static {
     ) -> Result<bool, ProviderError> {
         self.acknowledge(vec![tag], window).await?;
         Ok(false)
+    }
+
+    /// Has the broker dead-letter a message by its own rules, for a listener with `use_dead_letter_exchange`.
+    async fn reject(
+        &mut self,
+        _tag: Self::Tag,
+        _window: &mut Window<Self::Tag>,
+    ) -> Result<(), ProviderError> {
+        Err(ProviderError::Unsupported(Capability::BrokerRedelivery))
+    }
+
+    /// Returns `true` if a listener keeps its messages until it stops, because each return harms them. The kit then does
+    /// not release them for a pause or an open circuit breaker.
+    fn keeps_messages(&self) -> bool {
+        false
     }
 
     /// Returns messages to the broker, oldest first, because no local consumer wants them. Their

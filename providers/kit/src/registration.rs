@@ -103,6 +103,18 @@ impl<D: Driver> Provider for KitProvider<D> {
         self.0.check_redelivery(policy)
     }
 
+    fn limits_returns(&self) -> bool {
+        D::LIMITS_RETURNS
+    }
+
+    fn has_dead_letter_exchanges(&self) -> bool {
+        D::HAS_DEAD_LETTER_EXCHANGES
+    }
+
+    fn alarm(&self) -> Option<String> {
+        self.0.alarm()
+    }
+
     fn fixed_prefetch(&self) -> Option<u32> {
         D::PREFETCH
     }

@@ -98,6 +98,7 @@ impl<R: Send + 'static> Source<R> {
         mut window: WindowOf<L>,
     ) -> Self {
         window.stores_attempts = L::Receiver::STORES_ATTEMPTS;
+        window.keeps_messages = receiver.keeps_messages();
         let destination = config.subscription.destination.clone();
         let (sender, mut commands) = mpsc::unbounded_channel();
         let context = Arc::clone(&config.context);
@@ -350,7 +351,11 @@ impl<L: Link> Task<L> {
         self.window.dispatch(Instant::now());
         self.deliver();
         for arrival in take(&mut self.window.backlog.new_dead_letters) {
-            self.publish_dead_letter(arrival);
+            if self.config.subscription.redelivery.uses_dead_letter_exchange {
+                self.reject(arrival).await?;
+            } else {
+                self.publish_dead_letter(arrival);
+            }
         }
         let tags = take(&mut self.window.backlog.acks);
         if !tags.is_empty() {
@@ -359,6 +364,16 @@ impl<L: Link> Task<L> {
             self.window.dispatch(Instant::now());
             self.deliver();
         }
+        Ok(())
+    }
+
+    async fn reject(&mut self, arrival: u64) -> Result<(), ProviderError> {
+        // The message is missing if it has been revoked.
+        let Some((tag, cause)) = self.window.backlog.take_rejected(arrival) else { return Ok(()) };
+        self.receiver.reject(tag, &mut self.window).await?;
+        let destination = &self.config.subscription.destination;
+        tracing::warn!(%destination, cause = &*cause.text, "rejected a message to its dead-letter exchange");
+        self.window.dispatch(Instant::now());
         Ok(())
     }
 
@@ -426,7 +441,7 @@ impl<L: Link> Task<L> {
         if self.window.must_keep_ready() {
             return false;
         }
-        (self.window.backlog.has_ready() && self.window.prefetch() == 0)
+        (self.window.backlog.has_ready() && self.window.prefetch() == 0 && !self.window.is_reserved())
             || self.receiver.has_surplus(&self.window)
     }
 

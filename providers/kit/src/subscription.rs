@@ -1,7 +1,7 @@
 //! The description of what a receiver consumes.
 
 use corriere_core::provider::{Cursor, LagGauge, SubscriptionKind};
-use corriere_core::{Destination, Selector};
+use corriere_core::{Destination, RedeliveryOverrides, Selector};
 
 use crate::health::Health;
 
@@ -33,6 +33,8 @@ pub struct Subscription {
     pub cursor: Cursor,
     /// The dead-letter queue that the first consumer has named. The kit addresses the letters.
     pub dead_letter_queue: Option<Destination>,
+    /// The first consumer's redelivery settings, which the kit applies.
+    pub redelivery: RedeliveryOverrides,
     /// Where the receiver reports whether it can work.
     pub health: Health,
 }

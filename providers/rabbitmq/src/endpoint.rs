@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::io;
+use std::sync::Once;
 use std::time::Duration;
 
 use corriere_core::provider::{ConnectOptions, ProviderError};
@@ -13,6 +14,7 @@ use lapin::uri::{AMQPScheme, AMQPUri};
 use lapin::{AsyncTcpStream, Connection, ConnectionProperties};
 use percent_encoding::percent_decode_str;
 
+use crate::declarations::{self, Declaration};
 use crate::error;
 
 pub(crate) const SCHEME: &str = "rabbitmq";
@@ -24,13 +26,33 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// RabbitMQ's default `consumer_timeout`.
 const DEFAULT_CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
+/// The URL options that only tune RabbitMQ's own clients or pika.
+const TUNING_OPTIONS: [&str; 9] = [
+    "blocked_connection_timeout",
+    "channel_max",
+    "connection_attempts",
+    "connection_timeout",
+    "frame_max",
+    "locale",
+    "retry_delay",
+    "socket_timeout",
+    "stack_timeout",
+];
+
 /// The address of a virtual host on a RabbitMQ node.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
-    url: String,
+    pub(crate) url: String,
     uri: AMQPUri,
     /// The server's `consumer_timeout`, which a client cannot query.
     pub(crate) consumer_timeout: Duration,
+    /// Whether a send to a topic or an exchange fails if no queue is bound for it.
+    pub(crate) is_mandatory: bool,
+    /// The start of the names of the queues for subscriptions and client ids.
+    pub(crate) queue_prefix: String,
+    pub(crate) exchanges: Vec<Declaration>,
+    pub(crate) queues: Vec<Declaration>,
+    ignored_options: Vec<String>,
 }
 
 impl Endpoint {
@@ -39,23 +61,54 @@ impl Endpoint {
         let address = address.trim_start_matches("//");
         let (address, options) = split_options(address);
         let url = format!("{scheme}://{address}");
-        let mut consumer_timeout = DEFAULT_CONSUMER_TIMEOUT;
-        for (name, value) in options {
-            let ("rabbitmq.consumerTimeout", Ok(millis @ 1..)) = (name.as_str(), value.parse::<u64>()) else {
-                return Err(ProviderError::Address {
-                    url: redact_user_info(&url).unwrap_or(url),
-                    expected: "no rabbitmq.* option other than rabbitmq.consumerTimeout=MILLISECONDS",
-                });
-            };
-            consumer_timeout = Duration::from_millis(millis);
-        }
-        match parse_uri(scheme, address) {
-            Some(uri) => Ok(Self { url, uri, consumer_timeout }),
-            None => Err(ProviderError::Address {
+        let Some(uri) = parse_uri(scheme, address) else {
+            return Err(ProviderError::Address {
                 url: redact_user_info(&url).unwrap_or(url),
                 expected: "rabbitmq[+ssl]://HOST[:PORT][/VHOST]",
-            }),
+            });
+        };
+        let mut endpoint = Self {
+            url,
+            uri,
+            consumer_timeout: DEFAULT_CONSUMER_TIMEOUT,
+            is_mandatory: false,
+            queue_prefix: "corriere".to_owned(),
+            exchanges: Vec::new(),
+            queues: Vec::new(),
+            ignored_options: Vec::new(),
+        };
+        for (name, value) in options {
+            if let Err(expected) = endpoint.set(name.trim_start_matches("rabbitmq."), value) {
+                return Err(ProviderError::Address { url: format!("{}?{name}=…", endpoint.url), expected });
+            }
         }
+        Ok(endpoint)
+    }
+
+    /// Applies a URL option. The error says what was expected.
+    fn set(&mut self, option: &str, value: String) -> Result<(), &'static str> {
+        match option {
+            "consumerTimeout" => {
+                let Ok(millis @ 1..) = value.parse::<u64>() else {
+                    return Err("rabbitmq.consumerTimeout=MILLISECONDS");
+                };
+                self.consumer_timeout = Duration::from_millis(millis);
+            }
+            "heartbeat" => self.uri.query.heartbeat = Some(value.parse().map_err(|_| "heartbeat=SECONDS")?),
+            "mandatory" => self.is_mandatory = value.parse().map_err(|_| "true or false")?,
+            "queuePrefix" => self.queue_prefix = value,
+            "exchanges" => self.exchanges = declarations::parse(&value)?,
+            "queues" => self.queues = declarations::parse(&value)?,
+            // The provider always verifies the server.
+            "verify" if value == "verify_peer" => {}
+            _ if TUNING_OPTIONS.contains(&option) => self.ignored_options.push(option.to_owned()),
+            _ => {
+                return Err(
+                    "rabbitmq.consumerTimeout, rabbitmq.heartbeat, rabbitmq.mandatory or rabbitmq.queuePrefix",
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Opens a connection. `role` is part of the connection name that RabbitMQ's management tools show.
@@ -64,6 +117,13 @@ impl Endpoint {
         options: &ConnectOptions,
         role: &str,
     ) -> Result<Connection, ProviderError> {
+        static WARNING: Once = Once::new();
+        if !self.ignored_options.is_empty() {
+            let options = self.ignored_options.join(", ");
+            WARNING.call_once(|| {
+                tracing::warn!(url = self.url, options, "ignoring URL options that tune other clients")
+            });
+        }
         let options = ConnectOptions { password: options.current_password().await?, ..options.clone() };
         match tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(self.handshake(&options, role))).await {
             Ok(Ok(connection)) => Ok(connection),

@@ -19,12 +19,18 @@ pub(crate) fn reply(error: &lapin::Error) -> Option<(u16, &str)> {
     }
 }
 
+/// Tells a missing exchange from a queue whose node is down, which has the same reply code.
+pub(crate) fn is_missing_exchange(error: &lapin::Error) -> bool {
+    matches!(reply(error), Some((NOT_FOUND, text)) if text.contains("no exchange"))
+}
+
 /// Converts `error`. A failure that reconnecting might fix, such as an unavailable cluster node, becomes
 /// [`ProviderError::ConnectionLost`].
 pub(crate) fn convert(error: &lapin::Error) -> ProviderError {
     match reply(error) {
         Some((ACCESS_REFUSED | NOT_ALLOWED, text)) => ProviderError::Security { reason: text.to_owned() },
         Some((RESOURCE_LOCKED | PRECONDITION_FAILED, text)) => rejected(text),
+        Some((_, text)) if is_missing_exchange(error) => rejected(text),
         _ if matches!(error.kind(), ErrorKind::ChannelsLimitReached | ErrorKind::SerialisationError(_)) => {
             rejected(error.to_string())
         }

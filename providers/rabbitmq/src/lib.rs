@@ -1,4 +1,4 @@
-//! The RabbitMQ provider for Corriere. It handles `rabbitmq:` and `rabbitmq+ssl:` URLs and uses AMQP 0-9-1.
+//! The RabbitMQ provider for Corriere. It handles `rabbitmq[+ssl]:` and `amqp[s]:` URLs and uses AMQP 0-9-1.
 //!
 //! Applications do not call this crate. They enable the `rabbitmq` feature of `corriere` and change their
 //! connection URL. The "RabbitMQ" chapter of the user guide describes the behaviour.
@@ -8,8 +8,11 @@
 //! resource alarm, which would also block acks.
 
 mod connector;
+mod declarations;
+mod direct_reply;
 mod endpoint;
 mod error;
+mod letter;
 mod link;
 mod message;
 mod names;
@@ -31,6 +34,8 @@ use self::link::RabbitLink;
 
 register_driver!(SCHEME, |address| Endpoint::parse(SCHEME, address));
 register_driver!(TLS_SCHEME, |address| Endpoint::parse(TLS_SCHEME, address));
+register_driver!("amqp", |address| Endpoint::parse(SCHEME, address));
+register_driver!("amqps", |address| Endpoint::parse(TLS_SCHEME, address));
 
 #[async_trait]
 impl Driver for Endpoint {
@@ -48,6 +53,8 @@ impl Driver for Endpoint {
     /// Spring AMQP's default. A quorum queue replicates each ack before it refills the window, so a much smaller size
     /// would limit the throughput of fast handlers.
     const PREFETCH: Option<u32> = Some(250);
+    const LIMITS_RETURNS: bool = true;
+    const HAS_DEAD_LETTER_EXCHANGES: bool = true;
     /// The `max_message_size` of RabbitMQ 4.
     const DEFAULT_MAX_BYTES: Option<usize> = Some(16 * 1024 * 1024);
 
@@ -74,6 +81,10 @@ impl Driver for Endpoint {
              `maximum_redeliveries` or `maximum_delay`, or raise the server's timeout and set it in the URL, as \
              `rabbitmq.consumerTimeout=MILLISECONDS`"
         ))
+    }
+
+    fn alarm(&self) -> Option<String> {
+        connector::alarm(self)
     }
 
     async fn connect(&self, context: Arc<Context>) -> Result<RabbitLink, ProviderError> {

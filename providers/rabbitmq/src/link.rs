@@ -1,5 +1,6 @@
 //! Creates the RabbitMQ queues for subscriptions and temporary destinations.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -10,7 +11,9 @@ use lapin::types::ShortString;
 use tokio::sync::Mutex;
 
 use crate::connector::Connector;
-use crate::error::{RESOURCE_LOCKED, reply};
+use crate::direct_reply::{self, Replies};
+use crate::error::{ACCESS_REFUSED, RESOURCE_LOCKED, rejected, reply};
+use crate::letter;
 use crate::message::{self, Outgoing};
 use crate::names::{internal_queue, routing_key};
 use crate::publisher::Publisher;
@@ -24,15 +27,23 @@ pub(crate) struct RabbitLink {
     topology: Mutex<Topology>,
     /// The exclusive queue that reserves the client id throughout the cluster.
     client_id_lock: Option<ShortString>,
+    /// The temporary queues that the user may not create.
+    direct_replies: parking_lot::Mutex<HashMap<Destination, Replies>>,
 }
 
 impl RabbitLink {
     /// Opens the AMQP connection for consumers and reserves the client id.
     pub(crate) async fn open(connector: Arc<Connector>) -> Result<Self, ProviderError> {
-        let mut topology = Topology::new(connector.connect("consumer").await?);
+        let mut topology = Topology::new(Arc::new(connector.connect("consumer").await?));
+        topology.declare_configured(&connector).await?;
         let mut client_id_lock = None;
         if let Some(client_id) = connector.context.options().client_id.as_deref() {
-            let queue = client_id_lock.insert(internal_queue("client", None, client_id)?);
+            let queue = client_id_lock.insert(internal_queue(
+                &connector.endpoint.queue_prefix,
+                "client",
+                None,
+                client_id,
+            )?);
             topology.declare_exclusive(queue).await.map_err(|error| match reply(&error) {
                 Some((RESOURCE_LOCKED, _)) => ProviderError::ClientIdInUse {
                     client_id: client_id.to_owned(),
@@ -46,18 +57,87 @@ impl RabbitLink {
             connector,
             topology: Mutex::new(topology),
             client_id_lock,
+            direct_replies: parking_lot::Mutex::default(),
         })
     }
 
     /// Returns the queue of a topic subscription. An unnamed subscription gets a new queue each time.
     fn subscription_queue(&self, kind: &SubscriptionKind) -> Result<ShortString, ProviderError> {
         let client_id = self.connector.context.options().client_id.as_deref();
+        let prefix = &self.connector.endpoint.queue_prefix;
         match kind {
-            SubscriptionKind::Unnamed => internal_queue("subscriber", None, ConnectionId::unique().as_str()),
-            SubscriptionKind::Durable(name) => internal_queue("durable", client_id, name),
-            SubscriptionKind::Shared(name) => internal_queue("shared", None, name),
-            SubscriptionKind::SharedDurable(name) => internal_queue("shared-durable", None, name),
+            SubscriptionKind::Unnamed => {
+                internal_queue(prefix, "subscriber", None, ConnectionId::unique().as_str())
+            }
+            SubscriptionKind::Durable(name) => internal_queue(prefix, "durable", client_id, name),
+            SubscriptionKind::Shared(name) => internal_queue(prefix, "shared", None, name),
+            SubscriptionKind::SharedDurable(name) => internal_queue(prefix, "shared-durable", None, name),
         }
+    }
+
+    /// Finds or creates the queue of a consumer, and checks that it suits the consumer.
+    async fn prepare_queue(
+        &self,
+        topology: &mut Topology,
+        subscription: &Subscription,
+    ) -> Result<(), ProviderError> {
+        let Subscription { destination, redelivery, .. } = subscription;
+        let Connector { endpoint, context } = &*self.connector;
+        let report = |error| self.connector.report(&error);
+        let may_create = if redelivery.uses_dead_letter_exchange {
+            let reason = "it does not exist on RabbitMQ, and `use_dead_letter_exchange` needs a queue that was declared \
+                          with such an exchange";
+            Err(invalid_destination(destination, reason))
+        } else if redelivery.needs_free_returns {
+            Err(rejected(format!("`{destination}` has been deleted")))
+        } else {
+            context.check_creation(destination)
+        };
+        topology.ensure_queue(&self.connector, destination, may_create).await?;
+        if redelivery.needs_free_returns
+            && topology.origin(destination).await.map_err(report)? == Origin::Foreign
+        {
+            return Err(invalid_destination(destination, "it can have a delivery limit"));
+        }
+        if subscription.is_exclusive
+            && !topology.has_single_active_consumer(&endpoint.url, destination).await.map_err(report)?
+        {
+            let reason = "an exclusive consumer needs a quorum queue with `x-single-active-consumer`";
+            return Err(invalid_destination(destination, reason));
+        }
+        Ok(())
+    }
+
+    /// Finds or creates the queue of a topic subscription.
+    async fn prepare_subscription(
+        &self,
+        topology: &mut Topology,
+        queue: &ShortString,
+        subscription: &Subscription,
+    ) -> Result<Origin, ProviderError> {
+        let Connector { endpoint, context } = &*self.connector;
+        let report = |error| self.connector.report(&error);
+        if context.options().creation.is_off && !subscription.is_private() {
+            if !topology.exists(queue).await.map_err(report)? {
+                let reason = format!(
+                    "its subscription's queue `{queue}` does not exist on RabbitMQ, and `create_destinations` is `false`"
+                );
+                return Err(invalid_destination(&subscription.destination, &reason));
+            }
+            return Ok(Origin::Foreign);
+        }
+        if !declare(topology, queue, subscription, &endpoint.queue_prefix).await.map_err(report)? {
+            let kind = &subscription.kind;
+            let holder =
+                if kind.is_shared() { "a consumer with a different topic" } else { "another consumer" };
+            return Err(context.subscription_in_use(kind, holder));
+        }
+        let bound = topology.bind(queue, &subscription.destination).await;
+        if bound.is_err() && subscription.is_private() {
+            // Each attempt to subscribe would leave another queue behind.
+            topology.delete(queue).await.map_err(report)?;
+        }
+        bound.map(|()| Origin::Provider).map_err(report)
     }
 }
 
@@ -67,7 +147,10 @@ impl Link for RabbitLink {
     type Receiver = RabbitReceiver;
 
     fn encode(&self, destination: &Destination, message: &Message) -> Result<Outgoing, ProviderError> {
-        message::encode(destination, message)
+        match letter::attached_properties(message) {
+            Some(original) => letter::encode(destination, message, &original),
+            None => message::encode(destination, message),
+        }
     }
 
     fn encode_dead_letter(
@@ -76,7 +159,7 @@ impl Link for RabbitLink {
         letter: &Message,
         original: &Unacked,
     ) -> Result<Outgoing, ProviderError> {
-        message::dead_letter(destination, letter, &original.properties)
+        letter::encode(destination, letter, &original.properties)
     }
 
     async fn publish(&self, batch: Batch<Outgoing>) -> Result<Confirm, ProviderError> {
@@ -89,22 +172,16 @@ impl Link for RabbitLink {
         let queue =
             if destination.is_topic() { self.subscription_queue(kind)? } else { routing_key(destination) };
         let mut topology = self.topology.lock().await;
-        if subscription.is_exclusive {
-            // Only a new declaration shows whether the queue has a single active consumer.
-            topology.forget(&queue);
-        }
-        let declared = declare(&mut topology, &queue, subscription).await;
-        let Some(origin) = declared.map_err(|error| self.connector.report(&error))? else {
-            let holder =
-                if kind.is_shared() { "a consumer with a different topic" } else { "another consumer" };
-            return Err(self.connector.context.subscription_in_use(kind, holder));
+        let origin = if destination.is_topic() {
+            Some(self.prepare_subscription(&mut topology, &queue, subscription).await?)
+        } else if destination.is_temporary() {
+            Some(Origin::Provider)
+        } else {
+            self.prepare_queue(&mut topology, subscription).await?;
+            None
         };
-        if subscription.is_exclusive && origin == Origin::Foreign {
-            let reason = "an exclusive consumer must declare the queue with `x-single-active-consumer`, but it exists \
-                          with other arguments or the user lacks the `configure` permission";
-            return Err(invalid_destination(destination, reason));
-        }
-        Ok(RabbitReceiver::new(&self.connector, &topology.connection, &queue, subscription, origin))
+        let replies = self.direct_replies.lock().get(destination).cloned();
+        Ok(RabbitReceiver::new(&self.connector, &topology.connection, &queue, subscription, origin, replies))
     }
 
     async fn count(&self, queue: &Destination, _group: Option<&str>) -> Result<u64, ProviderError> {
@@ -132,6 +209,10 @@ impl Link for RabbitLink {
         let declared = self.topology.lock().await.declare_exclusive(&routing_key(&destination)).await;
         match declared {
             Ok(()) => Ok(destination),
+            Err(error) if matches!(reply(&error), Some((ACCESS_REFUSED, _))) => {
+                self.direct_replies.lock().insert(destination.clone(), direct_reply::create(&destination));
+                Ok(destination)
+            }
             // After a failover, the queue stays locked until RabbitMQ notices that the old connection is dead.
             Err(error) if matches!(reply(&error), Some((RESOURCE_LOCKED, _))) => {
                 self.connector.context.fail(&error.to_string());
@@ -142,7 +223,7 @@ impl Link for RabbitLink {
     }
 
     async fn delete_temporary(&self, destination: &Destination) -> Result<(), ProviderError> {
-        if destination.is_topic() {
+        if destination.is_topic() || self.direct_replies.lock().remove(destination).is_some() {
             return Ok(());
         }
         let deleted = self.topology.lock().await.delete(&routing_key(destination)).await;
@@ -160,30 +241,24 @@ impl Link for RabbitLink {
     }
 }
 
-/// Declares `queue` and, for a topic subscription, binds it to the topic. Returns `None` if the
-/// subscription already exists for a different topic and cannot be replaced because it has consumers.
+/// Declares the queue of a topic subscription. Returns `false` if the subscription already exists for a different topic
+/// and cannot be replaced because it has consumers.
 async fn declare(
     topology: &mut Topology,
     queue: &ShortString,
     subscription: &Subscription,
-) -> lapin::Result<Option<Origin>> {
+    prefix: &str,
+) -> lapin::Result<bool> {
     let Subscription { destination, kind, .. } = subscription;
-    if !destination.is_topic() {
-        if destination.is_temporary() {
-            return Ok(Some(Origin::Provider));
-        }
-        return topology.ensure_queue(destination).await.map(Some);
+    if subscription.is_private() {
+        return topology.declare_exclusive(queue).await.map(|()| true);
     }
-    if kind.name().is_none() {
-        topology.declare_exclusive(queue).await?;
-    } else if !topology.declare_subscription(queue, destination, kind.is_durable()).await? {
-        let Some(discarded) = topology.delete_if_unused(queue).await? else { return Ok(None) };
-        if discarded > 0 {
-            DiscardReason::SubscriptionReplaced.record(destination, discarded.into());
-        }
-        if !topology.declare_subscription(queue, destination, kind.is_durable()).await? {
-            return Ok(None);
-        }
+    if topology.declare_subscription(queue, destination, kind.is_durable(), prefix).await? {
+        return Ok(true);
     }
-    topology.bind(queue, destination).await.map(|()| Some(Origin::Provider))
+    let Some(discarded) = topology.delete_if_unused(queue).await? else { return Ok(false) };
+    if discarded > 0 {
+        DiscardReason::SubscriptionReplaced.record(destination, discarded.into());
+    }
+    topology.declare_subscription(queue, destination, kind.is_durable(), prefix).await
 }

@@ -1,6 +1,6 @@
 //! Converts between JMS messages and AMQP 0-9-1 messages.
 
-use corriere_core::message::{MapBody, ObjectBody, StreamBody};
+use corriere_core::message::{MapBody, ObjectBody, RECEIVED_EXCHANGE, RECEIVED_ROUTING_KEY, StreamBody};
 use corriere_core::provider::ProviderError;
 use corriere_core::{
     Body, ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, Properties, Timestamp,
@@ -11,26 +11,32 @@ use lapin::types::generation::{gen_field_array, gen_field_table};
 use lapin::types::parsing::{parse_field_array, parse_field_table};
 use lapin::types::{AMQPValue, FieldArray, FieldTable, ShortString};
 
+use crate::direct_reply;
 use crate::error::rejected;
-use crate::names::{self, short};
+use crate::names::{self, DIRECT_REPLY_TO, short};
 
 // The headers for JMS data that AMQP cannot represent. AMQP timestamps have a resolution of one second.
 const BODY_TYPE: &str = "x-jms-body";
-const TIMESTAMP: &str = "x-jms-timestamp";
-const EXPIRATION: &str = "x-jms-expiration";
+/// RabbitMQ's own name for it.
+const TIMESTAMP: &str = "timestamp_in_ms";
+pub(crate) const EXPIRATION: &str = "x-jms-expiration";
 /// The name of the destination that the message id was written for.
 const DESTINATION: &str = "x-jms-destination";
 /// The header in which a quorum queue reports how often a message was requeued.
-const DELIVERY_COUNT: &str = "x-delivery-count";
+pub(crate) const DELIVERY_COUNT: &str = "x-delivery-count";
 /// The header in which RabbitMQ 4.3 counts all requeues. Its `x-delivery-count` omits those of `basic.nack`.
-const ACQUIRED_COUNT: &str = "x-acquired-count";
+pub(crate) const ACQUIRED_COUNT: &str = "x-acquired-count";
+/// The headers that a handler does not see.
+pub(crate) const HIDDEN_HEADERS: [&str; 6] =
+    [BODY_TYPE, TIMESTAMP, EXPIRATION, DESTINATION, DELIVERY_COUNT, ACQUIRED_COUNT];
+pub(crate) const CONTENT_ENCODING: &str = "content_encoding";
 
 /// The `x-jms-body` header value for a text message that has no `content_type` property. Such a message is
 /// published as `text/plain`, and this value tells the receiver not to expose that content type as a
 /// property.
 const PLAIN_TEXT: &str = "plain-text";
 const TRANSIENT: u8 = 1;
-const PERSISTENT: u8 = 2;
+pub(crate) const PERSISTENT: u8 = 2;
 /// The maximum total size of a message's properties. RabbitMQ closes the connection if the properties do not
 /// fit in one frame (128 KiB).
 const MAX_PROPERTY_BYTES: usize = 100 * 1024;
@@ -43,6 +49,9 @@ pub(crate) struct Outgoing {
     pub(crate) destination: Destination,
     pub(crate) properties: BasicProperties,
     pub(crate) body: Vec<u8>,
+    pub(crate) is_dead_letter: bool,
+    /// The queue for the reply, if that comes by direct reply-to.
+    pub(crate) direct_reply: Option<Destination>,
 }
 
 pub(crate) fn encode(destination: &Destination, message: &Message) -> Result<Outgoing, ProviderError> {
@@ -55,24 +64,31 @@ pub(crate) fn encode(destination: &Destination, message: &Message) -> Result<Out
         return Err(rejected(format!("property `{name}` is not a finite number")));
     }
     let (mut body_type, body) = encode_body(message.body())?;
-    let mut content_type = message.properties().get(Properties::CONTENT_TYPE).and_then(Value::as_str);
+    let mut content_type = property(message, Properties::CONTENT_TYPE);
+    // The route of a forwarded message describes its previous hop.
     let mut table = encode_table(
-        message
-            .properties()
-            .iter()
-            .filter(|(name, _)| content_type.is_none() || *name != Properties::CONTENT_TYPE),
+        header_properties(message)
+            .filter(|(name, _)| ![RECEIVED_EXCHANGE, RECEIVED_ROUTING_KEY].contains(name)),
     )?;
     if content_type.is_none() && matches!(message.body(), Body::Text(Some(_))) {
         (body_type, content_type) = (PLAIN_TEXT, Some("text/plain"));
     }
-    table.insert(BODY_TYPE.into(), string(body_type));
+    if body_type != implied_body_type(content_type) {
+        table.insert(BODY_TYPE.into(), string(body_type));
+    }
     table.insert(TIMESTAMP.into(), millis(headers.timestamp));
     table.insert(DESTINATION.into(), string(destination.name()));
 
     let mut properties = BasicProperties::default()
         .with_delivery_mode(if headers.is_persistent() { PERSISTENT } else { TRANSIENT })
-        .with_priority(headers.priority.level())
         .with_timestamp(headers.timestamp.0 / 1_000);
+    // In a priority queue, JMS's default would overtake the ordinary messages of other clients.
+    if headers.priority != Priority::default() {
+        properties = properties.with_priority(headers.priority.level());
+    }
+    if let Some(encoding) = property(message, CONTENT_ENCODING) {
+        properties = properties.with_content_encoding(short(CONTENT_ENCODING, encoding)?);
+    }
     if let Some(content_type) = content_type {
         properties = properties.with_content_type(short("content_type", content_type)?);
     }
@@ -85,7 +101,10 @@ pub(crate) fn encode(destination: &Destination, message: &Message) -> Result<Out
     if let Some(message_type) = &headers.message_type {
         properties = properties.with_type(short("message_type", message_type)?);
     }
-    if let Some(reply_to) = &headers.reply_to {
+    let direct_reply = headers.reply_to.clone().filter(direct_reply::exists);
+    if direct_reply.is_some() {
+        properties = properties.with_reply_to(DIRECT_REPLY_TO.into());
+    } else if let Some(reply_to) = &headers.reply_to {
         properties = properties.with_reply_to(names::reply_address(reply_to)?);
     }
     if let Some(expiration) = headers.expiration {
@@ -93,22 +112,38 @@ pub(crate) fn encode(destination: &Destination, message: &Message) -> Result<Out
         properties = properties.with_expiration(time_to_live.to_string().into());
         table.insert(EXPIRATION.into(), millis(expiration));
     }
-    Ok(Outgoing { destination: destination.clone(), properties: properties.with_headers(table), body })
+    Ok(Outgoing {
+        destination: destination.clone(),
+        properties: properties.with_headers(table),
+        body,
+        is_dead_letter: false,
+        direct_reply,
+    })
 }
 
-/// Converts a received message. The conversion cannot fail, because a malformed body becomes a bytes body.
-pub(crate) fn decode(destination: Destination, properties: &BasicProperties, body: Vec<u8>) -> Message {
-    let body_type = match header(properties, BODY_TYPE) {
-        Some(AMQPValue::LongString(name)) => str::from_utf8(name.as_bytes()).ok(),
-        _ => None,
-    };
-    let content_type = text(properties.content_type()).filter(|_| body_type != Some(PLAIN_TEXT));
+/// Returns the properties of `message` that have no AMQP property of their own.
+pub(crate) fn header_properties(message: &Message) -> impl Iterator<Item = (&str, &Value)> {
+    let properties = message.properties().iter();
+    properties.filter(|(name, value)| {
+        ![Properties::CONTENT_TYPE, CONTENT_ENCODING].contains(name) || value.as_str().is_none()
+    })
+}
+
+fn implied_body_type(content_type: Option<&str>) -> &'static str {
     let is_text = |media: &str| media.starts_with("text/") || media.contains("json") || media.contains("xml");
-    let body_type = body_type.unwrap_or(if content_type.is_some_and(is_text) { "text" } else { "bytes" });
+    if content_type.is_some_and(is_text) { "text" } else { "bytes" }
+}
+
+/// Converts a received message, except for its [route](set_route) and its [id](identify). The conversion cannot fail,
+/// because a malformed body becomes a bytes body.
+pub(crate) fn decode(destination: Destination, properties: &BasicProperties, body: Vec<u8>) -> Message {
+    let body_type = header(properties, BODY_TYPE).and_then(as_text);
+    let content_type = text(properties.content_type()).filter(|_| body_type != Some(PLAIN_TEXT));
+    let body_type = body_type.unwrap_or_else(|| implied_body_type(content_type));
     let mut message = Message::new(decode_body(body_type, &body).unwrap_or_else(|| Body::bytes(body)));
 
     for (name, value) in properties.headers().iter().flatten() {
-        if ![BODY_TYPE, TIMESTAMP, EXPIRATION, DELIVERY_COUNT, ACQUIRED_COUNT].contains(&name.as_str())
+        if !HIDDEN_HEADERS.contains(&name.as_str())
             && let Some(value) = decode_value(value)
         {
             message.properties_mut_unchecked().set_unchecked(name.as_str(), value);
@@ -117,18 +152,17 @@ pub(crate) fn decode(destination: Destination, properties: &BasicProperties, bod
     if let Some(content_type) = content_type {
         message.properties_mut_unchecked().set_unchecked(Properties::CONTENT_TYPE, content_type.into());
     }
+    if let Some(encoding) = text(properties.content_encoding()) {
+        message.properties_mut_unchecked().set_unchecked(CONTENT_ENCODING, encoding.into());
+    }
 
     let headers = message.headers_mut();
     headers.destination = Some(destination);
-    // A message without a delivery mode counts as persistent, so that it is dead-lettered instead of discarded.
     if *properties.delivery_mode() == Some(TRANSIENT) {
         headers.delivery_mode = DeliveryMode::NonPersistent;
     }
     headers.priority =
         properties.priority().and_then(|level| Priority::new(level.min(9)).ok()).unwrap_or_default();
-    headers.message_id = text(properties.message_id()).map(|id| {
-        id.parse().unwrap_or_else(|_| MessageId { producer: format!("ID:AMQP:{id}").into(), sequence: 1 })
-    });
     let seconds = properties.timestamp().unwrap_or(0);
     headers.timestamp = Timestamp(number(properties, TIMESTAMP).unwrap_or(seconds.saturating_mul(1_000)));
     // RabbitMQ removes the `expiration` property, but not the header, when it dead-letters an expired message.
@@ -136,14 +170,41 @@ pub(crate) fn decode(destination: Destination, properties: &BasicProperties, bod
     headers.correlation_id = text(properties.correlation_id()).map(Into::into);
     headers.message_type = text(properties.kind()).map(Into::into);
     headers.reply_to = text(properties.reply_to()).and_then(names::parse_reply_address);
-    if let Some(written_for) = message.properties_mut_unchecked().remove(DESTINATION)
-        && identity::disown_if_copied(&mut message, written_for.as_str().unwrap_or_default())
-    {
-        // A queue has no positions, so a requeued copy cannot be told from a second one.
-        let producer = ConnectionId::unique().as_str().into();
-        message.headers_mut().message_id = Some(MessageId { producer, sequence: 1 });
-    }
     message
+}
+
+/// Records the exchange that `message` was sent to, unless that is the default one, and its routing key.
+pub(crate) fn set_route(message: &mut Message, exchange: &str, key: &str) {
+    for (name, value) in [(RECEIVED_EXCHANGE, exchange), (RECEIVED_ROUTING_KEY, key)] {
+        if exchange.is_empty() {
+            message.properties_mut_unchecked().remove(name);
+        } else {
+            message.properties_mut_unchecked().set_unchecked(name, value.into());
+        }
+    }
+}
+
+/// Gives a received message its sender's id, or a new one if it has none that was written for this destination or route.
+pub(crate) fn identify(message: &mut Message, properties: &BasicProperties) {
+    if let Some(id) = text(properties.message_id()).filter(|id| !id.is_empty()) {
+        let headers = message.headers_mut();
+        headers.message_id = id.parse().ok();
+        if headers.message_id.is_none() {
+            headers.message_id = Some(MessageId { producer: format!("ID:AMQP:{id}").into(), sequence: 1 });
+            // A requester without a correlation id expects this one back.
+            headers.preserved_id = Some(id.into());
+        }
+    }
+    if let Some(written_for) = header(properties, DESTINATION).and_then(as_text) {
+        let [exchange, key] =
+            [RECEIVED_EXCHANGE, RECEIVED_ROUTING_KEY].map(|name| property(message, name).unwrap_or_default());
+        if !names::is_route_of(written_for, exchange, key) {
+            identity::disown_if_copied(message, written_for);
+        }
+    }
+    // A queue has no positions, so such a message cannot be recognised after a requeue.
+    let new_id = || MessageId { producer: ConnectionId::unique().as_str().into(), sequence: 1 };
+    message.headers_mut().message_id.get_or_insert_with(new_id);
 }
 
 /// Returns how many times RabbitMQ has requeued a redelivered message. Only quorum queues report this count.
@@ -153,49 +214,8 @@ pub(crate) fn requeue_count(properties: &BasicProperties) -> u32 {
     count.and_then(|count| count.try_into().ok()).unwrap_or(1).max(1)
 }
 
-/// Encodes a dead letter. Starts from the `original` AMQP properties, so that the dead letter retains the headers
-/// that JMS cannot represent.
-pub(crate) fn dead_letter(
-    destination: &Destination,
-    message: &Message,
-    original: &BasicProperties,
-) -> Result<Outgoing, ProviderError> {
-    let mut table = original.headers().as_ref().map(|table| table.inner().clone()).unwrap_or_default();
-    // RabbitMQ would send another copy to each queue in `CC`.
-    table.retain(|name, _| {
-        ![DELIVERY_COUNT, ACQUIRED_COUNT, EXPIRATION, "CC", "dlqListener"].contains(&name.as_str())
-    });
-    for (name, value) in message.properties().iter() {
-        if name.starts_with("dlq") || ["JMSXDeliveryCount", "originalExpiration"].contains(&name) {
-            table.insert(ShortString::truncated(name), encode_value(value));
-        }
-    }
-
-    // The copy omits `expiration`, because dead letters do not expire, and `user_id`, which RabbitMQ accepts
-    // only from that user.
-    let mut properties = BasicProperties::default().with_delivery_mode(PERSISTENT).with_headers(table.into());
-    properties = copy(properties, original.content_type(), BasicProperties::with_content_type);
-    properties = copy(properties, original.content_encoding(), BasicProperties::with_content_encoding);
-    properties = copy(properties, original.priority(), BasicProperties::with_priority);
-    properties = copy(properties, original.correlation_id(), BasicProperties::with_correlation_id);
-    properties = copy(properties, original.reply_to(), BasicProperties::with_reply_to);
-    properties = copy(properties, original.message_id(), BasicProperties::with_message_id);
-    properties = copy(properties, original.timestamp(), BasicProperties::with_timestamp);
-    properties = copy(properties, original.kind(), BasicProperties::with_type);
-    properties = copy(properties, original.app_id(), BasicProperties::with_app_id);
-    Ok(Outgoing { destination: destination.clone(), properties, body: encode_body(message.body())?.1 })
-}
-
-fn copy<T: Clone>(
-    target: BasicProperties,
-    value: &Option<T>,
-    set: fn(BasicProperties, T) -> BasicProperties,
-) -> BasicProperties {
-    value.iter().cloned().fold(target, set)
-}
-
 /// Returns the body type and the encoded body.
-fn encode_body(body: &Body) -> Result<(&'static str, Vec<u8>), ProviderError> {
+pub(crate) fn encode_body(body: &Body) -> Result<(&'static str, Vec<u8>), ProviderError> {
     let failed = |error| rejected(format!("cannot encode the message body: {error}"));
     Ok(match body {
         Body::Empty => ("empty", Vec::new()),
@@ -249,7 +269,7 @@ fn encode_table<'a>(
     Ok(table)
 }
 
-fn encode_value(value: &Value) -> AMQPValue {
+pub(crate) fn encode_value(value: &Value) -> AMQPValue {
     match value {
         Value::Null => AMQPValue::Void,
         Value::Boolean(value) => AMQPValue::Boolean(*value),
@@ -274,7 +294,7 @@ fn decode_body_value(value: &AMQPValue) -> Option<Value> {
 }
 
 /// Converts an AMQP field value. Returns `None` if JMS has no equivalent type.
-fn decode_value(value: &AMQPValue) -> Option<Value> {
+pub(crate) fn decode_value(value: &AMQPValue) -> Option<Value> {
     Some(match value {
         AMQPValue::Void => Value::Null,
         AMQPValue::Boolean(value) => Value::Boolean(*value),
@@ -305,7 +325,7 @@ fn is_not_finite(value: &Value) -> bool {
     }
 }
 
-fn header<'a>(properties: &'a BasicProperties, name: &str) -> Option<&'a AMQPValue> {
+pub(crate) fn header<'a>(properties: &'a BasicProperties, name: &str) -> Option<&'a AMQPValue> {
     properties.headers().as_ref()?.inner().get(name)
 }
 
@@ -315,6 +335,14 @@ fn number(properties: &BasicProperties, name: &str) -> Option<u64> {
 
 fn text(property: &Option<ShortString>) -> Option<&str> {
     property.as_ref().map(ShortString::as_str)
+}
+
+pub(crate) fn as_text(value: &AMQPValue) -> Option<&str> {
+    str::from_utf8(value.as_long_string()?.as_bytes()).ok()
+}
+
+pub(crate) fn property<'a>(message: &'a Message, name: &str) -> Option<&'a str> {
+    message.properties().get(name)?.as_str()
 }
 
 fn string(text: &str) -> AMQPValue {

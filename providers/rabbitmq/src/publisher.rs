@@ -1,24 +1,26 @@
 //! Publishes messages in order and waits for their confirms. Any number of messages can await confirms at once.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
+use corriere_core::{Destination, DiscardReason};
 use corriere_provider_kit::{Batch, invalid_destination};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::types::ShortString;
-use lapin::{Channel, Confirmation};
+use lapin::{Channel, Confirmation, Connection};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::connector::Connector;
+use crate::direct_reply;
+use crate::error::{is_missing_exchange, reply};
 use crate::message::Outgoing;
-use crate::names::{TOPIC_EXCHANGE, routing_key};
+use crate::names::{DIRECT_REPLY_TO, exchange, routing_key};
 use crate::topology::Topology;
 
 const ALARM_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -28,8 +30,6 @@ const RETRY_DELAYS_MILLIS: [u64; 7] = [100, 200, 400, 800, 1_600, 3_200, 6_400];
 /// The maximum number of queues that the publisher remembers having published to. Without a limit,
 /// `used_queues` would grow with every new reply address.
 const MAX_USED_QUEUES: usize = 10_000;
-/// The prefix of direct reply-to addresses. RabbitMQ 3 reports these replies as unroutable although it delivers them.
-const DIRECT_REPLY_PREFIX: &str = "amq.rabbitmq.reply-to";
 
 /// RabbitMQ's response to a published message, or `None` if the timeout elapsed.
 type Confirm = Option<lapin::Result<Confirmation>>;
@@ -54,7 +54,9 @@ impl Publisher {
             channel: None,
             in_flight: FuturesOrdered::new(),
             used_queues: HashSet::new(),
-            returned: HashSet::new(),
+            returned: Vec::new(),
+            used_exchanges: HashSet::new(),
+            request_channels: HashMap::new(),
             failure: None,
         };
         connector.context.spawn(Box::pin(task.run(requests)));
@@ -81,11 +83,15 @@ struct Task {
     channel: Option<Arc<Channel>>,
     /// The unconfirmed messages. `lapin` queues a message when its future is first polled, which happens in order.
     in_flight: FuturesOrdered<BoxFuture<'static, Outcome>>,
+    /// The channel for the requests of each queue that gets direct replies.
+    request_channels: HashMap<Destination, Arc<Channel>>,
     /// The queues that the task has published to.
     used_queues: HashSet<Destination>,
-    /// The queue and id of each message that RabbitMQ returned as unroutable, kept until its confirm is
+    /// The exchanges that have taken a message.
+    used_exchanges: HashSet<String>,
+    /// The routing key and id of each message that RabbitMQ returned as unroutable, kept until its confirm is
     /// processed. `lapin` reports a return with the next confirm, which can belong to an earlier message.
-    returned: HashSet<(ShortString, Option<ShortString>)>,
+    returned: Vec<(ShortString, Option<ShortString>)>,
     /// The first error in the batch whose confirms are being processed.
     failure: Option<ProviderError>,
 }
@@ -119,26 +125,22 @@ impl Task {
 
     async fn start(&mut self, batch: Batch<Outgoing>, on_result: ResultSender) {
         let Batch { records: messages, deadline, is_transaction, .. } = batch;
-        if self.channel.is_none() {
-            // Messages on a new channel could overtake the messages on the previous channel.
-            self.complete_all().await;
+        if let Err(error) = self.prepare(&messages, deadline).await {
+            return drop(on_result.send(Err(error)));
         }
-        let mut channel = match self.prepare(&messages, deadline).await {
-            Ok(channel) => channel,
-            Err(error) => return drop(on_result.send(Err(error))),
-        };
         let (count, mut on_result) = (messages.len(), Some(on_result));
         for (index, message) in messages.into_iter().enumerate() {
             let (destination, id) = (message.destination.clone(), message.properties.message_id().clone());
             let on_result = on_result.take_if(|_| index + 1 == count);
             let outcome = move |confirm| Outcome { destination, id, is_transaction, confirm, on_result };
-            if self.is_first_use(&message.destination) {
-                self.complete_all().await;
-                let confirm = self.publish_first(&mut channel, message, deadline).await;
-                self.complete(outcome(confirm));
+            if !self.is_first_use(&message.destination)
+                && let Some(channel) = self.current_channel(&message)
+            {
+                self.in_flight.push_back(publish(channel, message, deadline).map(outcome).boxed());
             } else {
-                self.in_flight
-                    .push_back(publish(Arc::clone(&channel), message, deadline).map(outcome).boxed());
+                self.complete_all().await;
+                let confirm = self.publish_first(message, deadline).await;
+                self.complete(outcome(confirm));
             }
         }
     }
@@ -147,45 +149,68 @@ impl Task {
         if self.used_queues.len() == MAX_USED_QUEUES {
             self.used_queues.clear();
         }
-        !destination.is_topic() && !destination.is_temporary() && self.used_queues.insert(destination.clone())
+        let exchange = exchange(destination);
+        let is_new_exchange =
+            !self.used_exchanges.contains(exchange) && self.used_exchanges.insert(exchange.to_owned());
+        let is_new_queue = is_named_queue(destination) && self.used_queues.insert(destination.clone());
+        is_new_exchange || is_new_queue
     }
 
-    /// Publishes the first message that this task sends to a given queue, and retries if RabbitMQ rejects it.
-    /// While a queue elects a leader, which is likely after a failover, RabbitMQ 3 rejects a publisher's
-    /// first message. Later messages need no retry, because RabbitMQ holds them instead.
-    async fn publish_first(
-        &mut self,
-        channel: &mut Arc<Channel>,
-        message: Outgoing,
-        deadline: Instant,
-    ) -> Confirm {
-        let mut confirm = publish(Arc::clone(channel), message.clone(), deadline).await;
-        for delay in RETRY_DELAYS_MILLIS.map(Duration::from_millis) {
-            if !matches!(confirm, Some(Ok(Confirmation::Nack(None)))) || Instant::now() + 2 * delay > deadline
-            {
-                break;
+    /// Publishes the first message to an exchange, to a queue or on a channel, while no other is in flight. A missing or
+    /// forbidden exchange closes the channel, which would fail the others too.
+    ///
+    /// Retries if RabbitMQ rejects it. While a queue elects a leader, which is likely after a failover, RabbitMQ 3 rejects
+    /// a publisher's first message. Later messages need no retry, because RabbitMQ holds them instead.
+    async fn publish_first(&mut self, message: Outgoing, deadline: Instant) -> Confirm {
+        let mut delays = RETRY_DELAYS_MILLIS.map(Duration::from_millis).into_iter();
+        loop {
+            let confirm = match timeout_at(deadline, self.channel_for(&message)).await.ok()? {
+                Ok(channel) => publish(channel, message.clone(), deadline).await,
+                Err(error) => Some(Err(error)),
+            };
+            let is_rejected = matches!(confirm, Some(Ok(Confirmation::Nack(None))));
+            match delays.next() {
+                Some(delay) if is_rejected && Instant::now() + 2 * delay <= deadline => {
+                    tokio::time::sleep(delay).await
+                }
+                _ => return confirm,
             }
-            tokio::time::sleep(delay).await;
             self.channel = None;
-            let Ok(replacement) = self.prepare(std::slice::from_ref(&message), deadline).await else { break };
-            *channel = replacement;
-            confirm = publish(Arc::clone(channel), message.clone(), deadline).await;
         }
-        confirm
     }
 
-    /// Connects if necessary, waits for any RabbitMQ resource alarm to clear, and declares the queues that
+    fn current_channel(&self, message: &Outgoing) -> Option<Arc<Channel>> {
+        let channel = match &message.direct_reply {
+            Some(queue) => self.request_channels.get(queue),
+            None => self.channel.as_ref(),
+        };
+        channel.filter(|channel| channel.status().connected()).cloned()
+    }
+
+    async fn channel_for(&mut self, message: &Outgoing) -> lapin::Result<Arc<Channel>> {
+        if let Some(channel) = self.current_channel(message) {
+            return Ok(channel);
+        }
+        let topology = self.topology.as_ref().expect("the batch has been prepared");
+        let channel = open_channel(&topology.connection).await?;
+        if let Some(queue) = &message.direct_reply {
+            direct_reply::forward(&self.connector.context, Arc::clone(&channel), queue).await?;
+            self.request_channels.retain(|_, channel| channel.status().connected());
+            self.request_channels.insert(queue.clone(), Arc::clone(&channel));
+        } else {
+            self.channel = Some(Arc::clone(&channel));
+        }
+        Ok(channel)
+    }
+
+    /// Connects if necessary, waits for any RabbitMQ resource alarm to clear, and finds or creates the queues that
     /// `messages` are addressed to.
-    async fn prepare(
-        &mut self,
-        messages: &[Outgoing],
-        deadline: Instant,
-    ) -> Result<Arc<Channel>, ProviderError> {
-        let connector = &self.connector;
+    async fn prepare(&mut self, messages: &[Outgoing], deadline: Instant) -> Result<(), ProviderError> {
+        let (connector, used_queues) = (&self.connector, &self.used_queues);
         let topology = match &mut self.topology {
             Some(topology) => topology,
             none => match connector.connect("publisher").await {
-                Ok(connection) => none.insert(Topology::new(connection)),
+                Ok(connection) => none.insert(Topology::new(Arc::new(connection))),
                 Err(error) => {
                     connector.context.fail(&error.to_string());
                     return Err(ProviderError::ConnectionLost);
@@ -197,24 +222,27 @@ impl Task {
             while topology.connection.status().blocked() {
                 tokio::time::sleep(ALARM_POLL_INTERVAL).await;
             }
-            for Outgoing { destination, .. } in messages {
-                if !destination.is_topic() && !destination.is_temporary() {
-                    topology.ensure_queue(destination).await?;
+            let mut found = HashSet::new();
+            for Outgoing { destination, is_dead_letter, .. } in messages {
+                if is_named_queue(destination)
+                    && !used_queues.contains(destination)
+                    && found.insert(destination)
+                {
+                    let may_create = if *is_dead_letter {
+                        connector.context.check_own_creation(destination)
+                    } else {
+                        connector.context.check_creation(destination)
+                    };
+                    topology.ensure_queue(connector, destination, may_create).await?;
                 }
             }
-            if let Some(channel) = self.channel.as_ref().filter(|channel| channel.status().connected()) {
-                return Ok(Arc::clone(channel));
-            }
-            let channel = topology.connection.create_channel().await?;
-            channel.confirm_select(ConfirmSelectOptions::default()).await?;
-            Ok(Arc::clone(self.channel.insert(Arc::new(channel))))
+            Ok(())
         };
-        let Ok(result) = timeout_at(deadline, prepare).await else {
+        timeout_at(deadline, prepare).await.unwrap_or_else(|_| {
             let Outgoing { destination, properties, .. } = &messages[0];
             let reason = "RabbitMQ did not accept the message within the send timeout; check its memory and disk alarms";
-            return Err(exhausted(destination, properties.message_id().as_ref(), reason));
-        };
-        result.map_err(|error: lapin::Error| connector.report(&error))
+            Err(exhausted(destination, properties.message_id().as_ref(), reason))
+        })
     }
 
     async fn complete_all(&mut self) {
@@ -244,31 +272,92 @@ impl Task {
                 "RabbitMQ did not confirm the message within the send timeout, but may still deliver it";
             return Err(exhausted(&destination, id.as_ref(), reason));
         };
-        let confirm = confirm.map_err(|error| self.connector.report(&error))?;
+        let confirm = match confirm {
+            Ok(confirm) => confirm,
+            Err(error) => return self.check_closed_channel(&destination, id.as_ref(), &error),
+        };
         let is_accepted = confirm.is_ack();
         if let Some(returned) = confirm.take_message() {
-            self.returned.insert((returned.routing_key.clone(), returned.properties.message_id().clone()));
+            self.returned.push((returned.routing_key.clone(), returned.properties.message_id().clone()));
         }
         if !is_accepted {
             // A channel that first used a queue during an election keeps rejecting that queue's messages.
             self.channel = None;
             return Err(exhausted(&destination, id.as_ref(), "the RabbitMQ queue is full or unavailable"));
         }
-        let is_returned = !self.returned.is_empty() && self.returned.remove(&(routing_key(&destination), id));
-        if !is_returned || (is_transaction && destination.is_temporary()) {
-            return Ok(());
+        let is_this = |(key, other): &(ShortString, _)| *other == id && *key == routing_key(&destination);
+        let Some(index) = self.returned.iter().position(is_this) else { return Ok(()) };
+        self.returned.swap_remove(index);
+        self.check_unroutable(&destination, is_transaction)
+    }
+
+    /// Decides about a message that has reached no queue.
+    fn check_unroutable(
+        &mut self,
+        destination: &Destination,
+        is_transaction: bool,
+    ) -> Result<(), ProviderError> {
+        if destination.is_temporary() && (is_transaction || destination.is_topic()) {
+            DiscardReason::TemporaryDeleted.record(destination, 1);
+        } else if destination.is_reply_address() && !destination.is_temporary() {
+            self.connector.context.discard_answer(destination);
+        } else if !destination.is_topic() {
+            self.used_queues.remove(destination);
+            return Err(invalid_destination(destination, "the queue has been deleted"));
+        } else if self.connector.endpoint.is_mandatory {
+            return Err(invalid_destination(
+                destination,
+                "no queue is bound for it, and `mandatory` is `true`",
+            ));
+        } else if destination.exchange_and_key().is_some() {
+            DiscardReason::Unroutable.record(destination, 1);
+        } else {
+            DiscardReason::NoSubscriber.record(destination, 1);
         }
-        if let Some(topology) = &mut self.topology {
-            topology.forget(&routing_key(&destination));
+        Ok(())
+    }
+
+    /// Decides about a message that was in flight when its channel closed.
+    fn check_closed_channel(
+        &mut self,
+        destination: &Destination,
+        id: Option<&ShortString>,
+        error: &lapin::Error,
+    ) -> Result<(), ProviderError> {
+        let exchange = exchange(destination);
+        self.used_exchanges.remove(exchange);
+        match reply(error) {
+            Some((_, text)) if is_missing_exchange(error) => {
+                if !text.contains(&format!("exchange '{exchange}'")) {
+                    return Err(exhausted(destination, id, &format!("another send has failed: {text}")));
+                }
+                if !destination.is_reply_address() {
+                    return Err(invalid_destination(destination, "the exchange does not exist on RabbitMQ"));
+                }
+                self.connector.context.discard_answer(destination);
+                Ok(())
+            }
+            _ => Err(self.connector.report(error)),
         }
-        Err(invalid_destination(&destination, "the queue has been deleted"))
     }
 }
 
+/// Returns whether `destination` is a queue that the application has named, rather than a caller.
+fn is_named_queue(destination: &Destination) -> bool {
+    !destination.is_topic() && !destination.is_temporary() && !destination.is_reply_address()
+}
+
+async fn open_channel(connection: &Connection) -> lapin::Result<Arc<Channel>> {
+    let channel = connection.create_channel().await?;
+    channel.confirm_select(ConfirmSelectOptions::default()).await?;
+    Ok(Arc::new(channel))
+}
+
 async fn publish(channel: Arc<Channel>, message: Outgoing, deadline: Instant) -> Confirm {
-    let Outgoing { destination, properties, body } = message;
-    let exchange = if destination.is_topic() { TOPIC_EXCHANGE } else { "" };
-    let mandatory = !destination.is_topic() && !destination.name().starts_with(DIRECT_REPLY_PREFIX);
+    let Outgoing { destination, properties, body, .. } = message;
+    let exchange = exchange(&destination);
+    // RabbitMQ 3 reports direct replies as unroutable although it delivers them.
+    let mandatory = !destination.name().starts_with(DIRECT_REPLY_TO);
     let (key, options) = (routing_key(&destination), BasicPublishOptions { mandatory, immediate: false });
     let confirm =
         async { channel.basic_publish(exchange.into(), key, options, &body, properties).await?.await };

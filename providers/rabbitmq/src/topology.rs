@@ -1,23 +1,29 @@
-//! Declares and deletes RabbitMQ queues.
+//! Declares and deletes RabbitMQ queues, exchanges and bindings.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::Destination;
-use lapin::options::{QueueBindOptions, QueueDeclareOptions, QueueDeleteOptions};
+use corriere_core::provider::ProviderError;
+use lapin::options::{
+    BasicGetOptions, ExchangeBindOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions,
+    QueueDeleteOptions,
+};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use lapin::{Channel, Connection, Result};
+use lapin::{Channel, Connection, ExchangeKind, Result};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
-use crate::error::{ACCESS_REFUSED, NOT_FOUND, PRECONDITION_FAILED, REPLY_SUCCESS, RESOURCE_LOCKED, reply};
-use crate::names::{TOPIC_EXCHANGE, binding_key, routing_key};
+use crate::connector::Connector;
+use crate::declarations::{Binding, Declaration};
+use crate::error::{
+    ACCESS_REFUSED, NOT_FOUND, PRECONDITION_FAILED, REPLY_SUCCESS, RESOURCE_LOCKED, rejected, reply,
+};
+use crate::names::{binding_key, exchange, routing_key};
 
 /// The time after which RabbitMQ deletes a shared, non-durable subscription that has no consumers.
 const SHARED_SUBSCRIPTION_EXPIRY_MILLIS: i32 = 60_000;
-/// The maximum size of the `declared` cache. Without a limit, every new reply address would grow it.
-const MAX_DECLARED_QUEUES: usize = 10_000;
 /// How long to wait for another connection in this process to finish declaring the same queue. The wait is
 /// limited because a RabbitMQ resource alarm can block that connection.
 const DECLARATION_WAIT: Duration = Duration::from_secs(10);
@@ -28,6 +34,8 @@ const CONSUMER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// AMQP cannot list a queue's bindings. RabbitMQ rejects an attempt to redeclare the queue with a different
 /// value.
 const TOPIC_ARGUMENT: &str = "x-dead-letter-routing-key";
+
+type Outcome = std::result::Result<(), ProviderError>;
 
 /// Whose arguments a queue has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,48 +50,154 @@ pub(crate) enum Origin {
 pub(crate) struct Topology {
     pub(crate) connection: Arc<Connection>,
     channel: Option<Channel>,
-    declared: HashMap<ShortString, Origin>,
 }
 
 impl Topology {
-    pub(crate) fn new(connection: Connection) -> Self {
-        Self { connection: Arc::new(connection), channel: None, declared: HashMap::new() }
+    pub(crate) fn new(connection: Arc<Connection>) -> Self {
+        Self { connection, channel: None }
     }
 
-    /// Creates a quorum queue unless the queue exists. An existing queue keeps its type and arguments.
-    pub(crate) async fn ensure_queue(&mut self, destination: &Destination) -> Result<Origin> {
-        let queue = &routing_key(destination);
-        if let Some(origin) = self.declared.get(queue) {
-            return Ok(*origin);
+    /// Declares what the configuration lists, unless an earlier connection of the factory has. What an operator has
+    /// deleted since then stays deleted.
+    pub(crate) async fn declare_configured(&mut self, connector: &Connector) -> Outcome {
+        let Connector { endpoint, context } = connector;
+        let exchanges = endpoint.exchanges.iter().map(|it| Destination::topic(&format!("{}/", it.name)));
+        let queues = endpoint.queues.iter().map(|it| Destination::queue(&it.name));
+        let declared: Vec<_> = exchanges.chain(queues).flatten().collect();
+        if !declared.is_empty() && declared.iter().all(|it| context.options().creation.has_seen(it)) {
+            return Ok(());
         }
+        if let Err(error) = self.declare_all(&endpoint.exchanges, &endpoint.queues).await {
+            let Some((_, text)) = reply(&error) else { return Err(connector.report(&error)) };
+            return Err(rejected(format!(
+                "cannot declare the connection factory's `exchanges` and `queues`: {text}"
+            )));
+        }
+        for destination in &declared {
+            context.note_existing(destination);
+        }
+        Ok(())
+    }
+
+    async fn declare_all(&mut self, exchanges: &[Declaration], queues: &[Declaration]) -> Result<()> {
+        for declared in exchanges {
+            let kind = declared.kind.clone().map_or(ExchangeKind::Topic, ExchangeKind::Custom);
+            let options = ExchangeDeclareOptions { durable: true, ..ExchangeDeclareOptions::default() };
+            let name = declared.name.as_str().into();
+            self.channel().await?.exchange_declare(name, kind, options, declared.arguments()).await?;
+        }
+        for declared in exchanges {
+            for Binding { exchange, key, arguments } in declared.bindings() {
+                let (name, options) = (declared.name.as_str().into(), ExchangeBindOptions::default());
+                self.channel().await?.exchange_bind(name, exchange, key, options, arguments).await?;
+            }
+        }
+        for declared in queues {
+            let _guard = lock_declaration(&declared.name.as_str().into()).await;
+            self.declare_queue(declared).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds no argument but the type, so that another client's declaration of the same queue agrees.
+    async fn declare_queue(&mut self, declared: &Declaration) -> Result<()> {
+        let (queue, mut arguments) = (ShortString::from(declared.name.as_str()), declared.arguments());
+        if !arguments.contains_key("x-queue-type") {
+            let kind = declared.kind.as_deref().unwrap_or("quorum");
+            arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
+        }
+        let channel = self.channel().await?;
+        channel.queue_declare(queue.clone(), QueueDeclareOptions::durable(), arguments).await?;
+        for Binding { exchange, key, arguments } in declared.bindings() {
+            channel.queue_bind(queue.clone(), exchange, key, QueueBindOptions::default(), arguments).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the queue if it is missing and `may_create` agrees. An existing queue is only looked up.
+    pub(crate) async fn ensure_queue(
+        &mut self,
+        connector: &Connector,
+        destination: &Destination,
+        may_create: Outcome,
+    ) -> Outcome {
+        let queue = routing_key(destination);
+        let _guard = lock_declaration(&queue).await;
+        if !self.exists(&queue).await.map_err(|error| connector.report(&error))? {
+            may_create?;
+            let created = match connector.endpoint.queues.iter().find(|it| it.name == queue.as_str()) {
+                Some(declared) => self.declare_queue(declared).await,
+                None => self.declare_default(destination).await,
+            };
+            // Its owner may have declared it meanwhile.
+            if let Err(error) = created
+                && !matches!(self.exists(&queue).await, Ok(true))
+            {
+                return Err(connector.report(&error));
+            }
+        }
+        connector.context.note_existing(destination);
+        Ok(())
+    }
+
+    /// Returns `false` if `queue` is known to be missing.
+    pub(crate) async fn exists(&mut self, queue: &ShortString) -> Result<bool> {
+        match self.find(queue).await {
+            // The queue is exclusive to another client, or the user may only send to it.
+            Err(error) if matches!(reply(&error), Some((RESOURCE_LOCKED | ACCESS_REFUSED, _))) => Ok(true),
+            found => Ok(found?.is_some()),
+        }
+    }
+
+    /// Finds out whose arguments an existing queue has. Ask only if it matters, because RabbitMQ logs a mismatch.
+    pub(crate) async fn origin(&mut self, queue: &Destination) -> Result<Origin> {
+        match self.declare_default(queue).await {
+            Err(error)
+                if matches!(
+                    reply(&error),
+                    Some((RESOURCE_LOCKED | PRECONDITION_FAILED | ACCESS_REFUSED, _))
+                ) =>
+            {
+                Ok(Origin::Foreign)
+            }
+            declared => declared.map(|()| Origin::Provider),
+        }
+    }
+
+    /// Returns whether the existing queue of an exclusive consumer is a quorum queue with a single active consumer.
+    pub(crate) async fn has_single_active_consumer(
+        &mut self,
+        url: &str,
+        queue: &Destination,
+    ) -> Result<bool> {
+        /// The queues that have answered with a message. Asking again would use up its delivery limit.
+        static ORDINARY: Mutex<BTreeSet<(String, Destination)>> = Mutex::new(BTreeSet::new());
+        if self.origin(queue).await? == Origin::Provider {
+            return Ok(true);
+        }
+        let key = (url.to_owned(), queue.clone());
+        if ORDINARY.lock().contains(&key) {
+            return Ok(false);
+        }
+        // Only such a queue refuses this request.
+        let channel = self.channel().await?;
+        match channel.basic_get(routing_key(queue), BasicGetOptions::default()).await {
+            Err(error) if matches!(reply(&error), Some((RESOURCE_LOCKED, _))) => Ok(true),
+            Err(error) => Err(error),
+            Ok(None) => Ok(false),
+            Ok(Some(_)) => {
+                ORDINARY.lock().insert(key);
+                channel.close(REPLY_SUCCESS, "OK".into()).await.map(|()| false)
+            }
+        }
+    }
+
+    async fn declare_default(&mut self, queue: &Destination) -> Result<()> {
         let mut arguments = FieldTable::default();
-        if destination.consumer_exclusive() {
+        if queue.consumer_exclusive() {
             arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
         }
-        let origin = match self.declare_quorum(queue, arguments).await {
-            Ok(()) => Origin::Provider,
-            Err(error) => match reply(&error) {
-                // The queue is the exclusive reply queue of a third-party client.
-                Some((RESOURCE_LOCKED, _)) => Origin::Foreign,
-                Some((PRECONDITION_FAILED | ACCESS_REFUSED, _))
-                    if self.consumer_count(queue).await?.is_some() =>
-                {
-                    Origin::Foreign
-                }
-                _ => return Err(error),
-            },
-        };
-        if self.declared.len() == MAX_DECLARED_QUEUES {
-            self.declared.clear();
-        }
-        self.declared.insert(queue.clone(), origin);
-        Ok(origin)
-    }
-
-    /// Forgets that `queue` has been declared, so that the next call to [`Self::ensure_queue`] declares it
-    /// again.
-    pub(crate) fn forget(&mut self, queue: &ShortString) {
-        self.declared.remove(queue);
+        self.declare_quorum(&routing_key(queue), arguments).await
     }
 
     /// Creates a queue that RabbitMQ deletes when this connection ends.
@@ -99,13 +213,18 @@ impl Topology {
         queue: &ShortString,
         topic: &Destination,
         is_durable: bool,
+        prefix: &str,
     ) -> Result<bool> {
         let mut arguments = FieldTable::default();
-        arguments.insert("x-dead-letter-exchange".into(), AMQPValue::LongString("corriere.expired".into()));
+        arguments.insert(
+            "x-dead-letter-exchange".into(),
+            AMQPValue::LongString(format!("{prefix}.expired").into()),
+        );
         arguments.insert(TOPIC_ARGUMENT.into(), AMQPValue::LongString(topic.name().into()));
         if !is_durable {
             arguments.insert("x-expires".into(), AMQPValue::LongInt(SHARED_SUBSCRIPTION_EXPIRY_MILLIS));
         }
+        let _guard = lock_declaration(queue).await;
         match self.declare_quorum(queue, arguments).await {
             Err(error) if matches!(reply(&error), Some((PRECONDITION_FAILED, text)) if text.contains(TOPIC_ARGUMENT)) => {
                 Ok(false)
@@ -118,7 +237,7 @@ impl Topology {
         let (options, arguments) = (QueueBindOptions::default(), FieldTable::default());
         self.channel()
             .await?
-            .queue_bind(queue.clone(), TOPIC_EXCHANGE.into(), binding_key(topic), options, arguments)
+            .queue_bind(queue.clone(), exchange(topic).into(), binding_key(topic), options, arguments)
             .await
     }
 
@@ -167,7 +286,6 @@ impl Topology {
         // Without a limit, RabbitMQ 3 requeues a message at the back of the queue, and RabbitMQ 4 discards the
         // message after 20 deliveries.
         arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(i32::MAX));
-        let _guard = lock_declaration(queue).await;
         let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
         self.channel().await?.queue_declare(queue.clone(), options, arguments).await.map(drop)
     }

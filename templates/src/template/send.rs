@@ -67,6 +67,7 @@ pub struct SendBuilder<'a, D = DestinationRef> {
     priority: Option<u8>,
     properties: Vec<(&'a str, Value)>,
     schedule: Option<Box<Schedule>>,
+    routing_key: Option<Box<str>>,
     correlation_id: Option<Arc<str>>,
     message_type: Option<Arc<str>>,
     pub(super) reply_to: Option<DestinationRef>,
@@ -83,6 +84,7 @@ impl<'a, D> SendBuilder<'a, D> {
             priority: None,
             properties: Vec::new(),
             schedule: None,
+            routing_key: None,
             correlation_id: None,
             message_type: None,
             reply_to: None,
@@ -176,6 +178,13 @@ impl<'a, D> SendBuilder<'a, D> {
     /// or PostgreSQL.
     pub fn replace_key(self, key: impl AsRef<str>) -> Self {
         self.property(REPLACE_KEY, key.as_ref())
+    }
+
+    /// Replaces the routing key of a RabbitMQ exchange, which is a topic named `EXCHANGE/KEY` or `EXCHANGE/`. The send
+    /// fails for any other destination, or unless the key would be valid in a topic's name.
+    pub fn routing_key(mut self, key: impl AsRef<str>) -> Self {
+        self.routing_key = Some(key.as_ref().into());
+        self
     }
 
     /// Sets the correlation id.
@@ -284,7 +293,10 @@ impl<'a, D> SendBuilder<'a, D> {
 
     /// Returns the destination and the validated send options.
     pub(super) fn resolve(&self) -> Result<(Destination, SendOptions), TemplateError> {
-        let destination = self.template.settings.destination(self.target.as_ref(), "send to")?;
+        let mut destination = self.template.settings.destination(self.target.as_ref(), "send to")?;
+        if let Some(key) = &self.routing_key {
+            destination = destination.with_routing_key(key).map_err(Error::from)?;
+        }
         let mut options = self.options.clone();
         if let Some(level) = self.priority {
             options.priority = Some(Priority::new(level)?);

@@ -115,6 +115,7 @@ fn kind(kind: Kind) -> String {
         }
         Kind::Concurrency => "worker range".to_owned(),
         Kind::Name(component) => format!("name of {component}"),
+        Kind::Map => "table".to_owned(),
         Kind::List(_) => "list of strings".to_owned(),
         Kind::Tables(_) => "named tables".to_owned(),
         Kind::Table(_) => "table".to_owned(),

@@ -58,6 +58,7 @@ fn samples(kind: Kind) -> Samples {
                 strings(&["0", "\"0\"", "\"0-2\"", "\"5-\"", "\"a-b\"", "\" 2 - 4 \"", "1.5", "[2, 8]"]);
             (strings(&["5", "\"5\"", "\"2-8\""]), invalid, strings(&["\"5-2\""]))
         }
+        Kind::Map => (strings(&["{ a = 1, b = \"c\" }"]), strings(&["5", "[]", "{ a = [] }"]), vec![]),
         Kind::List(_) => (strings(&["[]", "[\"a\", \"b\"]"]), strings(&["5", "[5]", "\"a\""]), vec![]),
         Kind::Table(_) | Kind::Tables(_) => (vec![], strings(&["5", "\"a\"", "[]"]), vec![]),
     };

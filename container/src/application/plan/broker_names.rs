@@ -24,6 +24,16 @@ impl Planner<'_> {
         if let Some(name) = &options.dead_letter_queue {
             settings.dead_letter_queue = self.dead_letter_queue(listener, name, settings);
         }
+        if let Some(Setting { value: true, location }) = &options.use_dead_letter_exchange
+            && (settings.destination.is_topic()
+                || !settings.factory.provider().is_ok_and(|provider| provider.has_dead_letter_exchanges()))
+        {
+            let reason = format!(
+                "listener `{}`: only a queue on RabbitMQ has a dead-letter exchange; remove `use_dead_letter_exchange`",
+                listener.id
+            );
+            self.problems.push(ConfigError::Invalid { location: location.clone(), reason });
+        }
         // A container can serve several kinds of listener, and a subscriber without a name has no group. It would return
         // to an inherited start with each new connection.
         let is_private = settings.destination.is_topic() && settings.subscription.name().is_none();

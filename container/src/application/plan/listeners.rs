@@ -58,7 +58,10 @@ impl fmt::Display for PlannedListener {
         let Self { listener, container, connection_factory, settings, .. } = self;
         let ContainerSettings { destination, acknowledge, concurrency, prefetch, .. } = settings;
         write!(f, "listener `{}` in `{}`: {destination}, ack {acknowledge}", listener.id, listener.module)?;
-        let is_fixed = settings.factory.provider().is_ok_and(|provider| provider.fixed_prefetch().is_some());
+        let is_fixed = settings.factory.provider().is_ok_and(|provider| {
+            provider.fixed_prefetch().is_some()
+                && (!provider.limits_returns() || destination.consumer_exclusive())
+        });
         let default = if is_fixed { "fixed" } else { "adaptive" };
         let prefetch = prefetch.map_or_else(|| default.to_owned(), |size| size.to_string());
         write!(f, ", concurrency {concurrency}, prefetch {prefetch}")?;

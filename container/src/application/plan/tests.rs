@@ -171,7 +171,7 @@ fn valid_values(kind: Kind) -> Vec<String> {
         Kind::OneOf(words) => words.iter().map(|word| format!("\"{word}\"")).collect(),
         Kind::Text(_) | Kind::Name(_) => vec!["\"text\"".to_owned()],
         Kind::List(_) => vec!["[\"a\"]".to_owned()],
-        Kind::Table(_) | Kind::Tables(_) => Vec::new(),
+        Kind::Map | Kind::Table(_) | Kind::Tables(_) => Vec::new(),
     }
 }
 

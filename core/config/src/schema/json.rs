@@ -91,6 +91,9 @@ fn value_schema(key: &KeySchema) -> Map<String, Value> {
             json!({ "type": "string", "anyOf": [{ "enum": words }, { "pattern": PLACEHOLDER }] })
         }
         Kind::Concurrency => bounded("integer", json!(1), None, CONCURRENCY),
+        Kind::Map => {
+            json!({ "type": "object", "additionalProperties": { "type": ["string", "integer", "boolean"] } })
+        }
         Kind::List(_) => json!({ "type": "array", "items": { "type": "string" } }),
         Kind::Tables(_) => {
             json!({ "type": "object", "additionalProperties": object_schema(&key.nested_keys()) })

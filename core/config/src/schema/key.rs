@@ -179,6 +179,8 @@ pub enum Kind {
     /// A list of strings. The `&str` describes the list items in error messages. In an environment variable,
     /// the list may be written as comma-separated values.
     List(&'static str),
+    /// A table with user-defined keys, whose values are strings, integers or booleans.
+    Map,
     /// Nested tables with user-defined names.
     Tables(&'static [KeySchema]),
     /// A nested table.
@@ -237,6 +239,7 @@ impl Kind {
                 "a worker range such as \"2-8\" or a maximum such as \"8\", with at least 1 worker".to_owned()
             }
             Self::Name(description) => format!("the name of {description}"),
+            Self::Map => "a table of strings, integers and booleans".to_owned(),
             Self::List(description) => format!("a list of {description}"),
             Self::Tables(_) => "a table of named tables".to_owned(),
             Self::Table(_) => "a table".to_owned(),

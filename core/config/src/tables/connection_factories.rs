@@ -10,9 +10,10 @@ use std::time::Duration;
 use corriere_core::broker_url::split_options;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
+use super::declarations::{self, Declaration};
 use crate::reader::TableReader;
 use crate::table::Table;
-use crate::{ConfigError, Setting};
+use crate::{ConfigError, Named, Setting};
 
 /// The largest valid prefetch size. The `jms.prefetchPolicy.*` URL options have the same limit.
 #[doc(hidden)]
@@ -59,6 +60,14 @@ pub struct ConnectionFactoryConfig {
     /// were not yet sent are redelivered.
     #[key(default = false, equivalent = "`jms.optimizeAcknowledge`")]
     pub optimize_acknowledge: Option<bool>,
+    /// Whether a send to a RabbitMQ exchange fails if no queue is bound for it. If unset, the message is dropped and
+    /// counted, with a warning.
+    #[key(equivalent = "`spring.rabbitmq.template.mandatory`")]
+    pub mandatory: Option<bool>,
+    /// The RabbitMQ exchanges to declare at startup.
+    pub(crate) exchanges: Named<Declaration>,
+    /// The RabbitMQ queues to declare at startup.
+    pub(crate) queues: Named<Declaration>,
 }
 
 /// `[connection_factories.NAME.tls]`
@@ -146,6 +155,9 @@ impl ConnectionFactoryConfig {
                 flag(self.prefetch.bounded_extension),
             ),
             ("optimize_acknowledge", "jms.optimizeAcknowledge", flag(self.optimize_acknowledge)),
+            ("mandatory", "rabbitmq.mandatory", flag(self.mandatory)),
+            ("exchanges", "rabbitmq.exchanges", declarations::to_json(&self.exchanges)),
+            ("queues", "rabbitmq.queues", declarations::to_json(&self.queues)),
         ]
         .into_iter()
         .filter_map(|(key, option, value)| Some(KeyOption { key, option, value: value? }))

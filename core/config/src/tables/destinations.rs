@@ -15,7 +15,7 @@ struct DestinationConfig {
     #[key(expects = "the physical name of a queue")]
     #[key(equivalent = "`DestinationResolver`, `new ActiveMQQueue(…)`")]
     queue: Option<Setting<String>>,
-    /// The physical topic name. Set exactly one of `queue` and `topic`.
+    /// The physical topic name, which on RabbitMQ can be `EXCHANGE/KEY`. Set exactly one of `queue` and `topic`.
     #[key(expects = "the physical name of a topic")]
     #[key(equivalent = "`spring.jms.pub-sub-domain`, `new ActiveMQTopic(…)`")]
     topic: Option<Setting<String>>,

@@ -53,6 +53,14 @@ pub struct ListenerOptions {
     /// `{destination}` and `{listener}` stand for the name of the listener's destination and for its id.
     #[key(expects = "a queue name", equivalent = "`DeadLetterPublishingRecoverer`")]
     pub dead_letter_queue: Option<Setting<String>>,
+    /// Whether the listener rejects what it gives up on, so that RabbitMQ passes it to the queue's dead-letter exchange.
+    /// **A queue without one destroys the message.** `dead_letter_queue` then only says where the letters arrive. Other
+    /// brokers refuse it.
+    #[key(equivalent = "`RejectAndDontRequeueRecoverer`")]
+    pub use_dead_letter_exchange: Option<Setting<bool>>,
+    /// Whether nobody else's letters are in the dead-letter queue, so that it may be read although RabbitMQ limits its
+    /// deliveries. If unset, this is assumed if its name contains that of the listener's queue.
+    pub owns_dead_letter_queue: Option<bool>,
     /// The Kafka consumer group or the NATS consumer of a queue or a named subscription. It can contain `{destination}`
     /// and `{listener}`. Other brokers refuse it.
     #[key(expects = "a name", equivalent = "`@KafkaListener(groupId)`")]

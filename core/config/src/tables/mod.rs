@@ -4,6 +4,7 @@ mod application;
 mod beans;
 mod connection_factories;
 mod data_sources;
+mod declarations;
 mod destinations;
 pub(crate) mod external;
 mod listener_containers;

@@ -21,6 +21,8 @@ const MAX_STEP_FACTOR: u32 = 4;
 pub(super) struct AdaptivePrefetch {
     minimum: u32,
     maximum: u32,
+    /// Whether each prefetched message is at risk, so that only successes may enlarge the prefetch.
+    is_cautious: bool,
     /// `None` while the application waits for a message.
     busy: Option<Busy>,
     /// The sample's processing time before the application last became busy.
@@ -45,6 +47,7 @@ impl AdaptivePrefetch {
         Self {
             minimum: minimum.min(maximum),
             maximum,
+            is_cautious: false,
             busy: None,
             sample_time: Duration::ZERO,
             sample_messages: 0,
@@ -52,9 +55,21 @@ impl AdaptivePrefetch {
         }
     }
 
+    /// Creates the state for a broker that [limits returns](crate::provider::Provider::limits_returns).
+    pub(super) fn cautious(limit: u32) -> Self {
+        Self { is_cautious: true, ..Self::new(1, Some(limit)) }
+    }
+
+    /// Records that the application has released a message. In an outage, failures are fast.
+    pub(super) fn on_release(&mut self) {
+        if self.is_cautious {
+            *self = Self::cautious(self.maximum);
+        }
+    }
+
     /// Returns the prefetch size to use until the processing time has been measured.
     pub(super) fn initial(&self) -> u32 {
-        self.minimum.max(2).min(self.maximum)
+        if self.is_cautious { self.minimum } else { self.minimum.max(2).min(self.maximum) }
     }
 
     /// Records that the application has called `receive`. `bytes` is the size of the message that it got, or
@@ -133,6 +148,17 @@ mod tests {
             current = adaptive.on_request(now, Some(100), current).unwrap_or(current);
         }
         assert_eq!(current, 9);
+    }
+
+    #[test]
+    fn cautious_prefetch_starts_at_one_and_does_not_grow_with_failures() {
+        let (mut adaptive, now) = (AdaptivePrefetch::cautious(250), Instant::now());
+        assert_eq!(adaptive.initial(), 1);
+        for _ in 0..10 {
+            adaptive.on_release();
+            assert_eq!(adaptive.on_request(now, Some(100), 1), None);
+        }
+        assert_eq!(adaptive.on_request(now, Some(100), 1), Some(4));
     }
 
     #[test]

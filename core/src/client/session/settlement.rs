@@ -291,6 +291,9 @@ impl SessionInner {
     /// released.
     pub(super) fn recall(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker, last: u64) {
         tracker.buffer.recall();
+        if let Some(adaptive) = &mut tracker.adaptive_prefetch {
+            adaptive.on_release();
+        }
         self.redelivery_requests.fetch_add(1, Ordering::Relaxed);
         if std::mem::take(&mut tracker.unreported) > 0 && tracker.is_open && last < tracker.last_delivered {
             // Report the later deliveries that the application holds, or the provider would recall them too.

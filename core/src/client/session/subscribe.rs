@@ -48,8 +48,8 @@ pub struct ConsumerOptions {
     /// Whether the consumer adjusts its prefetch size automatically. The consumer aims to buffer as many
     /// messages as the application processes in 100 ms, from 1 to 1,000 messages. The connection factory's
     /// `jms.prefetchPolicy.*` option, if set, caps the size. Ignored if `prefetch` or a destination option
-    /// sets a fixed size. RabbitMQ cannot resize a consumer, so there the size is fixed at the connection
-    /// factory's option, or at 250. Default: `false`.
+    /// sets a fixed size. On RabbitMQ, the default cap is 250, and an exclusive consumer's size is fixed at the
+    /// cap. Default: `false`.
     pub adaptive_prefetch: bool,
     /// Whether to skip messages published on the consumer's own connection (`noLocal`). Ignored for queues.
     pub no_local: bool,
@@ -226,13 +226,22 @@ impl Session {
         let is_durable = kind.is_durable();
         let mut configured = options.prefetch.or(destination.consumer_prefetch());
         let limit = factory.configured_prefetch(destination, is_durable);
+        let mut cautious = None;
         if options.adaptive_prefetch
             && configured.is_none()
             && let Some(fixed) = factory.provider()?.fixed_prefetch()
         {
-            configured = Some(limit.unwrap_or(fixed));
+            let size = limit.unwrap_or(fixed);
+            // Resizing takes a new consumer at the broker, which would cost an exclusive one its turn.
+            if size > 0 && factory.provider()?.limits_returns() && !destination.consumer_exclusive() {
+                cautious = Some(AdaptivePrefetch::cautious(size));
+            } else {
+                configured = Some(size);
+            }
         }
-        let adaptive = if options.adaptive_prefetch && configured.is_none() && limit != Some(0) {
+        let adaptive = if cautious.is_some() {
+            cautious
+        } else if options.adaptive_prefetch && configured.is_none() && limit != Some(0) {
             let holds_failed_messages =
                 options.redelivery.iter().chain(factory.redelivery()).find_map(|it| it.non_blocking)
                     == Some(true)

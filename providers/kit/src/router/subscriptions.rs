@@ -146,6 +146,7 @@ impl<L: Link> Subscriptions<L> {
             lag: LagGauge::register(&subscribe.destination, &subscribe.kind),
             cursor: subscribe.cursor.clone(),
             dead_letter_queue: subscribe.dead_letter_queue().cloned(),
+            redelivery: subscribe.redelivery.clone().unwrap_or_default(),
             health: Health::new(&self.context, &subscribe.destination, L::Receiver::CONFIRMS_HEALTH),
         };
         let receiver = self.link.subscribe(&subscription).await?;

@@ -258,6 +258,12 @@ impl<T> Backlog<T> {
         self.rejected.entry(arrival).and_modify(|(entry, _)| entry.is_stuck = true);
     }
 
+    /// Removes a message that the broker is to dead-letter itself.
+    pub(crate) fn take_rejected(&mut self, arrival: u64) -> Option<(T, Cause)> {
+        let (entry, cause) = self.rejected.remove(&arrival)?;
+        Some((self.remove(entry)?, cause))
+    }
+
     pub(crate) fn finish_dead_letter(&mut self, arrival: u64) {
         if let Some((entry, _)) = self.rejected.remove(&arrival) {
             self.finish(entry);

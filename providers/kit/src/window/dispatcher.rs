@@ -172,6 +172,11 @@ impl<T> Window<T> {
     pub(crate) fn apply(&mut self, command: Command, now: Instant) {
         match command {
             Command::OpenSubscription(subscribe) => {
+                if self.keeps_messages
+                    && subscribe.redelivery.as_ref().is_some_and(|it| it.listener.is_some())
+                {
+                    self.keepers.insert(subscribe.session, subscribe.subscription);
+                }
                 self.consumers.insert(subscribe.subscription, Consumer::new(&subscribe));
                 self.activate_consumers();
             }
@@ -198,6 +203,7 @@ impl<T> Window<T> {
                 self.activate_consumers();
             }
             Command::CloseSession { session } => {
+                self.keepers.remove(&session);
                 for consumer in self.consumers.values_mut().filter(|consumer| consumer.session == session) {
                     consumer.close(&mut self.backlog);
                     for mut entry in take(&mut consumer.delivered).into_values() {
@@ -490,7 +496,11 @@ impl<T> Window<T> {
     /// Removes the closed consumers that have no unsettled messages, and returns their ids.
     pub(crate) fn take_finished(&mut self) -> Vec<SubscriptionId> {
         self.consumers
-            .extract_if(.., |_, consumer| !consumer.is_open && consumer.unsettled() == 0)
+            .extract_if(.., |id, consumer| {
+                !consumer.is_open
+                    && consumer.unsettled() == 0
+                    && self.keepers.get(&consumer.session) != Some(id)
+            })
             .map(|(id, _)| id)
             .collect()
     }

@@ -5,12 +5,14 @@ mod dispatcher;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Dispatch, Event, Subscribe};
-use corriere_core::{ConnectionId, Destination, Message, RedeliveryPolicy, Selector, SubscriptionId};
+use corriere_core::{
+    ConnectionId, Destination, Message, RedeliveryPolicy, Selector, SessionId, SubscriptionId,
+};
 use tokio::time::Instant;
 
 use self::backlog::Backlog;
@@ -112,6 +114,10 @@ pub struct Window<T> {
     unreported_overflow: Option<Destination>,
     /// Whether the receiver stores attempts.
     pub(crate) stores_attempts: bool,
+    /// Whether the receiver [keeps messages](crate::Receiver::keeps_messages).
+    pub(crate) keeps_messages: bool,
+    /// The latest consumer of each worker for which it does. Even if closed, that one stays until its session ends.
+    keepers: HashMap<SessionId, SubscriptionId>,
     pub(crate) backlog: Backlog<T>,
     /// The deliveries to pass to the client.
     pub(crate) dispatched: Vec<Dispatch>,
@@ -138,6 +144,8 @@ impl<T> Window<T> {
             suspect: None,
             unreported_overflow: Some(subscribe.destination.clone()),
             stores_attempts: false,
+            keeps_messages: false,
+            keepers: HashMap::new(),
             backlog: Backlog::new(),
             dispatched: Vec::new(),
             events: Vec::new(),
@@ -245,6 +253,18 @@ impl<T> Window<T> {
     #[must_use]
     pub fn has_consumers(&self) -> bool {
         !self.consumers.is_empty()
+    }
+
+    /// Returns `true` if a message is with a consumer or waits for one, rather than for a retry or its dead letter.
+    #[must_use]
+    pub fn has_runnable_messages(&self) -> bool {
+        self.backlog.has_ready() || self.consumers.values().any(|consumer| consumer.unsettled() > 0)
+    }
+
+    /// Returns `true` if a running or paused listener [keeps the messages](crate::Receiver::keeps_messages).
+    #[must_use]
+    pub fn is_reserved(&self) -> bool {
+        !self.keepers.is_empty()
     }
 
     /// Returns `true` if more than one consumer prefetches, in which case only keys guarantee an order.

@@ -16,14 +16,14 @@ use futures_util::future::try_join_all;
 use lapin::message::Delivery;
 use lapin::options::{
     BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicGetOptions, BasicNackOptions,
-    BasicQosOptions, QueueDeleteOptions,
+    BasicQosOptions, BasicRejectOptions, QueueDeleteOptions,
 };
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Connection, Consumer, Result};
 use tokio::time::{Instant, sleep};
 
 use crate::error::REPLY_SUCCESS;
-use crate::names::{TOPIC_EXCHANGE, binding_key};
+use crate::names::{binding_key, exchange};
 use crate::topology::inspect;
 
 /// How long to wait for a closed channel's consumers to disappear. New consumers of other processes can hide that.
@@ -31,6 +31,14 @@ const REQUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUEUE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of unreplicated commands beyond which RabbitMQ holds acks back (`quorum_commands_soft_limit`).
 const MAX_PENDING_COMMANDS: usize = 32;
+
+/// How a message leaves its queue.
+#[derive(Clone, Copy)]
+pub(super) enum Verdict {
+    Acknowledge,
+    /// RabbitMQ passes the message to the queue's dead-letter exchange.
+    Reject,
+}
 
 /// A worst-case estimate of what RabbitMQ has done with a channel's acks.
 #[derive(Default)]
@@ -169,8 +177,20 @@ impl QueueChannel {
         self.open().await?.basic_qos(0, BasicQosOptions::default()).await
     }
 
+    pub(super) async fn settle(&mut self, tags: Vec<u64>, verdict: Verdict) -> Result<()> {
+        if let Verdict::Acknowledge = verdict {
+            return self.ack(tags).await;
+        }
+        self.backlog.record_acks(tags.len(), tags.len());
+        for tag in tags {
+            self.unacked.remove(&tag);
+            self.open().await?.basic_reject(tag, BasicRejectOptions { requeue: false }).await?;
+        }
+        Ok(())
+    }
+
     /// Acknowledges `tags`. The tags that precede the oldest unacknowledged delivery share one frame.
-    pub(super) async fn ack(&mut self, mut tags: Vec<u64>) -> Result<()> {
+    async fn ack(&mut self, mut tags: Vec<u64>) -> Result<()> {
         tags.sort_unstable();
         tags.retain(|tag| self.unacked.remove(tag));
         let Some(channel) = &self.channel else { return Ok(()) };
@@ -229,7 +249,7 @@ impl QueueChannel {
         let channel = self.open().await?;
         // RabbitMQ rejects a message that it routes to a queue that is being deleted, which would fail the send.
         channel
-            .queue_unbind(queue.clone(), TOPIC_EXCHANGE.into(), binding_key(topic), FieldTable::default())
+            .queue_unbind(queue.clone(), exchange(topic).into(), binding_key(topic), FieldTable::default())
             .await?;
         channel.queue_delete(queue, QueueDeleteOptions::default()).await.map(drop)
     }

@@ -2,13 +2,16 @@
 
 mod channel;
 mod reader;
+mod returns;
 
+use std::mem::take;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use corriere_core::Destination;
 use corriere_core::provider::{Cause, LagGauge, ProviderError, SubscriptionKind};
+use corriere_core::{DiscardReason, Message};
 use corriere_provider_kit::{Incoming, Receiver, Subscription, Window, invalid_destination};
 use futures_util::FutureExt;
 use lapin::message::Delivery;
@@ -17,15 +20,19 @@ use lapin::{BasicProperties, Connection};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use self::channel::Verdict;
 use self::reader::{Fetched, QueueReader, TRANSIT_TIMEOUT, Tag};
+use self::returns::{Intake, MAX_FOREIGN_RETURNS, Returns};
 use crate::connector::Connector;
+use crate::direct_reply::Replies;
 use crate::error::REPLY_SUCCESS;
-use crate::message;
-use crate::topology::{Origin, inspect};
+use crate::topology::{Origin, Topology, inspect};
+use crate::{letter, message, names};
 
-/// The number of requeues at which a message of a foreign queue is dead-lettered. By default, RabbitMQ 4 discards
-/// a message after 20. The difference allows for deliveries to processes that stop before they can act.
-const MAX_FOREIGN_REQUEUES: u32 = 15;
+/// The factor by which a listener may hold more than its workers ask for.
+const OVERSIZE_FACTOR: usize = 4;
+/// The time between checks whether a window that may grow is what limits its listener. Each takes two round trips.
+const GROWTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long an exclusive consumer's window stays full before the first warning, and between further warnings.
 const STALL_WARNING_DELAY: Duration = Duration::from_secs(5);
 const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -33,7 +40,9 @@ const LAG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A delivery that has not been acknowledged, with the properties for its dead letter.
 pub(crate) struct Unacked {
-    tag: Tag,
+    /// `None` for a direct reply, which RabbitMQ does not track.
+    tag: Option<Tag>,
+    was_returned: bool,
     pub(crate) properties: Box<BasicProperties>,
 }
 
@@ -48,8 +57,20 @@ enum Supply {
 pub(crate) struct RabbitReceiver {
     connector: Arc<Connector>,
     subscription: Subscription,
-    origin: Origin,
+    connection: Arc<Connection>,
+    /// Unknown until a message has been returned so often that it matters.
+    origin: Option<Origin>,
+    /// That message and those behind it, while they wait for the origin.
+    undecided: Vec<(Tag, Delivery)>,
+    returns: Returns,
     reader: QueueReader,
+    /// Takes the place of the reader, if the queue gets direct replies.
+    replies: Option<Replies>,
+    next_growth_check: Instant,
+    /// Whether a message has been settled since the listener last paused.
+    is_advancing: bool,
+    /// The number of the queue's consumers in all processes, as of the latest measurement of the lag.
+    queue_consumers: Arc<AtomicU32>,
     /// The time of the next warning. Set only while an exclusive consumer wants more than its window holds.
     warn_at: Option<Instant>,
     /// Stops the task that measures the lag.
@@ -61,11 +82,19 @@ impl Receiver for RabbitReceiver {
     type Tag = Unacked;
 
     async fn receive(&mut self, window: &mut Window<Unacked>) -> Result<(), ProviderError> {
-        if !self.needs_request(window) {
-            let warn_at = self.warn_at;
+        if let Some(replies) = &self.replies {
+            let reply = replies.lock().await.recv().await.ok_or(ProviderError::ConnectionLost)?;
+            window.push(self.incoming(None, reply));
+            return Ok(());
+        }
+        if !self.needs_request(window) && self.undecided.is_empty() {
+            let wakeup = match self.returns.intake {
+                Intake::Isolating(until) => Some(until),
+                Intake::Single | Intake::Prefetching => self.warn_at,
+            };
             let delivery = tokio::select! {
                 delivery = self.reader.next() => delivery.map_err(|error| self.connector.report(&error))?,
-                () = sleep_until(warn_at.unwrap_or_else(Instant::now)), if warn_at.is_some() => return Ok(()),
+                () = sleep_until(wakeup.unwrap_or_else(Instant::now)), if wakeup.is_some() => return Ok(()),
             };
             self.accept(delivery, window);
         }
@@ -81,10 +110,11 @@ impl Receiver for RabbitReceiver {
         tags: Vec<Unacked>,
         window: &mut Window<Unacked>,
     ) -> Result<(), ProviderError> {
-        self.receive_buffered(window).map_err(|error| self.connector.report(&error))?;
-        self.warn_at = None;
-        let tags: Vec<_> = tags.into_iter().map(|unacked| unacked.tag).collect();
-        self.reader.ack(&tags, prefetch(window)).await.map_err(|error| self.connector.report(&error))
+        self.settle(tags, Verdict::Acknowledge, window).await.map_err(|error| self.connector.report(&error))
+    }
+
+    async fn reject(&mut self, tag: Unacked, window: &mut Window<Unacked>) -> Result<(), ProviderError> {
+        self.settle(vec![tag], Verdict::Reject, window).await.map_err(|error| self.connector.report(&error))
     }
 
     async fn release(
@@ -92,10 +122,13 @@ impl Receiver for RabbitReceiver {
         messages: Vec<Incoming<Unacked>>,
         window: &mut Window<Unacked>,
     ) -> Result<(), ProviderError> {
+        if self.replies.is_some() {
+            DiscardReason::UnroutableReply.count(messages.len() as u64);
+        }
         if !window.has_demand() {
             self.reader.stop_waiting().await.map_err(|error| self.connector.report(&error))?;
         }
-        let tags = messages.into_iter().map(|incoming| incoming.tag.tag).collect();
+        let tags = messages.into_iter().filter_map(|incoming| incoming.tag.tag).collect();
         self.reader.release(tags).await.map_err(|error| self.connector.report(&error))
     }
 
@@ -115,7 +148,12 @@ impl Receiver for RabbitReceiver {
             return true;
         }
         let prefetch = prefetch(window);
-        self.reader.prefetch() > prefetch && (prefetch == 0 || self.reader.is_idle())
+        let is_unused = (prefetch == 0 && !window.is_reserved()) || self.reader.is_idle();
+        (self.reader.prefetch() > prefetch && is_unused) || self.is_hoarding(window)
+    }
+
+    fn keeps_messages(&self) -> bool {
+        !self.subscription.is_private() && !self.subscription.destination.is_temporary()
     }
 
     async fn close(&mut self, _unsettled: Vec<Incoming<Unacked>>) -> Result<(), ProviderError> {
@@ -134,18 +172,39 @@ impl RabbitReceiver {
         connection: &Arc<Connection>,
         queue: &ShortString,
         subscription: &Subscription,
-        origin: Origin,
+        origin: Option<Origin>,
+        replies: Option<Replies>,
     ) -> Self {
         let is_exclusive_queue = subscription.is_private() || subscription.destination.is_temporary();
+        let is_listener = subscription.redelivery.listener.is_some();
+        // An exclusive listener would lose its turn when it began to prefetch.
+        let starts_slowly = is_listener && !is_exclusive_queue && !subscription.is_exclusive;
+        let queue_consumers = Arc::default();
         let stopped = CancellationToken::new();
         if !is_exclusive_queue {
             let lag = subscription.lag.clone();
-            connector.context.spawn(measure_lag(Arc::clone(connection), queue.clone(), lag, stopped.clone()));
+            connector.context.spawn(measure_lag(
+                Arc::clone(connection),
+                queue.clone(),
+                lag,
+                Arc::clone(&queue_consumers),
+                stopped.clone(),
+            ));
         }
         Self {
             connector: Arc::clone(connector),
             subscription: subscription.clone(),
+            connection: Arc::clone(connection),
             origin,
+            undecided: Vec::new(),
+            returns: Returns::new(
+                subscription,
+                if starts_slowly { Intake::Single } else { Intake::Prefetching },
+            ),
+            replies,
+            next_growth_check: Instant::now(),
+            is_advancing: false,
+            queue_consumers,
             reader: QueueReader::new(connection, queue, is_exclusive_queue),
             warn_at: None,
             _lag_guard: stopped.drop_guard(),
@@ -154,7 +213,15 @@ impl RabbitReceiver {
 
     /// Withdraws the requests that the local consumers no longer need, or asks RabbitMQ for more.
     async fn match_demand(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
-        self.receive_buffered(window)?;
+        self.catch_up(window).await?;
+        if let Intake::Isolating(until) = self.returns.intake
+            && (until <= Instant::now() || !window.has_runnable_messages())
+        {
+            self.returns.intake = Intake::Single;
+        }
+        if self.is_resizable(window) {
+            self.follow_listener(window).await?;
+        }
         let prefetch = prefetch(window);
         if prefetch == 0 && self.subscription.destination.is_temporary() {
             // The queue may be deleted next. It does not survive its node, so a cancel cannot strand messages.
@@ -162,11 +229,16 @@ impl RabbitReceiver {
                 self.accept(delivery, window);
             }
         }
+        self.is_advancing &= prefetch > 0;
         if !window.has_demand() {
             self.reader.stop_waiting().await?;
         }
         let expires = matches!(self.subscription.kind, SubscriptionKind::Shared(_));
-        if expires && prefetch > 0 && self.reader.prefetch() == 0 {
+        if expires
+            && prefetch > 0
+            && self.reader.prefetch() == 0
+            && self.returns.intake == Intake::Prefetching
+        {
             // A paused listener has no demand, but its subscription must not expire.
             self.reader.add_consumer(prefetch).await?;
         }
@@ -174,6 +246,81 @@ impl RabbitReceiver {
             self.reader.wait_for_message().await?;
         }
         Ok(())
+    }
+
+    /// Returns whether the window belongs to a listener, and can be replaced by one of another size.
+    fn is_resizable(&self, window: &Window<Unacked>) -> bool {
+        let is_listener = window.is_reserved() || self.subscription.redelivery.listener.is_some();
+        is_listener && window.has_consumers() && !self.subscription.is_exclusive && self.reader.prefetch() > 0
+    }
+
+    /// Takes nothing more for a listener that has paused, and prepares the growth of one that has become faster.
+    async fn follow_listener(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
+        let prefetch = prefetch(window);
+        if prefetch == 0 && !self.reader.is_full() {
+            return self.end_window(window).await;
+        }
+        if prefetch > self.reader.prefetch()
+            && window.has_demand()
+            && self.next_growth_check <= Instant::now()
+        {
+            // Only a full window grows, but one whose messages are acknowledged as they arrive never looks full.
+            self.await_transit(window, GROWTH_CHECK_INTERVAL).await?;
+            self.next_growth_check = Instant::now() + GROWTH_CHECK_INTERVAL;
+        }
+        Ok(())
+    }
+
+    /// Cancels the window's consumers, and keeps their messages.
+    async fn end_window(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
+        // A cancel would return the messages in transit.
+        self.await_transit(window, TRANSIT_TIMEOUT).await?;
+        for delivery in self.reader.cancel_window().await? {
+            self.accept(delivery, window);
+        }
+        Ok(())
+    }
+
+    /// Receives until the AMQP consumers are full or the queue is empty.
+    async fn await_transit(&mut self, window: &mut Window<Unacked>, limit: Duration) -> lapin::Result<()> {
+        let deadline = Instant::now() + limit;
+        while let Some(delivery) = self.reader.next_in_transit(deadline).await? {
+            self.accept(delivery, window);
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if a listener that was fast has become slow, and should let other processes have its messages. That
+    /// costs them a return, so it happens only once to a message.
+    fn is_hoarding(&self, window: &Window<Unacked>) -> bool {
+        // RabbitMQ 3 can requeue at the back, which would change the order of a queue's only worker.
+        let may_reorder = !self.subscription.is_ordered || self.queue_consumers.load(Ordering::Relaxed) > 1;
+        self.is_advancing
+            && window.is_reserved()
+            && !self.subscription.is_exclusive
+            && may_reorder
+            && window.len() > OVERSIZE_FACTOR * window.prefetch()
+            && window.has_spare_messages()
+            && window.failed_and_waiting().next().is_none()
+            && !window.tags().any(|unacked| unacked.was_returned)
+    }
+
+    async fn settle(
+        &mut self,
+        tags: Vec<Unacked>,
+        verdict: Verdict,
+        window: &mut Window<Unacked>,
+    ) -> lapin::Result<()> {
+        self.receive_buffered(window)?;
+        self.warn_at = None;
+        self.is_advancing = window.prefetch() > 0;
+        let is_oversized = usize::from(self.reader.prefetch()) > OVERSIZE_FACTOR * window.prefetch();
+        if is_oversized && self.reader.is_full() && self.is_resizable(window) {
+            // RabbitMQ would refill it.
+            self.end_window(window).await?;
+        }
+        let tags: Vec<_> = tags.into_iter().filter_map(|unacked| unacked.tag).collect();
+        self.reader.settle(&tags, verdict, prefetch(window)).await
     }
 
     /// Reports an exclusive consumer that cannot receive until it settles a message. This is not an error, because
@@ -198,6 +345,9 @@ impl RabbitReceiver {
 
     /// Returns `true` if a local consumer could take a message, but RabbitMQ will send none unless asked.
     fn needs_request(&self, window: &Window<Unacked>) -> bool {
+        if self.replies.is_some() || matches!(self.returns.intake, Intake::Isolating(_)) {
+            return false;
+        }
         if self.subscription.is_exclusive && self.reader.prefetch() > 0 {
             // Going beyond the window takes a new AMQP consumer, which would make another process the active one.
             return false;
@@ -208,8 +358,19 @@ impl RabbitReceiver {
     /// Starts an AMQP consumer or, if the prefetch window is full, fetches one message from beyond it.
     async fn request(&mut self, window: &mut Window<Unacked>) -> lapin::Result<Supply> {
         let prefetch = prefetch(window);
+        if self.returns.intake == Intake::Single {
+            return self.reader.wait_for_message().await.map(|()| Supply::More);
+        }
+        if prefetch > self.reader.prefetch() && !window.has_competing_consumers() && self.is_resizable(window)
+        {
+            // The window is full, so nothing is in transit that its successor could overtake.
+            self.end_window(window).await?;
+        }
         if self.reader.prefetch() == 0 && prefetch > 0 {
-            return self.reader.add_consumer(prefetch).await.map(|()| Supply::More);
+            // Workers that are busy with earlier messages enlarge the window when they are free.
+            let room = window.room().try_into().unwrap_or(u16::MAX);
+            let size = if window.has_competing_consumers() { room.clamp(1, prefetch) } else { prefetch };
+            return self.reader.add_consumer(size).await.map(|()| Supply::More);
         }
         let mut supply = Supply::More;
         match self.reader.get().await? {
@@ -229,17 +390,17 @@ impl RabbitReceiver {
         }
         // Workers have been added. A single local consumer gets no second AMQP consumer, because the deliveries to
         // the two would be out of order.
-        if prefetch > self.reader.prefetch() && window.has_competing_consumers() {
+        if prefetch > self.reader.prefetch() && window.has_competing_consumers() && window.has_demand() {
             self.reader.add_consumer(prefetch - self.reader.prefetch()).await?;
             supply = Supply::More;
         }
-        self.receive_buffered(window).map(|()| supply)
+        self.catch_up(window).await.map(|()| supply)
     }
 
     /// Receives messages until the local consumers have no credit left or the queue is empty.
     async fn fill(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
         let deadline = Instant::now() + TRANSIT_TIMEOUT;
-        self.receive_buffered(window)?;
+        self.catch_up(window).await?;
         while window.has_demand() && Instant::now() < deadline {
             if !self.reader.is_full() {
                 let Some(delivery) = self.reader.next_in_transit(deadline).await? else { break };
@@ -247,7 +408,20 @@ impl RabbitReceiver {
             } else if !self.needs_request(window) || self.request(window).await? == Supply::Empty {
                 break;
             }
-            self.receive_buffered(window)?;
+            self.catch_up(window).await?;
+        }
+        Ok(())
+    }
+
+    /// Takes the deliveries that have arrived, including those that wait for the queue's origin.
+    async fn catch_up(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
+        self.receive_buffered(window)?;
+        if !self.undecided.is_empty() {
+            let mut topology = Topology::new(Arc::clone(&self.connection));
+            self.origin = Some(topology.origin(&self.subscription.destination).await?);
+            for delivery in take(&mut self.undecided) {
+                self.accept(delivery, window);
+            }
         }
         Ok(())
     }
@@ -260,24 +434,56 @@ impl RabbitReceiver {
         Ok(())
     }
 
-    fn accept(&self, (tag, delivery): (Tag, Delivery), window: &mut Window<Unacked>) {
-        let Delivery { routing_key, redelivered, properties, data, .. } = delivery;
-        let destination = &self.subscription.destination;
-        let topic =
-            destination.is_wildcard().then(|| Destination::topic(routing_key.as_str()).ok()).flatten();
-        let message = message::decode(topic.unwrap_or_else(|| destination.clone()), &properties, data);
-        let requeues = if redelivered { message::requeue_count(&properties) } else { 0 };
-        let mut incoming = Incoming::new(Unacked { tag, properties: Box::new(properties) }, message);
-        incoming.requeues = requeues;
-        if self.origin == Origin::Foreign && requeues >= MAX_FOREIGN_REQUEUES {
-            let cause = format!(
-                "RabbitMQ requeued the message {requeues} times, and may discard it at the queue's delivery limit"
-            );
-            window.dead_letter(incoming, Cause::failure(cause));
-        } else {
-            window.push(incoming);
+    fn accept(&mut self, (tag, delivery): (Tag, Delivery), window: &mut Window<Unacked>) {
+        let count = if delivery.redelivered { message::requeue_count(&delivery.properties) } else { 0 };
+        if self.origin.is_none() && (count >= MAX_FOREIGN_RETURNS || !self.undecided.is_empty()) {
+            return self.undecided.push((tag, delivery));
+        }
+        self.returns.on_arrival(count);
+        let mut incoming = self.incoming(Some(tag), delivery);
+        if self.subscription.redelivery.listener.is_none() {
+            // A consumer may be opened for each receive, so nothing else remembers that its message has failed.
+            incoming.requeues = count;
+        }
+        // The kit need not guess at crashes too.
+        incoming.crashes = Some(0);
+        match self.origin.and_then(|origin| self.returns.give_up(count, origin)) {
+            Some(cause) => window.dead_letter(incoming, Cause::failure(cause)),
+            None => window.push(incoming),
         }
     }
+
+    fn incoming(&self, tag: Option<Tag>, mut delivery: Delivery) -> Incoming<Unacked> {
+        let message = decode(&self.subscription, &mut delivery);
+        let unacked =
+            Unacked { tag, was_returned: delivery.redelivered, properties: Box::new(delivery.properties) };
+        let mut incoming = Incoming::new(unacked, message);
+        incoming.is_redelivered = delivery.redelivered;
+        incoming
+    }
+}
+
+/// Converts a delivery, and takes its body.
+fn decode(subscription: &Subscription, delivery: &mut Delivery) -> Message {
+    let Delivery { exchange, routing_key, properties, data, .. } = delivery;
+    let (source, key) = (&subscription.destination, routing_key.as_str());
+    let topic = if source.is_wildcard() { names::matched_topic(source, key) } else { None };
+    let mut message = message::decode(topic.unwrap_or_else(|| source.clone()), properties, take(data));
+    // For a listener, `x-death` is only history, such as a wait in a delay queue.
+    let may_read_letters = subscription.redelivery.listener.is_none();
+    // A letter that the provider has written keeps the route of its original.
+    if !letter::is_in_its_queue(&message) {
+        let is_plain_topic = source.is_topic() && source.exchange_and_key().is_none();
+        message::set_route(&mut message, if is_plain_topic { "" } else { exchange.as_str() }, key);
+        if may_read_letters {
+            letter::describe_death(&mut message, properties, source);
+        }
+    }
+    if may_read_letters && (letter::is_in_its_queue(&message) || source.name().starts_with("DLQ.")) {
+        letter::attach_properties(&mut message, properties);
+    }
+    message::identify(&mut message, properties);
+    message
 }
 
 /// Returns the prefetch count to request from RabbitMQ.
@@ -285,16 +491,18 @@ fn prefetch(window: &Window<Unacked>) -> u16 {
     window.prefetch().try_into().unwrap_or(u16::MAX)
 }
 
-/// Reports the number of ready messages in `queue`. Uses a channel of its own, because a failed request closes it.
+/// Reports the number of ready messages and of consumers. Uses a channel of its own, because a failed request closes it.
 async fn measure_lag(
     connection: Arc<Connection>,
     queue: ShortString,
     lag: LagGauge,
+    consumers: Arc<AtomicU32>,
     stopped: CancellationToken,
 ) {
     while stopped.run_until_cancelled(sleep(LAG_INTERVAL)).await.is_some() {
         let Ok(channel) = connection.create_channel().await else { continue };
         if let Ok(state) = inspect(&channel, &queue).await {
+            consumers.store(state.consumer_count(), Ordering::Relaxed);
             lag.set(state.message_count().into());
             let _ = channel.close(REPLY_SUCCESS, "OK".into()).await;
         }

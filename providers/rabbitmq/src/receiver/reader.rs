@@ -1,8 +1,8 @@
 //! Receives the messages of one queue, within a fixed prefetch window and beyond it.
 //!
 //! When a node fails, a quorum queue requeues the messages of that node's consumers, except for consumers that
-//! had been cancelled. Their messages stay unavailable until the node returns. The reader therefore never cancels
-//! a consumer to change its prefetch count while messages are being processed. It uses two channels instead:
+//! had been cancelled. Their messages stay unavailable until the node returns. The reader therefore avoids
+//! cancelling a consumer while its messages are being processed. It uses two channels:
 //!
 //! - The *window* channel has consumers with a fixed prefetch count. Closing it stops them.
 //! - The *pull* channel fetches single messages with `basic.get`, for pull consumers and when the window is full
@@ -24,12 +24,14 @@ use lapin::types::ShortString;
 use lapin::{Connection, Consumer, Result};
 use tokio::time::{Instant, timeout};
 
-use super::channel::QueueChannel;
+use super::channel::{QueueChannel, Verdict};
 use crate::error::{RESOURCE_LOCKED, reply};
 
 /// How long to wait for the messages that are in transit.
 pub(super) const TRANSIT_TIMEOUT: Duration = Duration::from_secs(5);
 const TRANSIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The most consumers that are kept only because their message waits for a retry. Each is a burden on the queue.
+const MAX_SERVED_CONSUMERS: usize = 1_000;
 
 /// The identity of an unacknowledged delivery.
 #[derive(Clone, Copy, Debug)]
@@ -156,6 +158,9 @@ impl QueueReader {
 
     /// Asks RabbitMQ to send one message, regardless of the prefetch window, as soon as it has one.
     pub(super) async fn wait_for_message(&mut self) -> Result<()> {
+        if self.served.len() >= MAX_SERVED_CONSUMERS {
+            self.cancel_served(&self.served.keys().copied().collect::<Vec<_>>()).await?;
+        }
         self.waiting = Some(self.pull_channel.consume(1).await?);
         Ok(())
     }
@@ -188,12 +193,12 @@ impl QueueReader {
         }
     }
 
-    /// Acknowledges `tags`. If that empties a full window whose size is not `prefetch`, ends the window instead of
+    /// Settles `tags`. If that empties a full window whose size is not `prefetch`, ends the window instead of
     /// letting RabbitMQ refill it.
-    pub(super) async fn ack(&mut self, tags: &[Tag], prefetch: u16) -> Result<()> {
+    pub(super) async fn settle(&mut self, tags: &[Tag], verdict: Verdict, prefetch: u16) -> Result<()> {
         let (pulled, prefetched) = split(tags);
         self.cancel_served(&pulled).await?;
-        self.pull_channel.ack(pulled).await?;
+        self.pull_channel.settle(pulled, verdict).await?;
         if prefetched.is_empty() {
             return Ok(());
         }
@@ -210,7 +215,7 @@ impl QueueReader {
             // The count is 0 if the window has been cancelled and not replaced.
             self.window.unacked = self.window.unacked.saturating_sub(freed);
         }
-        self.window_channel.ack(prefetched).await
+        self.window_channel.settle(prefetched, verdict).await
     }
 
     /// Ends the prefetch window, and requeues `tags` and the messages in transit in their order of arrival.
@@ -266,7 +271,7 @@ impl QueueReader {
     }
 
     /// Cancels the window's consumers and returns their unread deliveries.
-    async fn cancel_window(&mut self) -> Result<Vec<(Tag, Delivery)>> {
+    pub(super) async fn cancel_window(&mut self) -> Result<Vec<(Tag, Delivery)>> {
         let mut unread = Vec::new();
         for consumer in take(&mut self.window).consumers {
             unread.extend(self.window_channel.cancel(consumer).await?);

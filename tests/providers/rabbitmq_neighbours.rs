@@ -1,0 +1,259 @@
+//! Tests an application that shares RabbitMQ with other teams: exchanges, dead letters and permissions.
+
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use corriere::dead_letters::{DeadLetterError, Selection};
+use corriere::prelude::*;
+use corriere::sql::Inbox;
+use corriere_core::{AcknowledgeMode, DiscardReason, NativeRecord, identity};
+use corriere_tests::application_helpers::application_builder;
+use lapin::BasicProperties;
+use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueDeclareOptions, QueueDeleteOptions};
+use lapin::types::{AMQPValue, FieldTable};
+
+use crate::peer::{Peer, next, or_timeout, queue, shared_rabbitmq, wait_until};
+use crate::rabbitmq::{amqp_url, declare_quorum_queue, double, raw_channel};
+use crate::rabbitmq_returns::wait_for_ready;
+
+/// Starts an application. `config` continues the table of its connection factory, `mq`.
+async fn start(url: &str, config: &str, listeners: impl IntoIterator<Item = ListenerDef>) -> Application {
+    let builder = application_builder(&format!("[connection_factories.mq]\nurl = '{url}'\n{config}"));
+    let app = or_timeout(builder.listeners(listeners).start()).await.unwrap();
+    for container in app.containers() {
+        or_timeout(container.ready()).await;
+    }
+    app
+}
+
+async fn publish(peer: &Peer, exchange: &str, key: &str, body: &[u8], properties: BasicProperties) {
+    let channel = raw_channel(peer).await;
+    channel
+        .basic_publish(exchange.into(), key.into(), BasicPublishOptions::default(), body, properties)
+        .await
+        .unwrap();
+    channel.close(200, "OK".into()).await.unwrap();
+}
+
+async fn take(peer: &Peer, queue: &str) -> lapin::message::Delivery {
+    let taken = raw_channel(peer).await.basic_get(queue.into(), BasicGetOptions { no_ack: true }).await;
+    taken.unwrap().unwrap().delivery
+}
+
+async fn exists(peer: &Peer, queue: &str) -> bool {
+    let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+    raw_channel(peer).await.queue_declare(queue.into(), passive, FieldTable::default()).await.is_ok()
+}
+
+async fn run(mut command: Command) {
+    let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+fn refusing() -> ListenerDef {
+    ListenerDef::new("orders", async || Err::<(), _>(ListenerError::dead_letter("refused")))
+}
+
+/// The permissions are those that the guide lists. pika declares everything.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ, Spring AMQP and pika; run `cargo xtask interop`"]
+async fn service_with_the_least_permissions_works_with_spring_amqp_and_pika() {
+    let (peer, broker) = (Peer::rabbitmq(), shared_rabbitmq());
+    broker.control(0, "add_user billing se/cret");
+    broker.control(0, r"set_permissions billing ^$ ^(shop|amq\.default)$ ^orders$");
+    let pika = |step: &str| {
+        let mut python = Command::new("/usr/bin/python3");
+        python.args(["-c", include_str!("rabbitmq_shop.py"), &amqp_url(&peer), step]);
+        python
+    };
+    run(pika("declare")).await;
+
+    let orders =
+        ListenerDef::new("orders", async |amount: u32, record: NativeRecord, template: Bean<JmsTemplate>| {
+            let request = template.to("topic://shop/").routing_key("price.asked");
+            let price: u32 = request.convert_send_and_receive(&amount).await.or_dead_letter()?;
+            let route = format!("{} {}", record.exchange().unwrap(), record.routing_key());
+            Ok::<_, ListenerError>(serde_json::json!({ "price": price, "route": route }))
+        });
+    let orders = orders.queue("orders").set("send_to", "topic://shop/invoice.created");
+    let url = amqp_url(&peer).replace("//", "//billing:se%2Fcret@") + "/%2F?heartbeat=60";
+    let config = "[templates.default]\nreply_timeout = '100s'";
+    let app = start(&url, config, [orders.set("use_dead_letter_exchange", "true")]).await;
+    run(pika("trade")).await;
+
+    // The test binary is in `<target>/<profile>/deps`.
+    let jars = std::env::current_exe().unwrap().ancestors().nth(3).unwrap().join("spring-amqp/*");
+    let mut java = Command::new("java");
+    java.args(["-XX:TieredStopAtLevel=1", "-cp"]).arg(jars);
+    java.args([concat!(env!("CARGO_MANIFEST_DIR"), "/providers/spring_amqp/Shop.java"), &amqp_url(&peer)]);
+    run(java).await;
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn declared_exchanges_route_sends_and_an_unroutable_one_is_counted_or_fails() {
+    let peer = Peer::rabbitmq();
+    let config = "exchanges.Events = {}\n\
+        exchanges.regions = { type = 'headers', bindings = ['Events/user.#'] }\n\
+        queues.'events.eu' = { type = 'classic', bindings = ['regions?region=eu'], arguments = { x-max-length = 9 } }\n";
+    let subscriber = double().topic("Events/user.*").set("send_to", "events.doubled");
+    let app = start(&format!("failover:({})", peer.url()), config, [subscriber]).await;
+    let template = app.template().unwrap();
+    let send =
+        |region| template.to("topic://Events/other").routing_key("user.new").property("region", region);
+    or_timeout(send("us").convert_and_send(&1)).await.unwrap();
+    let id = or_timeout(send("eu").convert_and_send(&2)).await.unwrap();
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    let routed = next(&session.create_consumer(&queue("events.eu")).await.unwrap()).await;
+    assert_eq!(
+        identity::sender_key(&routed),
+        Some(id.to_string()),
+        "an inbox would not recognise a repetition"
+    );
+    assert_eq!(peer.drain(&queue("events.doubled"), 2).await[1].text, "4");
+
+    or_timeout(template.to("topic://Events/unbound").convert_and_send(&3)).await.unwrap();
+    assert_eq!(DiscardReason::Unroutable.total(), 1);
+    let strict = start(peer.url(), "mandatory = true", []).await;
+    let template = strict.template().unwrap();
+    for (to, reason) in [
+        ("topic://nowhere/", "exchange does not exist"),
+        ("topic://Events/", "no queue is bound"),
+        ("q", "needs an exchange"),
+    ] {
+        let error =
+            or_timeout(template.to(to).routing_key("unbound").convert_and_send(&4)).await.unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
+    }
+    or_timeout(async { tokio::join!(app.stop(), strict.stop()) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn rejected_message_without_an_id_is_collected_and_retried_with_its_route() {
+    let (peer, directory) = (Peer::rabbitmq(), tempfile::tempdir().unwrap());
+    let config = format!(
+        "exchanges = {{ mail = {{}}, 'mail.dead' = {{ type = 'fanout' }} }}\n\
+         queues.mails = {{ bindings = ['mail/#'], arguments = {{ x-dead-letter-exchange = 'mail.dead' }} }}\n\
+         queues.'mails.dead'.bindings = ['mail.dead']\n\
+         [data_sources.db]\nurl = 'sqlite:{}/db'\ncollect_dead_letters = true",
+        directory.path().display()
+    );
+    let (routes, is_first) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(true)));
+    let seen = Arc::clone(&routes);
+    let listener = ListenerDef::new("mails", async move |record: NativeRecord, _inbox: Inbox| {
+        seen.lock().unwrap().push(format!("{}/{}", record.exchange().unwrap(), record.routing_key()));
+        if is_first.swap(false, Ordering::Relaxed) { Err(ListenerError::dead_letter("no")) } else { Ok(()) }
+    });
+    let listener = listener
+        .queue("mails")
+        .set("use_dead_letter_exchange", "true")
+        .set("dead_letter_queue", "mails.dead");
+    let app = start(peer.url(), &config, [listener]).await;
+    publish(&peer, "mail", "welcome", b"1", BasicProperties::default().with_delivery_mode(1)).await;
+    let letters = app.dead_letters();
+    let letter = or_timeout(async {
+        loop {
+            if let Some(letter) = letters.list("mails", None, None, 1).await.unwrap().letters.pop() {
+                break letter;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await;
+    assert_eq!((&*letter.cause, letter.origin), ("dead-lettered by RabbitMQ: rejected", queue("mails")));
+    assert!(letter.failed_at.is_some());
+    assert_eq!(letters.retry("mails", Selection::all()).await.unwrap().handled, 1);
+    assert_eq!(*routes.lock().unwrap(), ["mail/welcome"; 2]);
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn transient_message_becomes_a_letter_that_stays_intact_in_a_failed_retry() {
+    let peer = Peer::rabbitmq();
+    let config = "queues = { zipped.bindings = ['amq.direct/zip'], 'DLQ.zipped' = {} }";
+    let app = start(peer.url(), config, [refusing().queue("zipped")]).await;
+    let mut headers = FieldTable::default();
+    headers.insert("nested".into(), AMQPValue::FieldArray(vec![AMQPValue::LongInt(1)].into()));
+    headers.insert("small".into(), AMQPValue::ShortShortUInt(1));
+    let sent = BasicProperties::default().with_content_encoding("gzip".into()).with_message_id("m-1".into());
+    let sent = sent.with_app_id("shop".into()).with_timestamp(7).with_headers(headers.clone());
+    publish(&peer, "amq.direct", "zip", b"\x1f\x8b", sent.clone().with_delivery_mode(1)).await;
+    wait_for_ready(&peer, "DLQ.zipped", 1).await;
+    assert_eq!(app.dead_letters().retry("orders", Selection::all()).await.unwrap().failed, 1);
+
+    let letter = take(&peer, "DLQ.zipped").await;
+    let kept = letter.properties.headers().clone().unwrap();
+    headers.insert("amqp_receivedRoutingKey".into(), AMQPValue::LongString("zip".into()));
+    for (name, value) in &headers {
+        assert_eq!(kept.inner().get(name), Some(value), "{name}");
+    }
+    assert!(kept.contains_key("dlqRetry"), "{kept:?}");
+    assert_eq!(letter.properties, sent.with_delivery_mode(2).with_headers(kept));
+    assert_eq!(letter.data, b"\x1f\x8b");
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn shared_dead_letter_queue_with_a_delivery_limit_is_refused() {
+    let peer = Peer::rabbitmq();
+    // A wrong claim costs the first letter of the others one return.
+    for (name, is_claimed) in [("shared", false), ("claimed", true)] {
+        let (dead, mut arguments) = (peer.queue(name), FieldTable::default());
+        arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(1));
+        declare_quorum_queue(&peer, &dead, arguments).await;
+        peer.send_numbered(&dead, 2).await;
+        let mut listener = refusing().queue(peer.queue("q").name()).set("dead_letter_queue", dead.name());
+        if is_claimed {
+            listener = listener.set("owns_dead_letter_queue", "true");
+        }
+        let app = start(peer.url(), "", [listener]).await;
+        for _ in 0..3 {
+            let error = app.dead_letters().discard("orders", Selection::all()).await.unwrap_err();
+            assert!(
+                matches!(&error, DeadLetterError::Refused { reason, .. } if reason.contains("of others")),
+                "{error}"
+            );
+        }
+        wait_for_ready(&peer, dead.name(), 2).await;
+        assert_eq!(take(&peer, dead.name()).await.redelivered, is_claimed);
+        assert!(!take(&peer, dead.name()).await.redelivered);
+        or_timeout(app.stop()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn queues_of_others_are_neither_created_nor_recreated() {
+    let peer = Peer::rabbitmq();
+    for (name, url) in [("plain", peer.url()), ("failover", &format!("failover:({})", peer.url()))] {
+        let (q, gone) = (peer.queue(name), peer.queue("gone"));
+        let app = start(url, "", [double().queue(q.name()).set("maximum_recovery_interval", "1s")]).await;
+        let status = || app.containers()[0].status();
+        raw_channel(&peer).await.queue_delete(q.name().into(), QueueDeleteOptions::default()).await.unwrap();
+        let is_down = || status().connection_error.is_some_and(|error| error.contains("create it again"));
+        wait_until("the listener is down", is_down).await;
+        assert!(!exists(&peer, q.name()).await);
+
+        declare_quorum_queue(&peer, &q, FieldTable::default()).await;
+        for reply_to in [gone.name(), "gone/key"] {
+            publish(&peer, "", q.name(), b"1", BasicProperties::default().with_reply_to(reply_to.into()))
+                .await;
+        }
+        wait_until("the requests are handled", || status().handled == 2).await;
+        assert_eq!(status().failed, 0);
+        or_timeout(app.stop()).await;
+
+        let app = start(url, "create_destinations = false", []).await;
+        let error =
+            or_timeout(app.template().unwrap().to(gone.name()).convert_and_send(&1)).await.unwrap_err();
+        assert!(error.to_string().contains("`create_destinations`"), "{error}");
+        assert!(!exists(&peer, gone.name()).await);
+        or_timeout(app.stop()).await;
+    }
+}
