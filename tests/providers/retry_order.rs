@@ -4,7 +4,7 @@ use std::future::ready;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use ::corriere::listener::{AckMode, Batch, Disposition, ListenerDef, ListenerError};
+use ::corriere::listener::{AckMode, Batch, Disposition, ListenerDef, ListenerError, Shutdown};
 use ::corriere::listener_container::{ContainerSettings, ListenerContainer};
 use corriere_core::message::GROUP_ID;
 use corriere_core::{AcknowledgeMode, Delivery, Destination, Message, SendOptions};
@@ -327,6 +327,23 @@ async fn groups_keep_their_order_while_the_prefetch_adapts_to_uneven_work(peer: 
     }
 }
 
+async fn slow_backlog_occupies_every_worker_of_a_large_pool(peer: &Peer) {
+    let queue = peer.queue("slow");
+    let session = peer.session(AcknowledgeMode::Transacted).await;
+    for _ in 0..1_500 {
+        send_text(&session, &queue, "call").await;
+    }
+    or_timeout(session.commit()).await.unwrap();
+    let listener = ListenerDef::new("calls", async |shutdown: Shutdown| shutdown.requested().await);
+    let start = Instant::now();
+    let container = start_listener(peer, &queue, "", listener, |settings| {
+        settings.concurrency = "1-500".parse().unwrap()
+    });
+    wait_until("all workers are busy", || container.status().busy == 500).await;
+    println!("{:?} took {:?}", peer.kind, start.elapsed());
+    or_timeout(container.stop()).await;
+}
+
 async fn non_blocking_subscriber_keeps_the_order_of_a_group(peer: &Peer) {
     let topic = peer.topic("events");
     let options = "jms.redeliveryPolicy.initialRedeliveryDelay=50&jms.nonBlockingRedelivery=true";
@@ -357,6 +374,7 @@ over_each_peer! {
     single_worker_waits_for_an_ungrouped_message_and_reports_it,
     only_the_size_of_the_waiting_retries_holds_up_other_messages,
     failed_batch_keeps_its_order,
+    slow_backlog_occupies_every_worker_of_a_large_pool,
     postponed_batch_returns_as_a_whole,
     messages_pass_a_postponed_one_unless_the_listener_insists_on_its_order,
     single_worker_keeps_its_order_if_it_restarts_or_pauses_during_a_retry,

@@ -229,12 +229,12 @@ impl ReceiveLoop<'_> {
     async fn pause(&mut self, pause: Option<Pause>) -> State {
         let settings = &self.worker.shared.settings;
         self.window.flush().await;
-        // Release prefetched queue messages to other consumers, unless the listener is only throttled. A topic
-        // subscription must stay open.
-        let is_throttled =
+        // Release prefetched queue messages to other consumers, unless the listener is only throttled or that
+        // would reorder them. A topic subscription must stay open.
+        let keeps_messages =
             pause.is_some_and(|pause| pause.fault.is_none() || self.worker.would_reorder(self.window));
         let is_closed = self.consumer.as_ref().is_some_and(|open| open.consumer.is_closed());
-        if (!is_throttled || is_closed) && settings.can_release_prefetch() {
+        if (!keeps_messages || is_closed) && settings.can_release_prefetch() {
             close_consumer(&mut self.consumer, self.window).await;
         }
         // Flush batched acks, so that they are not delayed for the whole pause.

@@ -446,7 +446,8 @@ impl<T> Window<T> {
         }
         // The message has failed in another receiver, and this consumer inherits the rest of its delay.
         if let Some(due) = entry.incoming.retry_at {
-            if consumer.policy.blocks_consumer(CauseKind::Failure, entry.incoming.key.is_some()) {
+            let cause = if failures == 0 { CauseKind::Postponed } else { CauseKind::Failure };
+            if consumer.policy.blocks_consumer(cause, entry.incoming.key.is_some()) {
                 consumer.blocked_until = consumer.blocked_until.max(Some(due));
                 if consumer.policy.orders_ungrouped() {
                     self.ordered_retry_at = self.ordered_retry_at.max(Some(due));
