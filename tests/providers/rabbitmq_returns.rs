@@ -181,6 +181,11 @@ async fn message_that_crashes_the_process_takes_no_other_with_it() {
             .await;
         }
         assert_eq!(peer.dead_letters(&queue, 1).await[0].text(), Some(&*fatal.to_string()), "{key}");
+        if key != "concurrency" {
+            let rest =
+                peer.drain(&queue, 50 - fatal).await.into_iter().map(|it| it.text.parse::<usize>().unwrap());
+            assert_eq!(Vec::from_iter(rest), Vec::from_iter(fatal + 1..=50), "{key}");
+        }
     }
 }
 

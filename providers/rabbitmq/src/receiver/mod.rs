@@ -156,7 +156,11 @@ impl Receiver for RabbitReceiver {
         !self.subscription.is_private() && !self.subscription.destination.is_temporary()
     }
 
-    async fn close(&mut self, _unsettled: Vec<Incoming<Unacked>>) -> Result<(), ProviderError> {
+    async fn close(&mut self, unsettled: Vec<Incoming<Unacked>>) -> Result<(), ProviderError> {
+        if self.subscription.is_ordered && self.reader.uses_both_channels() {
+            let tags = unsettled.into_iter().filter_map(|incoming| incoming.tag.tag).collect();
+            self.reader.release(tags).await.map_err(|error| self.connector.report(&error))?;
+        }
         self.reader.close().await.map_err(|error| self.connector.report(&error))?;
         if self.subscription.is_private() {
             let deleted = self.reader.delete_queue(&self.subscription.destination).await;
@@ -260,6 +264,9 @@ impl RabbitReceiver {
         if prefetch == 0 && !self.reader.is_full() {
             return self.end_window(window).await;
         }
+        if self.reader.may_wait_behind_retired() && window.has_demand() && !window.has_runnable_messages() {
+            self.reader.cancel_retired().await?;
+        }
         if prefetch > self.reader.prefetch()
             && window.has_demand()
             && self.next_growth_check <= Instant::now()
@@ -315,9 +322,9 @@ impl RabbitReceiver {
         self.warn_at = None;
         self.is_advancing = window.prefetch() > 0;
         let is_oversized = usize::from(self.reader.prefetch()) > OVERSIZE_FACTOR * window.prefetch();
-        if is_oversized && self.reader.is_full() && self.is_resizable(window) {
-            // RabbitMQ would refill it.
-            self.end_window(window).await?;
+        let may_refill = !is_oversized && self.returns.intake == Intake::Prefetching;
+        if !may_refill && self.reader.is_full() && self.is_resizable(window) {
+            self.reader.retire_window();
         }
         let tags: Vec<_> = tags.into_iter().filter_map(|unacked| unacked.tag).collect();
         self.reader.settle(&tags, verdict, prefetch(window)).await
@@ -359,12 +366,12 @@ impl RabbitReceiver {
     async fn request(&mut self, window: &mut Window<Unacked>) -> lapin::Result<Supply> {
         let prefetch = prefetch(window);
         if self.returns.intake == Intake::Single {
-            return self.reader.wait_for_message().await.map(|()| Supply::More);
+            self.reader.retire_window();
+            return self.reader.add_consumer(1).await.map(|()| Supply::More);
         }
         if prefetch > self.reader.prefetch() && !window.has_competing_consumers() && self.is_resizable(window)
         {
-            // The window is full, so nothing is in transit that its successor could overtake.
-            self.end_window(window).await?;
+            self.reader.retire_window();
         }
         if self.reader.prefetch() == 0 && prefetch > 0 {
             // Workers that are busy with earlier messages enlarge the window when they are free.

@@ -51,6 +51,10 @@ pub(super) enum Fetched {
 pub(super) struct QueueReader {
     window_channel: QueueChannel,
     window: Window,
+    /// The consumers of earlier windows. They are full, and are cancelled just before one of their messages is settled.
+    retired: Vec<Consumer>,
+    /// The last delivery tag that they have had.
+    retired_until: u64,
     pull_channel: QueueChannel,
     /// The consumer on the pull channel that waits for one message.
     waiting: Option<Consumer>,
@@ -76,6 +80,8 @@ impl QueueReader {
         Self {
             window_channel: QueueChannel::new(Arc::clone(connection), queue.clone(), is_exclusive),
             window: Window::default(),
+            retired: Vec::new(),
+            retired_until: 0,
             pull_channel: QueueChannel::new(Arc::clone(connection), queue.clone(), is_exclusive),
             waiting: None,
             served: HashMap::new(),
@@ -141,6 +147,29 @@ impl QueueReader {
         Ok(())
     }
 
+    /// Ends a full window, so that another one can follow it. Nothing is in transit that the new one could overtake.
+    pub(super) fn retire_window(&mut self) {
+        self.retired.extend(take(&mut self.window).consumers);
+        self.retired_until = self.window_channel.last_tag();
+    }
+
+    /// Returns `true` if a retired consumer may be the queue's single active one, because its successor has got nothing.
+    pub(super) fn may_wait_behind_retired(&self) -> bool {
+        !self.retired.is_empty() && self.window_channel.last_tag() == self.retired_until
+    }
+
+    pub(super) async fn cancel_retired(&mut self) -> Result<()> {
+        for consumer in take(&mut self.retired) {
+            cancel_and_requeue_unread(&mut self.window_channel, consumer).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if both channels hold messages, whose order a close would not keep.
+    pub(super) fn uses_both_channels(&self) -> bool {
+        self.window_channel.unacked() > 0 && self.pull_channel.unacked() > 0
+    }
+
     /// Fetches one message regardless of the prefetch window.
     pub(super) async fn get(&mut self) -> Result<Fetched> {
         if !self.is_single_active {
@@ -202,6 +231,9 @@ impl QueueReader {
         if prefetched.is_empty() {
             return Ok(());
         }
+        if prefetched.iter().any(|tag| *tag <= self.retired_until) {
+            self.cancel_retired().await?;
+        }
         // A waiting consumer would compete with the window, and their deliveries could be out of order.
         self.stop_waiting().await?;
         // A window with room can have messages in transit, which a cancel would requeue ahead of the unread ones.
@@ -261,6 +293,7 @@ impl QueueReader {
         }
         self.window_channel.close().await?;
         self.window = Window::default();
+        self.retired.clear();
         Ok(())
     }
 
@@ -272,6 +305,7 @@ impl QueueReader {
 
     /// Cancels the window's consumers and returns their unread deliveries.
     pub(super) async fn cancel_window(&mut self) -> Result<Vec<(Tag, Delivery)>> {
+        self.cancel_retired().await?;
         let mut unread = Vec::new();
         for consumer in take(&mut self.window).consumers {
             unread.extend(self.window_channel.cancel(consumer).await?);
