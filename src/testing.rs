@@ -15,4 +15,4 @@
 //! }
 //! ```
 
-pub use corriere_testing::{CountAssertion, ListenerStats, RunningTestApp, TestApp};
+pub use corriere_testing::{CountAssertion, ListenerStats, RunningTestApp, TestApp, outside_call};

@@ -38,6 +38,7 @@ async fn order_is_confirmed_by_email(app: TestApp) {
 }
 
 #[corriere::test(faults)]
+#[ignore = "runs more than 100 times"]
 async fn ten_orders_get_ten_emails(app: TestApp) {
     let (app, outbox) = start(app).await;
 
@@ -61,7 +62,8 @@ async fn malformed_order_is_dead_lettered(app: TestApp) {
 
 #[corriere::test(faults)]
 async fn failed_email_is_sent_after_a_crash(app: TestApp) {
-    let (app, outbox) = start(app).await;
+    // An earlier crash would repair the mailer too soon.
+    let (app, outbox) = start(app.without_fault("crash")).await;
     // Without its directory, the mailer fails. It creates the directory again when it restarts.
     fs::remove_dir(outbox.path()).unwrap();
     app.send("orders", &order()).await;
@@ -73,4 +75,13 @@ async fn failed_email_is_sent_after_a_crash(app: TestApp) {
 
     app.settled(on_email::DEF).await.acked().times(1);
     assert!(outbox.path().join(CONFIRMATION).exists());
+}
+
+#[test]
+#[ignore = "runs each test 100 times"]
+fn orders_pass_with_faults_100_times() {
+    for _ in 0..100 {
+        order_is_confirmed_by_email();
+        failed_email_is_sent_after_a_crash();
+    }
 }

@@ -15,3 +15,11 @@ async fn each_tenant_is_reminded_five_seconds_after_its_invoice(app: TestApp) {
     app.advance(secs(5));
     app.settled(on_reminder::DEF).await.acked().times(2);
 }
+
+#[test]
+#[ignore = "runs the test 100 times"]
+fn reminders_pass_with_faults_100_times() {
+    for _ in 0..100 {
+        each_tenant_is_reminded_five_seconds_after_its_invoice();
+    }
+}

@@ -25,8 +25,11 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "checkout_passes_with_faults_100_times",
     "correct_services_of_every_kind_pass_with_faults_100_times",
     "corrected_services_pass_with_faults_100_times",
+    "orders_pass_with_faults_100_times",
+    "reminders_pass_with_faults_100_times",
     "runs_with_a_fault_are_bounded_unless_all_are_asked_for",
     "service_with_sixty_steps_passes_with_faults",
+    "ten_orders_get_ten_emails",
     "test_that_a_fault_makes_hang_is_reported",
     // A minute of faults in PostgreSQL.
     "inbox_jobs_that_fill_a_pooler_for_a_whole_lease_run_once",

@@ -15,7 +15,7 @@ pub(super) fn measure() -> Result<Value> {
     let mut command = Command::new("cargo");
     // The workspace's `test` profile optimizes some crates, which a user's does not.
     command.args(["test", "--profile", "dev", "--package", "corriere-examples", "--example", "orders"]);
-    command.args(["--", "--exact", TEST, "--nocapture"]).env_remove("CORRIERE_FAULT");
+    command.args(["--", "--exact", TEST, "--ignored", "--nocapture"]).env_remove("CORRIERE_FAULT");
     let output = String::from_utf8(run(&mut command)?)?;
 
     let summary = output.split_once(" passed with ").and_then(|(_, rest)| rest.lines().next());

@@ -1,4 +1,4 @@
-//! Names one fault: a step of the application, and the moment at which the connection is lost.
+//! Names one fault: a step of the application, and what goes wrong before or after it.
 //!
 //! Listeners run in parallel, so a step has no fixed position in a run. It is named by who takes it, its kind, and the
 //! number of messages that have taken this step before.
@@ -9,6 +9,19 @@ use std::fmt;
 pub(super) const OUTBOX: &str = "outbox";
 /// The owner of the steps that [`RunningTestApp::call`](crate::RunningTestApp::call) covers.
 pub(super) const CALLER: &str = "caller";
+/// The owner of the outside calls that the application makes apart from its handlers.
+pub(super) const BACKGROUND: &str = "background";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Kind {
+    /// The connection to the broker or the database is lost.
+    Disconnect,
+    Crash,
+    /// An attempt fails, and its message waits for a retry.
+    Retry,
+    /// A caller gets no answer, and repeats its request.
+    Repeat,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Action {
@@ -21,6 +34,21 @@ pub(super) enum Action {
     Transaction,
     /// The send of an outbox row.
     Publish,
+    /// The first attempt at a message.
+    Attempt,
+    /// The successful return of a handler, or of the test's call.
+    Return,
+    /// The moment after a [`Self::Transaction`].
+    Committed,
+    /// A suspension that the runtime ends.
+    Await,
+    /// A suspension that another thread ends, such as SQLite's. Their number varies from run to run, so they must not shift
+    /// the numbers of the others.
+    ThreadAwait,
+    /// The start of an [`outside_call`](crate::outside_call).
+    OutsideCall,
+    /// Its end.
+    OutsideAnswer,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -35,7 +63,7 @@ pub(super) enum Timing {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Step {
-    /// A listener's id, [`OUTBOX`] or [`CALLER`].
+    /// A listener's id, [`OUTBOX`], [`CALLER`] or [`BACKGROUND`].
     pub(super) owner: String,
     pub(super) action: Action,
     /// Starts at 1.
@@ -45,11 +73,41 @@ pub(super) struct Step {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Case {
     pub(super) step: Step,
+    pub(super) kind: Kind,
     pub(super) timing: Timing,
 }
 
+impl Kind {
+    pub(super) const ALL: [Self; 4] = [Self::Disconnect, Self::Crash, Self::Retry, Self::Repeat];
+
+    pub(super) fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.name() == name)
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Disconnect => "disconnect",
+            Self::Crash => "crash",
+            Self::Retry => "retry",
+            Self::Repeat => "repeat",
+        }
+    }
+}
+
 impl Action {
-    const ALL: [Self; 5] = [Self::Send, Self::Acknowledge, Self::Commit, Self::Transaction, Self::Publish];
+    /// The steps that change what the broker or the database stores.
+    pub(super) const WRITES: [Self; 5] =
+        [Self::Send, Self::Acknowledge, Self::Commit, Self::Transaction, Self::Publish];
+    /// The points in the course of a call.
+    const POINTS: [Self; 7] = [
+        Self::Attempt,
+        Self::Return,
+        Self::Committed,
+        Self::Await,
+        Self::ThreadAwait,
+        Self::OutsideCall,
+        Self::OutsideAnswer,
+    ];
 
     fn name(self) -> &'static str {
         match self {
@@ -58,12 +116,19 @@ impl Action {
             Self::Commit => "commit",
             Self::Transaction => "transaction",
             Self::Publish => "publish",
+            Self::Attempt => "attempt",
+            Self::Return => "return",
+            Self::Committed => "committed",
+            Self::Await => "await",
+            Self::ThreadAwait => "query",
+            Self::OutsideCall => "call",
+            Self::OutsideAnswer => "answer",
         }
     }
 }
 
 impl Timing {
-    pub(super) const ALL: [Self; 3] = [Self::Before, Self::During, Self::After];
+    const ALL: [Self; 3] = [Self::Before, Self::During, Self::After];
 
     pub(super) fn name(self) -> &'static str {
         match self {
@@ -75,22 +140,26 @@ impl Timing {
 }
 
 impl Case {
-    /// Reverses the `Display` form, such as `on_email:before-ack-1`.
+    /// Reverses the `Display` form, such as `on_email:crash-after-ack-1`.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (owner, rest) = text.rsplit_once(':')?;
-        let [timing, action, number] = Vec::from_iter(rest.split('-'))[..] else { return None };
+        let [kind, timing, action, number] = Vec::from_iter(rest.split('-'))[..] else { return None };
         let step = Step {
             owner: owner.to_owned(),
-            action: Action::ALL.into_iter().find(|it| it.name() == action)?,
+            action: Action::WRITES.into_iter().chain(Action::POINTS).find(|it| it.name() == action)?,
             number: number.parse().ok()?,
         };
-        Some(Self { step, timing: Timing::ALL.into_iter().find(|it| it.name() == timing)? })
+        Some(Self {
+            step,
+            kind: Kind::named(kind)?,
+            timing: Timing::ALL.into_iter().find(|it| it.name() == timing)?,
+        })
     }
 }
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Step { owner, action, number } = &self.step;
-        write!(f, "{owner}:{}-{}-{number}", self.timing.name(), action.name())
+        write!(f, "{owner}:{}-{}-{}-{number}", self.kind.name(), self.timing.name(), action.name())
     }
 }

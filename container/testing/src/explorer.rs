@@ -10,17 +10,17 @@ use std::time::{Duration, Instant};
 
 use corriere_core::panic::catch_panic_sync;
 
-use super::case::Case;
+use super::case::{Action, Case, Kind};
 use super::report::{self, CASE_VARIABLE};
-use super::run::{Record, Run, WAIT_TIMEOUT};
+use super::run::{Baseline, Record, Run, WAIT_TIMEOUT};
 use super::{TestApp, init_logging, new_runtime};
 
-/// The number of runs with a fault, unless [`CASE_VARIABLE`] asks for all.
+/// The number of runs with each kind of fault, unless [`CASE_VARIABLE`] asks for all.
 const MAX_CASES: usize = 100;
 /// With a fault, a wait may last this long, plus [`SLOWDOWN`] times as long as the whole test without one.
 const MIN_PATIENCE: Duration = Duration::from_secs(10);
 const SLOWDOWN: u32 = 5;
-/// How long a run's remaining handlers get to end, so that they do not change the state of the next run.
+/// How long a run's remaining tasks get to end, so that they do not change the state of the next run.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A test function that returns its error as text.
@@ -46,7 +46,7 @@ where
         })
     };
     init_logging();
-    let explorer = Explorer { name, body: &body };
+    let mut explorer = Explorer { name, body: &body, baseline: Baseline::default(), passed: 0 };
     let result = match std::env::var(CASE_VARIABLE).unwrap_or_default().as_str() {
         "" => explorer.run_up_to(MAX_CASES),
         "all" => explorer.run_up_to(usize::MAX),
@@ -60,15 +60,18 @@ where
 struct Explorer<'a> {
     name: &'a str,
     body: Body<'a>,
+    baseline: Baseline,
+    /// The number of runs so far.
+    passed: usize,
 }
 
 /// Each method that can fail returns the report.
 impl Explorer<'_> {
-    fn run_up_to(&self, limit: usize) -> Result<(), String> {
+    fn run_up_to(&mut self, limit: usize) -> Result<(), String> {
         let start = Instant::now();
         // The second run shows whether the test can be repeated at all, so that no fault is blamed if it cannot.
-        let first = self.run(None, None, 0)?;
-        let second = self.run(None, None, 1)?;
+        let first = self.run(None, None)?;
+        let second = self.run(None, None)?;
         let patience = MIN_PATIENCE + start.elapsed() / 2 * SLOWDOWN;
 
         let mut known = HashSet::new();
@@ -76,34 +79,37 @@ impl Explorer<'_> {
             Vec::from_iter(first.cases.iter().chain(&second.cases).filter(|case| known.insert(*case)));
         // If some must be left out, each listener's first messages are the most telling.
         cases.sort_by_key(|case| case.step.number);
-        let (selected, left_out) = cases.split_at(limit.min(cases.len()));
+        // A further failed attempt would upset a test that counts the attempts.
+        cases.retain(|case| case.kind != Kind::Retry || !self.baseline.has_retries(&case.step.owner));
 
-        let mut struck = 0;
-        for (index, &case) in selected.iter().enumerate() {
-            let record = self.run(Some(case.clone()), Some(patience), index + 2)?;
-            struck += usize::from(record.fault.is_some());
+        let (mut struck, mut unreached, mut left_out) = (Vec::new(), 0, 0);
+        for kind in Kind::ALL {
+            let of_kind = Vec::from_iter(cases.iter().copied().filter(|case| case.kind == kind));
+            left_out += of_kind.len().saturating_sub(limit);
+            for case in of_kind.into_iter().take(limit) {
+                if self.run(Some(case.clone()), Some(patience))?.fault.is_some() {
+                    struck.push(case);
+                } else if !matches!(case.step.action, Action::Await | Action::ThreadAwait) {
+                    // A missing suspension is normal, because code does not suspend for an answer that is already there.
+                    unreached += 1;
+                }
+            }
+        }
+        if struck.is_empty() {
+            return Err(report::no_fault(self.name, &first));
         }
 
-        let (name, steps, elapsed) = (self.name, count_steps(selected), start.elapsed().as_millis());
-        println!("`{name}` passed with {struck} faults at {steps} steps in {elapsed} ms");
-        if struck < selected.len() {
-            self.announce(&format!(
-                "left out {} faults, because only some runs reach their step",
-                selected.len() - struck
-            ));
+        let (name, steps, elapsed) = (self.name, count_steps(&struck), start.elapsed().as_millis());
+        println!("`{name}` passed with {} faults at {steps} steps in {elapsed} ms", struck.len());
+        println!("{}", report::NOT_EXPLORED);
+        if unreached > 0 {
+            self.announce(&format!("left out {unreached} faults, because only some runs reach their step"));
         }
-        if cases.is_empty() && first.volatile_listeners.is_empty() {
-            self.announce(
-                "had no step that can get a fault; start the `TestApp` that it is given, wait until that is `idle`, and \
-                 wrap sends outside listeners in `call`",
-            );
-        }
-        if !left_out.is_empty() {
+        if left_out > 0 {
             self.announce(&format!(
-                "left out {} of {} steps, because it has at most {limit} runs with a fault; for all, set \
+                "left out {left_out} of {} faults, because it has at most {limit} of each kind; for all, set \
                  {CASE_VARIABLE}=all",
-                count_steps(left_out),
-                count_steps(&cases)
+                cases.len()
             ));
         }
         for listener in &first.volatile_listeners {
@@ -115,37 +121,62 @@ impl Explorer<'_> {
         Ok(())
     }
 
-    fn run_only(&self, text: &str) -> Result<(), String> {
+    fn run_only(&mut self, text: &str) -> Result<(), String> {
         let case = Case::parse(text).ok_or_else(|| {
-            format!("{CASE_VARIABLE} is `{text}`; expected `all`, or a case such as `on_email:before-ack-1`")
+            format!(
+                "{CASE_VARIABLE} is `{text}`; expected `all`, or a case such as `on_email:crash-after-ack-1`"
+            )
         })?;
-        if self.run(Some(case), Some(WAIT_TIMEOUT), 0)?.fault.is_none() {
+        self.run(None, None)?;
+        if self.run(Some(case), Some(WAIT_TIMEOUT))?.fault.is_none() {
             self.announce(&format!("had no fault, because it never reached `{text}`"));
         }
         Ok(())
     }
 
-    /// Runs the test once, after `passed` other runs. With `patience`, a test that hangs fails.
-    fn run(&self, case: Option<Case>, patience: Option<Duration>, passed: usize) -> Result<Record, String> {
-        let run = Run::recording(case, patience.unwrap_or(WAIT_TIMEOUT));
+    /// Runs the test once. With `patience`, a test that hangs fails.
+    fn run(&mut self, case: Option<Case>, patience: Option<Duration>) -> Result<Record, String> {
+        let run = Run::recording(case, self.baseline.clone(), patience.unwrap_or(WAIT_TIMEOUT));
+        run.enter_test();
         // The harness's own waits come first, because they can say what they were waiting for.
         let limit = patience.map_or(Duration::MAX, |patience| patience * 2);
         let runtime = new_runtime();
         let test = async {
             let test = (self.body)(TestApp::for_run(Arc::clone(&run)));
-            let result = tokio::time::timeout(limit, test).await;
-            result.unwrap_or_else(|_| Err(format!("the test was still waiting after {limit:.0?}")))
+            tokio::select! {
+                biased;
+                result = test => result,
+                failure = run.restart_failure() => Err(failure),
+                () = tokio::time::sleep(limit) => Err(format!("the test was still waiting after {limit:.0?}")),
+                never = run.skip_delays_when_quiet() => match never {},
+            }
         };
         let result = catch_panic_sync(|| runtime.block_on(test)).flatten();
         let record = run.record();
         runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+        run.end_process();
 
-        let Err(failure) = result else { return Ok(record) };
-        Err(match &record.fault {
-            Some(fault) => report::with_fault(self.name, fault, &record, &failure),
-            None if passed == 0 => report::without_fault(self.name, &record, &failure),
-            None => report::not_repeatable(self.name, passed, &record, &failure),
-        })
+        self.judge(&record, result.err().as_deref())?;
+        if record.fault.is_none() {
+            self.baseline.include(&record.failed);
+        }
+        self.passed += 1;
+        Ok(record)
+    }
+
+    /// Checks a run in which the test itself has reported `failure`, or none.
+    fn judge(&self, record: &Record, failure: Option<&str>) -> Result<(), String> {
+        let left_behind = self.baseline.excess(&record.failed);
+        match (&record.fault, failure) {
+            (Some(case), _) if failure.is_some() || left_behind.is_some() => {
+                Err(report::with_fault(self.name, case, record, failure, left_behind))
+            }
+            (None, Some(failure)) if self.passed == 0 => {
+                Err(report::without_fault(self.name, record, failure))
+            }
+            (None, Some(failure)) => Err(report::not_repeatable(self.name, self.passed, record, failure)),
+            _ => Ok(()),
+        }
     }
 
     /// Prints a note that is shown even though the test passes, unlike the output of `eprintln!`.
@@ -154,6 +185,8 @@ impl Explorer<'_> {
     }
 }
 
+/// Counts the sends, acknowledgements and commits.
 fn count_steps(cases: &[&Case]) -> usize {
-    HashSet::<_>::from_iter(cases.iter().map(|case| &case.step)).len()
+    let steps = cases.iter().map(|case| &case.step).filter(|step| Action::WRITES.contains(&step.action));
+    HashSet::<_>::from_iter(steps).len()
 }

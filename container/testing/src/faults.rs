@@ -22,16 +22,22 @@ pub(super) struct FaultProvider {
     /// The pending injected send failures. Each entry makes one send to that destination fail.
     failing_sends: Arc<Mutex<Vec<Destination>>>,
     connections: Mutex<Vec<Weak<FaultConnection>>>,
+    interceptors: Mutex<Vec<Weak<Interceptor>>>,
 }
 
 impl FaultProvider {
     pub(super) fn new(endpoint: Endpoint, clock: Clock, run: Arc<Run>) -> Arc<Self> {
-        let (failing_sends, connections) = Default::default();
-        Arc::new(Self { endpoint: Arc::new(endpoint), clock, run, failing_sends, connections })
+        let (failing_sends, connections, interceptors) = Default::default();
+        Arc::new(Self { endpoint: Arc::new(endpoint), clock, run, failing_sends, connections, interceptors })
     }
 
     pub(super) fn fail_next_send(&self, destination: Destination) {
         self.failing_sends.lock().push(destination);
+    }
+
+    /// Returns the open connections of a test with `faults` that it has not returned before.
+    pub(super) fn take_interceptors(&self) -> Vec<Arc<Interceptor>> {
+        std::mem::take(&mut *self.interceptors.lock()).iter().filter_map(Weak::upgrade).collect()
     }
 
     pub(super) fn drop_connections(&self) {
@@ -76,7 +82,10 @@ impl Provider for FaultProvider {
         let provider = self.endpoint.provider()?;
         let broker: Arc<dyn ProviderConnection> = if self.run.is_recording {
             let run = Arc::clone(&self.run);
-            Arc::new(Interceptor::connect(&*provider, options, Arc::clone(&sink) as _, run).await?)
+            let interceptor =
+                Arc::new(Interceptor::connect(&*provider, options, Arc::clone(&sink) as _, run).await?);
+            self.interceptors.lock().push(Arc::downgrade(&interceptor));
+            interceptor
         } else {
             provider.connect(options, Arc::clone(&sink) as _).await?
         };

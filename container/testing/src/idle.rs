@@ -5,6 +5,7 @@ use std::time::Duration;
 use corriere_broker::DestinationStats;
 use corriere_core::{Destination, Selector};
 
+use super::run::Life;
 use super::running_app::RunningTestApp;
 use super::stats::ListenerStats;
 use corriere_container::harness;
@@ -25,7 +26,7 @@ impl RunningTestApp {
     pub async fn idle(&self) -> &Self {
         let broker = self.broker();
         let snapshot = || broker.destinations().iter().map(|name| broker.counts(name)).collect::<Vec<_>>();
-        let wait = async {
+        let wait = || async {
             // A listener can send to another listener that was already idle, so repeat until nothing changes.
             loop {
                 let before = snapshot();
@@ -50,7 +51,7 @@ impl RunningTestApp {
             }
         };
         let patience = self.run().patience;
-        tokio::time::timeout(patience, wait).await.unwrap_or_else(|_| {
+        tokio::time::timeout(patience, self.outlast_fault(wait)).await.unwrap_or_else(|_| {
             let containers = self.application().listener_registry().all();
             let statuses: Vec<_> =
                 containers.iter().map(|container| (container.listener().id, container.status())).collect();
@@ -73,11 +74,11 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the listener was not started or is not idle within 30 s.
     pub async fn settled(&self, listener: ListenerDef) -> ListenerStats {
-        let container = self.container(&listener);
-        let destination = self.source_of(&container);
-        let wait = self.wait_until_idle(&container);
+        let wait = self.outlast_fault(|| async { self.wait_until_idle(&self.container(&listener)).await });
         let patience = self.run().patience;
         let Ok((counts, delayed)) = tokio::time::timeout(patience, wait).await else {
+            let container = self.container(&listener);
+            let destination = self.source_of(&container);
             panic!(
                 "listener `{}` did not become idle within {patience:.0?}{}: {destination}: {:?}, \
                  container: {:?}",
@@ -97,6 +98,23 @@ impl RunningTestApp {
             failures: tally.failures,
             may_have_duplicates: self.run().has_struck(),
             had_fault: self.run().has_struck_at(listener.id),
+        }
+    }
+
+    /// Repeats `wait` after a crash has replaced the application, and after each delay that the fault has caused.
+    async fn outlast_fault<F: Future>(&self, wait: impl Fn() -> F) -> F::Output {
+        let run = self.run();
+        let _delays = run.keep_delays();
+        loop {
+            let mut life = run.reach(Life::Up).await;
+            let output = tokio::select! {
+                biased;
+                _ = life.changed() => continue,
+                output = wait() => output,
+            };
+            if !life.has_changed().unwrap_or(false) && !run.skip_delay() {
+                return output;
+            }
         }
     }
 

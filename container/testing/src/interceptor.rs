@@ -7,6 +7,8 @@
 //! 2. The other workers finish their messages.
 //! 3. The broker takes back the unsettled messages, flagged as redelivered, without a delay or an attempt.
 //! 4. The application learns of the loss, and reconnects.
+//!
+//! In a crash, the `supervisor` takes these steps for all connections.
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem::take;
@@ -19,13 +21,12 @@ use corriere_core::provider::{
     DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError, Receipt, SendMessage,
 };
 use corriere_core::{ConnectionId, Destination, MessageId, SubscriptionId, TransactionId};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::case::{Action, Timing};
-use super::run::{CallId, Operation, RECOVERY_POLL_INTERVAL, Run, Strike, sent_to};
+use super::case::{Action, Kind, Timing};
+use super::run::{CallId, Operation, RECOVERY_POLL_INTERVAL, RETRY_DELAY, Run, Side, Strike, sent_to};
 
 /// How long the loss waits for the other workers, which may be waiting for the struck one.
 const MAX_BYSTANDER_WAIT: Duration = Duration::from_secs(1);
@@ -42,6 +43,10 @@ struct Link {
     broker: Arc<dyn ProviderConnection>,
     inbound: Arc<Inbound>,
     runtime: Handle,
+    /// Whether a task of the application has connected. If not, the test has, through the application's template.
+    ends_with_process: bool,
+    /// Shared by the steps that are being submitted.
+    submitting: RwLock<()>,
     /// The broker may deliver while it takes a command, so never submit one under this lock.
     state: Mutex<State>,
 }
@@ -56,7 +61,10 @@ struct State {
     transactions: HashMap<TransactionId, Transaction>,
     /// The latest delivery of each subscription that the client has said it has taken.
     taken: HashMap<SubscriptionId, u64>,
-    is_volatile: bool,
+    /// The struck command, if it reaches the broker before the connection ends.
+    last_command: Option<Receipt>,
+    /// The client, from the end of the connection until it learns of that.
+    uninformed: Option<Arc<dyn DeliverySink>>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -93,8 +101,34 @@ impl Interceptor {
             broker,
             inbound,
             runtime: Handle::current(),
+            ends_with_process: matches!(Run::current(), Some((_, Side::Application))),
+            submitting: RwLock::default(),
             state: Mutex::default(),
         })))
+    }
+
+    /// Keeps the cleanup of aborted listeners from the broker.
+    pub(super) fn cut_off_listeners(&self) {
+        if self.0.run.has_listeners(&self.0.id) {
+            self.0.state.lock().phase = Phase::Closing;
+        }
+    }
+
+    pub(super) async fn close_for_crash(&self) {
+        self.0.finish_last_command().await;
+        if self.0.ends_with_process {
+            self.0.close().await;
+        }
+    }
+
+    /// Lets a template work again that the test has taken from the crashed application.
+    pub(super) fn announce_crash(&self) {
+        if self.0.ends_with_process {
+            self.0.announce_loss();
+        } else {
+            let unanswered = take(&mut self.0.state.lock().unanswered);
+            drop(unanswered);
+        }
     }
 }
 
@@ -145,8 +179,10 @@ impl Link {
     /// Returns the receipt of a command that must not reach the broker.
     fn intercept_if_lost(&self, call: Option<CallId>) -> Option<Receipt> {
         let is_cut_off = call.is_some_and(|call| self.run.is_cut_off(call));
+        let has_crashed = call.is_some_and(|call| self.run.has_crashed(call));
         let mut state = self.state.lock();
         match state.phase {
+            Phase::Open if has_crashed => Some(state.leave_unanswered()),
             Phase::Open => None,
             Phase::Failing if !is_cut_off => None,
             Phase::Failing | Phase::Closing => Some(state.leave_unanswered()),
@@ -157,10 +193,7 @@ impl Link {
     fn observe(&self, command: &Command) {
         let mut state = self.state.lock();
         match command {
-            Command::OpenSubscription(subscribe) => {
-                state.is_volatile |= subscribe.destination.is_topic() && !subscribe.kind.is_durable();
-                self.run.on_subscribed(&self.id, subscribe);
-            }
+            Command::OpenSubscription(subscribe) => self.run.on_subscribed(&self.id, subscribe),
             Command::MarkDelivered { subscription, number }
             | Command::CloseSubscription { subscription, last_delivered: number } => {
                 let taken = state.taken.entry(*subscription).or_default();
@@ -227,14 +260,15 @@ impl Link {
                     Command::Acknowledge(ack),
                 );
             }
-            (AckKind::Redelivered { .. }, None) => {
-                // An error handler may have chosen a delay.
-                let is_interrupted = self.run.on_release(&self.id, messages, "returned it to the broker");
-                if is_interrupted {
-                    ack.kind = redeliver_at_once();
+            // An error handler may have chosen a delay.
+            (AckKind::Redelivered { cause, .. }, None) => match self.run.on_release(&self.id, messages) {
+                Some(Kind::Retry) => {
+                    ack.kind = AckKind::Redelivered { delay: Some(RETRY_DELAY), cause: cause.clone() }
                 }
-            }
-            (AckKind::Poison { .. }, None) => _ = self.run.on_release(&self.id, messages, "dead-lettered it"),
+                Some(_) => ack.kind = redeliver_at_once(),
+                None => {}
+            },
+            (AckKind::Poison { .. }, None) => self.run.on_dead_letter(&self.id, messages),
             _ => {}
         }
         self.broker.submit(Command::Acknowledge(ack))
@@ -250,28 +284,33 @@ impl Link {
         acks: Vec<Ack>,
         command: Command,
     ) -> Receipt {
-        let is_volatile = {
-            let state = self.state.lock();
-            // A later send must not overtake the lost one.
-            if call.is_some() && call == state.lost_by {
-                return lost();
-            }
-            state.is_volatile
-        };
-        let operation = Operation { action, connection: &self.id, messages, destination, is_volatile };
+        // A later send must not overtake the lost one.
+        if call.is_some() && call == self.state.lock().lost_by {
+            return lost();
+        }
+        // The test's call is known only now.
+        if let Some(receipt) = self.intercept_if_lost(call) {
+            return receipt;
+        }
+        let operation = Operation { action, connection: &self.id, messages, destination };
+        // The supervisor wakes at the strike, and must not close the connection before the command is on its way.
+        let _submitting = self.submitting.read();
         let Some(strike) = self.run.on_operation(call, &operation) else { return self.apply(acks, command) };
-        let Strike { call, timing, ends_connection, stop } = strike;
+        let Strike { call, kind, timing, ends_connection } = strike;
         let receipt = match timing {
             Timing::Before => None,
             Timing::During => Some(self.apply(Vec::new(), command)),
             Timing::After => Some(self.apply(acks, command)),
         };
         let (confirmer, answer) = Receipt::pending();
-        if ends_connection {
+        if kind == Kind::Crash || ends_connection {
             let mut state = self.state.lock();
-            state.phase = Phase::Failing;
+            state.last_command = receipt;
             state.unanswered.push(confirmer);
-            self.runtime.spawn(Arc::clone(self).lose(receipt, stop));
+            if kind == Kind::Disconnect {
+                state.phase = Phase::Failing;
+                self.runtime.spawn(Arc::clone(self).lose());
+            }
         } else {
             self.state.lock().lost_by = Some(call);
             let link = Arc::clone(self);
@@ -292,30 +331,42 @@ impl Link {
         self.broker.submit(command)
     }
 
-    /// Ends the connection, once the struck command has taken effect if it has a `receipt`.
-    async fn lose(self: Arc<Self>, receipt: Option<Receipt>, stop: Option<Arc<Notify>>) {
+    async fn finish_last_command(&self) {
+        drop(self.submitting.write());
+        let receipt = self.state.lock().last_command.take();
         take_effect(receipt).await;
+    }
+
+    async fn lose(self: Arc<Self>) {
+        self.finish_last_command().await;
         let deadline = Instant::now() + MAX_BYSTANDER_WAIT;
         while self.run.has_bystanders() && Instant::now() < deadline {
             sleep(RECOVERY_POLL_INTERVAL).await;
         }
+        self.close().await;
+        self.announce_loss();
+        self.run.complete_loss();
+    }
 
+    /// Returns the unsettled messages to the broker, and ends the connection there.
+    async fn close(&self) {
+        let client = self.inbound.client.lock().take();
         let taken = {
             let mut state = self.state.lock();
             state.phase = Phase::Closing;
+            state.uninformed = client;
             take(&mut state.taken)
         };
-        let client = self.inbound.client.lock().take();
-        for (subscription, last) in self.inbound.last_deliveries(taken, &self.run.interrupt_calls()) {
+        for (subscription, last) in self.inbound.last_deliveries(taken, &self.run.interrupt_calls(&self.id)) {
             let ack = Ack { subscription, first: 1, last, kind: redeliver_at_once(), transaction: None };
             drop(self.broker.submit(Command::Acknowledge(ack)));
         }
         // Unlike a dropped connection, a closed one has freed its client id by the time the application reconnects.
         take_effect(Some(self.broker.submit(Command::Close))).await;
+    }
 
-        if let Some(stop) = stop {
-            stop.notify_one();
-        }
+    fn announce_loss(&self) {
+        let client = self.state.lock().uninformed.take();
         if let Some(client) = client {
             client.notify(Event::ConnectionLost { error: ProviderError::ConnectionLost });
         }
@@ -325,7 +376,6 @@ impl Link {
             take(&mut state.unanswered)
         };
         drop(unanswered);
-        self.run.complete_loss();
     }
 }
 

@@ -11,9 +11,11 @@
 //! 1. `rules` refuses what the production broker would, and copies a message for each of the consumer `groups`.
 //! 2. `faults` fails what the test has asked to fail.
 //! 3. `interceptor` exists in a `#[corriere::test(faults)]`, which `explorer` runs once for each `case`. It shows the command to
-//!    the `run`, as the `probe` does each call of a handler, and loses the connection at the chosen step.
+//!    the `run`, as the `probe` does each call of a handler, and loses the connection at the chosen step. If the fault is a
+//!    crash, there or at one of the `crash_points` inside a handler, the `supervisor` replaces the application.
 
 mod case;
+mod crash_points;
 mod explorer;
 mod faults;
 mod groups;
@@ -34,10 +36,11 @@ mod sagas;
 mod setup;
 mod stand_in;
 mod stats;
+mod supervisor;
 mod transport;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use corriere_core::{Clock, Timestamp};
 use corriere_simulation::SimFileSystem;
@@ -48,12 +51,14 @@ use tokio::runtime::Runtime;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt;
 
+use case::Kind;
 use corriere_container::application::ApplicationBuilder;
 use corriere_container::beans::Bean;
 use corriere_container::config::Document;
 use corriere_container::harness;
 use corriere_container::listener::ListenerDef;
 use corriere_container::observability::log_filter;
+pub use crash_points::outside_call;
 #[doc(hidden)]
 pub use explorer::run_test_with_faults;
 use run::Run;
@@ -156,6 +161,26 @@ impl TestApp {
         self
     }
 
+    /// Turns off one kind of fault in a `#[corriere::test(faults)]`, for a service that accepts its consequences.
+    ///
+    /// | Name | Fault |
+    /// | --- | --- |
+    /// | `disconnect` | The connection to the broker or the database is lost |
+    /// | `crash` | The process ends, and starts again with an empty memory |
+    /// | `retry` | An attempt fails, so that later messages may overtake it |
+    /// | `repeat` | The answer to a [`call`](RunningTestApp::call) is lost, and the caller repeats it |
+    ///
+    /// # Panics
+    /// Panics if the name is unknown.
+    #[track_caller]
+    pub fn without_fault(self, name: &str) -> Self {
+        let Some(kind) = Kind::named(name) else {
+            panic!("unknown fault `{name}`; expected one of `{}`", Kind::ALL.map(Kind::name).join("`, `"));
+        };
+        self.run.exclude(kind);
+        self
+    }
+
     /// Adds listeners that are started with the test application.
     pub fn listeners(mut self, listeners: impl IntoIterator<Item = ListenerDef>) -> Self {
         self.listeners.extend(listeners.into_iter().flatten());
@@ -209,6 +234,9 @@ impl TestApp {
         let sources = self.document.key_in_each("data_sources", "url");
         let sets_source = self.overrides.iter().any(|(key, _)| key.starts_with("data_sources"));
         let configured_queues = if sources.is_empty() { None } else { default_queues(&self.document) };
+        if self.run.is_recording && self.shares_database(&sources) {
+            self.run.on_shared_database();
+        }
         // The outbox relay would publish a real database's rows to the test broker, and then delete them.
         let databases = use_temporary_databases(&mut self.document, sources);
         for (key, value) in self.overrides {
@@ -237,13 +265,33 @@ impl TestApp {
             production,
             default_queues,
             run,
-            databases,
+            databases: databases.map(OnceLock::from).unwrap_or_default(),
             #[cfg(feature = "sql")]
             _schemas: schemas.unwrap_or_else(|error| panic!("{error}")),
             clock: Clock::manual(START_TIME),
         };
-        RunningTestApp::new(setup.start(SimFileSystem::new(), "").await)
+        RunningTestApp::new(Arc::new(setup).start(SimFileSystem::new(), "").await)
     }
+
+    /// Returns whether queues in PostgreSQL would be in the only one of the configured data `sources`.
+    fn shares_database(&self, sources: &[String]) -> bool {
+        match (sources.len(), &self.production) {
+            (0, _) | (1, Production::Named(_)) => true,
+            (1, _) => {
+                let mut urls = self.document.text_in_each("data_sources", "url");
+                urls.extend(self.document.text_in_each("connection_factories", "url"));
+                urls.windows(2).all(|pair| database_address(&pair[0].1) == database_address(&pair[1].1))
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Returns `url` without its scheme, login and options.
+fn database_address(url: &str) -> &str {
+    let url = url.split_once('?').map_or(url, |(address, _)| address);
+    let url = url.split_once("://").map_or(url, |(_, address)| address);
+    url.rsplit_once('@').map_or(url, |(_, address)| address)
 }
 
 #[cfg(not(feature = "sql"))]

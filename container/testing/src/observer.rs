@@ -30,6 +30,10 @@ impl OutcomeRecorder {
         Arc::new(Self { run: Arc::clone(run), tallies: Mutex::default() })
     }
 
+    pub(super) fn count_acknowledged(&self, listener: &'static str) {
+        self.tallies.lock().entry(listener).or_default().acked += 1;
+    }
+
     pub(super) fn tally(&self, listener: &str) -> Tally {
         self.tallies.lock().get(listener).cloned().unwrap_or_default()
     }

@@ -1,23 +1,37 @@
-//! The outermost middleware of a test with `faults`. It records each call, and loses the connection to the database.
+//! The outermost middleware of a test with `faults`. It records each call, and injects the faults that involve no command.
 
+use std::future::pending;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use corriere_container::harness;
-use corriere_container::listener::{Disposition, Invocation, ListenerError, Outcome, Participant};
+use corriere_container::listener::{
+    Disposition, Invocation, ListenerDef, ListenerError, Outcome, Participant,
+};
 use corriere_container::middleware::{Middleware, Next};
 use corriere_core::Error;
 use corriere_core::provider::ProviderError;
 #[cfg(feature = "sql")]
-use corriere_sql::harness::{has_transaction, leave_to_broker};
+use corriere_sql::harness::{begins_transaction, has_transaction, leave_to_broker};
 
-use super::case::Timing;
-use super::run::{Begun, CallId, Run};
+use super::case::{Action, Kind, Timing};
+use super::crash_points::run_until_crash;
+use super::run::{Begun, CallId, RETRY_DELAY, Run};
 
 /// The fault must cost a message neither time nor an attempt, or it would change what the test expects of later retries.
 const RETRY_AT_ONCE: Disposition = Disposition::Postpone { delay: Duration::ZERO };
 const DATABASE_LOST: &str = "connection to the database lost";
+const TEMPORARY_FAILURE: &str = "a temporary error";
+/// The crashes around the commit are those at [`Action::Return`] and [`Action::Committed`].
+const TRANSACTION_FAULTS: [(Kind, Timing); 2] =
+    [(Kind::Disconnect, Timing::Before), (Kind::Disconnect, Timing::After)];
+
+#[cfg(not(feature = "sql"))]
+fn begins_transaction(_: &ListenerDef) -> bool {
+    false
+}
 
 #[cfg(not(feature = "sql"))]
 fn has_transaction(_: &mut Invocation) -> bool {
@@ -27,7 +41,10 @@ fn has_transaction(_: &mut Invocation) -> bool {
 #[cfg(not(feature = "sql"))]
 fn leave_to_broker(_: &mut Invocation) {}
 
-pub(super) struct Probe(pub(super) Arc<Run>);
+pub(super) struct Probe {
+    pub(super) run: Arc<Run>,
+    pub(super) listeners: Vec<ListenerDef>,
+}
 
 /// Tells the run when the handler ends, even if it is aborted.
 struct Running<'a>(&'a Run, CallId);
@@ -41,32 +58,66 @@ impl Drop for Running<'_> {
 #[async_trait]
 impl Middleware for Probe {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
-        let run = &*self.0;
-        let Begun { id, is_too_late, stop } = run.begin_call(invocation);
+        let run = &*self.run;
+        let Begun { id, is_too_late } = run.begin_call(invocation);
         let _running = Running(run, id);
         if is_too_late {
+            // In a crash, the supervisor aborts this wait, like those for `pending` below.
             run.loss_completed().await;
             return self.retry(invocation, Error::Provider(ProviderError::ConnectionLost).into());
         }
-        let outcome = tokio::select! {
-            biased;
-            () = stop.notified() => None,
-            outcome = next.run(invocation) => Some(outcome),
-        };
-        match outcome {
-            Some(Outcome::Failed(error)) => self.on_failure(id, invocation, error),
-            Some(outcome) => self.on_success(id, invocation, outcome),
-            None => {
-                run.fail_call(id, "stopped before it returned".to_owned());
-                Outcome::Failed(Error::Provider(ProviderError::ConnectionLost).into())
-            }
+        if self.can_fail(invocation)
+            && run.take_step(id, Action::Attempt, &[(Kind::Retry, Timing::Before)]).is_some()
+        {
+            run.fail_call(id, format!("failed: {TEMPORARY_FAILURE}"));
+            return Outcome::Failed(ListenerError::retry_after(RETRY_DELAY, TEMPORARY_FAILURE));
         }
+        // Until an inbox or a saga has begun its transaction, only the framework has suspended.
+        let (session, has_preamble) =
+            (invocation.session().clone(), self.listener(invocation).is_some_and(begins_transaction));
+        let is_in_handler = || !has_preamble || session.is_capturing();
+        let outcome = {
+            let mut handler = pin!(next.run(invocation));
+            match run_until_crash(run, id, is_in_handler, handler.as_mut()).await {
+                Some(outcome) => outcome,
+                None => pending().await,
+            }
+        };
+        if let Outcome::Failed(error) = outcome {
+            return self.on_failure(id, invocation, error);
+        }
+        record_return(run, id, invocation, &outcome);
+        if run.crashes_at(id, Action::Return, Timing::After) {
+            return pending().await;
+        }
+        self.on_success(id, invocation, outcome)
+    }
+}
+
+fn record_return(run: &Run, call: CallId, invocation: &mut Invocation, outcome: &Outcome) {
+    let has_commit = has_transaction(invocation) || invocation.session().is_transacted();
+    if harness::was_duplicate(invocation) {
+        run.add_event(call, "skipped it as a duplicate");
+    } else if matches!(outcome, Outcome::Handled { reply: None }) && !has_commit {
+        run.add_event(call, "returned Ok");
     }
 }
 
 impl Probe {
+    fn listener(&self, invocation: &Invocation) -> Option<&ListenerDef> {
+        self.listeners.iter().find(|listener| listener.id == invocation.listener())
+    }
+
+    /// Returns whether a failure of this call would only delay its message. A saga keeps the order by itself, and the
+    /// messages of a failed batch return at once.
+    fn can_fail(&self, invocation: &Invocation) -> bool {
+        let [delivery] = invocation.deliveries() else { return false };
+        let is_saga = self.listener(invocation).is_some_and(|listener| listener.saga.is_some());
+        !is_saga && !delivery.headers().redelivered() && !delivery.is_last_attempt()
+    }
+
     fn on_failure(&self, call: CallId, invocation: &mut Invocation, error: ListenerError) -> Outcome {
-        let is_interrupted = self.0.fail_call(call, format!("failed: {error}"));
+        let is_interrupted = self.run.fail_call(call, format!("failed: {error}"));
         // A handler that drops or dead-letters a message because of the fault has a bug to show.
         let wants_retry =
             matches!(error.disposition(), Disposition::Redeliver { .. } | Disposition::Postpone { .. });
@@ -77,30 +128,26 @@ impl Probe {
     }
 
     fn on_success(&self, call: CallId, invocation: &mut Invocation, outcome: Outcome) -> Outcome {
-        let run = &self.0;
-        if harness::was_duplicate(invocation) {
-            run.add_event(call, "skipped it as a duplicate");
-        } else if has_transaction(invocation) {
-            let fault = run.on_transaction(call);
-            if fault == Some(Timing::Before) {
-                run.fail_call(call, "could not commit to the database".to_owned());
-                return self.retry(invocation, DATABASE_LOST.into());
-            }
-            if fault.is_some() {
-                leave_to_broker(invocation);
-            }
-            // Participants commit in the order in which they have joined.
-            invocation.join(AfterCommit { run: Arc::clone(run), call, is_answer_lost: fault.is_some() });
-        } else if matches!(outcome, Outcome::Handled { reply: None }) && !invocation.session().is_transacted()
-        {
-            run.add_event(call, "returned Ok");
+        if harness::was_duplicate(invocation) || !has_transaction(invocation) {
+            return outcome;
         }
+        let run = &self.run;
+        let fault = run.take_step(call, Action::Transaction, &TRANSACTION_FAULTS);
+        if fault == Some((Kind::Disconnect, Timing::Before)) {
+            run.fail_call(call, "could not commit to the database".to_owned());
+            return self.retry(invocation, DATABASE_LOST.into());
+        }
+        if fault.is_some() {
+            leave_to_broker(invocation);
+        }
+        // Participants commit in the order in which they have joined.
+        invocation.join(AfterCommit { run: Arc::clone(run), call, is_answer_lost: fault.is_some() });
         outcome
     }
 
     fn retry(&self, invocation: &mut Invocation, error: ListenerError) -> Outcome {
         leave_to_broker(invocation);
-        self.0.skip_pause(invocation.listener());
+        self.run.skip_pause(invocation.listener());
         Outcome::Failed(error.with_disposition(RETRY_AT_ONCE))
     }
 }
@@ -118,6 +165,9 @@ impl Participant for AfterCommit {
     async fn commit(&mut self, invocation: &Invocation) -> Result<(), ListenerError> {
         if !self.is_answer_lost {
             self.run.add_event(self.call, "committed to the database");
+            if self.run.crashes_at(self.call, Action::Committed, Timing::After) {
+                return pending().await;
+            }
             return Ok(());
         }
         self.run.fail_call(self.call, "committed to the database but got no answer".to_owned());

@@ -55,8 +55,7 @@ impl RunningTestApp {
     /// Until [`RunningTestApp::start`], the test can send, receive and advance the clock. Methods that need the
     /// application, such as [`RunningTestApp::idle`], panic.
     pub async fn stop(mut self) -> Self {
-        self.run().recovered().await;
-        if let Some(application) = self.instance.application.take() {
+        if let Some(application) = self.instance.take_application().await {
             application.stop().await;
         }
         self
@@ -68,17 +67,16 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the application is running, or if startup fails.
     pub async fn start(mut self) -> Self {
-        let Instance { setup, application, outcomes, stand_ins, .. } = &mut self.instance;
+        let Instance { setup, application, outcomes, .. } = &mut self.instance;
         assert!(application.is_none(), "the application is already running; call `stop` first");
         *outcomes = OutcomeRecorder::new(&setup.run);
-        *application = Some(setup.start_application(stand_ins, outcomes, " after the stop").await);
+        self.instance.start_application(" after the stop").await;
         self
     }
 
-    async fn crash_and_restart(self, mode: CrashMode, context: &str) -> Self {
-        // Otherwise the crash would be a second fault in the same step.
-        self.run().recovered().await;
-        let Self { instance: Instance { setup, files, application, broker, .. }, template, .. } = self;
+    async fn crash_and_restart(mut self, mode: CrashMode, context: &str) -> Self {
+        let application = self.instance.take_application().await;
+        let Self { instance: Instance { setup, files, broker, .. }, template, .. } = self;
         // Crash the file system first, so that the old instance's cleanup cannot affect the recovered state.
         let surviving_files = files.crash(mode);
         let containers = application.as_ref().map(Application::containers).unwrap_or_default();

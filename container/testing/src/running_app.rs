@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,8 +13,9 @@ use corriere_templates::{Carries, DestinationRef, JmsTemplate, ReceiveTimeout};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::case::CALLER;
-use super::run::Run;
+use super::case::{Action, CALLER, Kind, Timing};
+use super::crash_points::run_until_crash;
+use super::run::{Life, Run};
 use super::setup::{Instance, STOPPED};
 use corriere_container::application::Application;
 use corriere_container::config::Destinations;
@@ -46,6 +48,7 @@ impl RunningTestApp {
     /// Panics if the send fails.
     pub async fn send<T: Serialize + Sync + ?Sized>(&self, destination: impl Carries<T>, value: &T) {
         let destination: DestinationRef = destination.into();
+        let _delays = self.run().keep_delays();
         self.with_timeout(
             &format!("the send to `{destination}`"),
             self.template.convert_and_send_to(destination.clone(), value),
@@ -60,6 +63,7 @@ impl RunningTestApp {
     /// Panics if the send fails.
     pub async fn send_message(&self, destination: impl Into<DestinationRef>, message: &Message) {
         let destination = destination.into();
+        let _delays = self.run().keep_delays();
         self.with_timeout(
             &format!("the send to `{destination}`"),
             self.template.to(destination.clone()).send(message),
@@ -88,8 +92,9 @@ impl RunningTestApp {
 
     /// Calls code that sends outside a listener, such as an HTTP handler, and returns its result.
     ///
-    /// In a `#[corriere::test(faults)]`, its sends are steps too. If it fails because of the fault, it is called again, as
-    /// a client would repeat its request. Other sends outside listeners get no fault, because nothing would repeat them.
+    /// In a `#[corriere::test(faults)]`, it gets faults like a handler. If it fails or crashes because of the fault, or if its
+    /// answer is lost, it is called again, as a client would repeat its request. Other sends outside listeners get no fault,
+    /// because nothing would repeat them.
     ///
     /// ```
     /// // Needs Corriere's `testing` feature.
@@ -113,17 +118,34 @@ impl RunningTestApp {
     /// Panics if the code fails for another reason.
     pub async fn call<T, E: fmt::Debug>(&self, mut code: impl AsyncFnMut() -> Result<T, E>) -> T {
         let run = self.run();
+        if !run.is_recording {
+            return code().await.unwrap_or_else(|error| panic!("the call failed: {error:?}"));
+        }
         loop {
+            let mut life = run.reach(Life::Up).await;
             let (was_struck, call) = (run.has_struck_at(CALLER), run.begin_caller());
-            match code().await {
-                Ok(value) => {
-                    run.end_caller(call, "returned Ok".to_owned());
-                    return value;
+            let result = {
+                let request = pin!(code());
+                tokio::select! {
+                    biased;
+                    _ = life.changed() => None,
+                    result = run_until_crash(run, call, || true, request) => result,
                 }
-                Err(error) => {
-                    run.end_caller(call, "returned an error".to_owned());
+            };
+            run.end_caller(call);
+            match result {
+                Some(Ok(value)) => {
+                    run.add_event(call, "returned Ok");
+                    let faults = [(Kind::Repeat, Timing::After), (Kind::Crash, Timing::After)];
+                    if run.take_step(call, Action::Return, &faults).is_none() {
+                        return value;
+                    }
+                }
+                Some(Err(error)) => {
+                    run.add_event(call, "returned an error");
                     assert!(run.has_struck_at(CALLER) && !was_struck, "the call failed: {error:?}");
                 }
+                None => {}
             }
         }
     }
@@ -200,7 +222,9 @@ impl RunningTestApp {
 
     fn dead_letter_queues(&self, source: &Destination) -> Vec<String> {
         let mut names = Vec::from_iter(self.instance.config.dead_letter_queue(source));
-        for container in self.instance.application.iter().flat_map(Application::containers) {
+        for container in
+            self.instance.application.iter().flat_map(|application| application.get().containers())
+        {
             let settings = container.settings();
             if settings.destination.includes(source) {
                 names.extend(settings.dead_letter_queue.as_ref().map(|queue| queue.name().to_owned()));
@@ -276,7 +300,8 @@ impl RunningTestApp {
     /// Panics if the application is [stopped](Self::stop).
     #[must_use]
     pub fn into_application(self) -> Application {
-        self.instance.application.expect(STOPPED)
+        self.run().prevent_crash();
+        self.instance.application.expect(STOPPED).into_inner()
     }
 
     pub(super) fn run(&self) -> &Run {

@@ -1,8 +1,9 @@
 //! Startup code for test applications, used for both the first start and simulated restarts.
 
+use std::panic::resume_unwind;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use corriere_broker::{Broker, BrokerConfig};
@@ -19,6 +20,7 @@ use super::observer::OutcomeRecorder;
 use super::probe::Probe;
 use super::run::Run;
 use super::stand_in::{Production, StandIns};
+use super::supervisor::Supervised;
 use super::transport::Transport;
 use corriere_container::application::{Application, ApplicationBuilder};
 use corriere_container::config::Document;
@@ -51,7 +53,7 @@ pub(super) struct Setup {
     pub(super) default_queues: Option<ConnectionFactory>,
     pub(super) run: Arc<Run>,
     /// The directory of the databases that replace the configured ones.
-    pub(super) databases: Option<TempDir>,
+    pub(super) databases: OnceLock<TempDir>,
     #[cfg(feature = "sql")]
     pub(super) _schemas: Vec<corriere_sql::harness::TestSchema>,
     pub(super) clock: Clock,
@@ -61,27 +63,44 @@ pub(super) struct Setup {
 pub(super) struct Instance {
     pub(super) files: SimFileSystem,
     /// The application, or `None` while the test has stopped it.
-    pub(super) application: Option<Application>,
+    pub(super) application: Option<Supervised>,
     pub(super) broker: Broker,
     pub(super) config: BrokerConfig,
     pub(super) outcomes: Arc<OutcomeRecorder>,
     pub(super) faults: Arc<FaultProvider>,
     pub(super) stand_ins: Arc<StandIns>,
     /// The last field, so that the databases outlive the application.
-    pub(super) setup: Setup,
+    pub(super) setup: Arc<Setup>,
 }
 
 impl Instance {
     #[track_caller]
     pub(super) fn application(&self) -> &Application {
-        self.application.as_ref().expect(STOPPED)
+        self.application.as_ref().expect(STOPPED).get()
+    }
+
+    /// Starts the application on the running broker.
+    pub(super) async fn start_application(&mut self, context: &str) {
+        let (setup, stand_ins, outcomes) =
+            (Arc::clone(&self.setup), Arc::clone(&self.stand_ins), Arc::clone(&self.outcomes));
+        let application = setup.start_application(&stand_ins, &outcomes, context).await;
+        let restart = async move { setup.start_application(&stand_ins, &outcomes, " after the crash").await };
+        self.application =
+            Some(Supervised::new(application, &self.setup.run, &self.faults, &self.outcomes, restart));
+    }
+
+    /// Takes the application, once it has recovered from any fault. Otherwise stopping it would be a second one.
+    pub(super) async fn take_application(&mut self) -> Option<Application> {
+        self.setup.run.prevent_crash();
+        self.setup.run.recovered().await;
+        self.application.take().map(Supervised::into_inner)
     }
 }
 
 impl Setup {
     /// Starts a broker on the simulated file system `files`, and then starts the application. If startup
     /// fails, the panic message includes `context`, such as " after the crash".
-    pub(super) async fn start(mut self, files: SimFileSystem, context: &str) -> Instance {
+    pub(super) async fn start(self: Arc<Self>, files: SimFileSystem, context: &str) -> Instance {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
         let ids: Vec<&str> = self.listeners.iter().map(|listener| listener.id).collect();
@@ -109,13 +128,15 @@ impl Setup {
             Arc::clone(&self.run),
         ));
         let outcomes = OutcomeRecorder::new(&self.run);
-        let application = Some(self.start_application(&stand_ins, &outcomes, context).await);
-        Instance { files, application, broker, config, outcomes, faults, stand_ins, setup: self }
+        let mut instance =
+            Instance { files, application: None, broker, config, outcomes, faults, stand_ins, setup: self };
+        Box::pin(instance.start_application(context)).await;
+        instance
     }
 
     /// Starts the application on the running broker behind `stand_ins`.
-    pub(super) async fn start_application(
-        &mut self,
+    async fn start_application(
+        &self,
         stand_ins: &Arc<StandIns>,
         outcomes: &Arc<OutcomeRecorder>,
         context: &str,
@@ -125,22 +146,28 @@ impl Setup {
             .clock(self.clock.clone())
             .listeners(self.listeners.clone());
         if self.run.is_recording {
-            builder = builder.middleware(Probe(Arc::clone(&self.run)));
+            builder =
+                builder.middleware(Probe { run: Arc::clone(&self.run), listeners: self.listeners.clone() });
         }
         for customize in &self.customizers {
             builder = customize(builder);
         }
         #[cfg(feature = "sql")]
         let builder = corriere_sql::harness::place_saga_database(builder, || {
-            self.databases.get_or_insert_with(super::database_directory).path().to_owned()
+            self.databases.get_or_init(super::database_directory).path().to_owned()
         });
-        let hint = if self.databases.is_some() { DATABASE_HINT } else { "" };
+        let hint = if self.databases.get().is_some() { DATABASE_HINT } else { "" };
         let harness = Harness {
             url: stand_ins.url().to_owned(),
             stand_in: Arc::clone(stand_ins) as _,
             observer: Arc::clone(outcomes) as _,
         };
-        let started = harness.attach(builder).start().await;
+        let start = harness.attach(builder).start();
+        let started = if self.run.is_recording {
+            self.run.process().spawn(start).await.unwrap_or_else(|error| resume_unwind(error.into_panic()))
+        } else {
+            start.await
+        };
         let application =
             started.unwrap_or_else(|error| panic!("the application did not start{context}: {error:?}{hint}"));
         self.run.on_started(application.listener_registry(), self.clock.clone());

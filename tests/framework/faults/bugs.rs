@@ -3,27 +3,33 @@
 use corriere::prelude::*;
 use sqlx::{AnyPool, Executor};
 
-use super::{DATABASE, Effects, drain, repeat};
+use super::{DATABASE, Effects, crashes, drain, repeat, retries};
 
 #[test]
 #[ignore = "runs each test 100 times"]
 fn corrected_services_pass_with_faults_100_times() {
     repeat(&[
-        idempotent_listener_sends_one_email,
+        email_with_a_key_is_sent_once,
         write_and_send_with_an_inbox_lose_nothing,
         request_that_sends_through_the_outbox_loses_nothing,
         acknowledgement_after_the_work_loses_nothing,
         forward_with_a_key_is_credited_once_on_kafka,
         reply_without_a_group_is_sent_on_nats,
+        queues_in_the_database_have_no_relay,
+        crashes::charge_with_a_key_happens_once,
+        retries::insert_that_tolerates_its_row_succeeds,
+        retries::one_worker_keeps_the_order,
+        retries::older_event_is_ignored,
+        retries::early_event_gets_the_time_for_its_retry,
     ]);
 }
 
 // A side effect that is not idempotent.
 
-async fn each_order_gets_one_email(app: TestApp, is_idempotent: bool) {
+async fn each_order_gets_one_email(app: TestApp, send: fn(&Effects, i64)) {
     let on_order = ListenerDef::new("on_order", async |id: i64| id).queue("orders");
-    let on_email = ListenerDef::new("on_email", async |id: i64, emails: Bean<Effects>| emails.add(id));
-    let on_email = if is_idempotent { on_email.set("idempotent.enabled", "true") } else { on_email };
+    let on_email =
+        ListenerDef::new("on_email", move |id: i64, emails: Bean<Effects>| async move { send(&emails, id) });
     let listeners = [on_order.set("ack", "transacted").set("send_to", "emails"), on_email.queue("emails")];
     let app = app.listeners(listeners).bean(Effects::default()).start().await;
 
@@ -40,12 +46,12 @@ async fn each_order_gets_one_email(app: TestApp, is_idempotent: bool) {
   on_email  received emails #1 again (redelivered), returned Ok, acknowledged
 assertion `left == right` failed")]
 async fn email_is_sent_twice(app: TestApp) {
-    each_order_gets_one_email(app, false).await;
+    each_order_gets_one_email(app, Effects::add).await;
 }
 
 #[corriere::test(faults)]
-async fn idempotent_listener_sends_one_email(app: TestApp) {
-    each_order_gets_one_email(app, true).await;
+async fn email_with_a_key_is_sent_once(app: TestApp) {
+    each_order_gets_one_email(app, Effects::add_once).await;
 }
 
 // A database write and a send without the outbox.
@@ -123,14 +129,52 @@ async fn send_of_a_request_is_lost(app: TestApp) {
 }
 
 #[corriere::test(faults)]
-async fn request_that_sends_through_the_outbox_loses_nothing(app: TestApp) {
+#[should_panic(expected = "fails if the answer to the test's 1st call is lost, and the caller repeats it")]
+async fn repeated_request_is_shipped_twice(app: TestApp) {
     async fn store_and_send(id: i64, pool: &AnyPool, template: &JmsTemplate) -> anyhow::Result<()> {
         let mut transaction = pool.begin_write().await?;
         sqlx::query(INSERT).bind(id).execute(&mut *transaction).await?;
         template.to("shipments").convert_and_send_in(&mut transaction, &id).await?;
         Ok(transaction.commit().await?)
     }
+    each_request_is_shipped(app.without_fault("crash"), store_and_send).await;
+}
+
+#[corriere::test(faults)]
+async fn request_that_sends_through_the_outbox_loses_nothing(app: TestApp) {
+    async fn store_and_send(id: i64, pool: &AnyPool, template: &JmsTemplate) -> anyhow::Result<()> {
+        let mut transaction = pool.begin_write().await?;
+        if sqlx::query(INSERT).bind(id).execute(&mut *transaction).await?.rows_affected() == 1 {
+            template.to("shipments").convert_and_send_in(&mut transaction, &id).await?;
+        }
+        Ok(transaction.commit().await?)
+    }
     each_request_is_shipped(app, store_and_send).await;
+}
+
+// A receiver that does not skip the relay's duplicates.
+
+async fn each_order_is_forwarded_once(app: TestApp) {
+    let store =
+        ListenerDef::new("store", async |id: i64, _: Inbox| id).queue("orders").set("send_to", "payments");
+    let app = app.listeners([store, forward_payment::DEF]).start().await;
+
+    app.send("orders", &7).await;
+
+    assert_eq!(drain::<i64>(&app, "credits").await, [7]);
+}
+
+#[corriere::test(faults)]
+#[should_panic(expected = "after the outbox sends its 1st message to a listener")]
+async fn relay_to_queues_in_another_database_sends_twice(app: TestApp) {
+    let config = "data_sources.shop.url = 'postgres://db.invalid/shop'
+                  connection_factories.default.url = 'postgres://db.invalid/queues'";
+    each_order_is_forwarded_once(app.config(config)).await;
+}
+
+#[corriere::test(faults)]
+async fn queues_in_the_database_have_no_relay(app: TestApp) {
+    each_order_is_forwarded_once(app.config(DATABASE).provider("postgres")).await;
 }
 
 // An early acknowledgement.
@@ -158,11 +202,12 @@ async fn each_report_is_printed(app: TestApp, listener: ListenerDef) {
 
 #[corriere::test(faults)]
 #[should_panic(expected = "\
-fails if the process stops after `acknowledge_first` acknowledges its 1st message, before the handler returns
-  acknowledge_first  received reports #1, acknowledged, stopped before it returned      <- fault
+fails if the process crashes after `acknowledge_first` acknowledges its 1st message
+  acknowledge_first  received reports #1, acknowledged, crashed      <- fault
+  process            started again with an empty memory
 the report was not printed")]
 async fn work_after_an_acknowledgement_is_lost(app: TestApp) {
-    each_report_is_printed(app, acknowledge_first::DEF).await;
+    each_report_is_printed(app.without_fault("disconnect"), acknowledge_first::DEF).await;
 }
 
 #[corriere::test(faults)]
@@ -188,6 +233,8 @@ async fn credit_each_payment(id: i64, credits: Bean<Effects>) {
 }
 
 async fn each_payment_is_credited_once(app: TestApp, credit: ListenerDef) {
+    // `idempotent` does not cover a crash.
+    let app = app.without_fault("crash");
     let app = app.listeners([forward_payment::DEF, credit]).bean(Effects::default()).start().await;
 
     app.send("payments", &7).await;

@@ -1,10 +1,13 @@
 //! Tests `#[corriere::test(faults)]`, and the production broker's rules in the test broker.
 
 mod bugs;
+mod crashes;
 mod guide;
 mod no_false_alarms;
 mod reports;
+mod retries;
 mod rules;
+mod survey;
 
 use std::panic::catch_unwind;
 use std::sync::Mutex;
@@ -29,6 +32,14 @@ struct Effects(Mutex<Vec<i64>>);
 impl Effects {
     fn add(&self, value: i64) {
         self.0.lock().unwrap().push(value);
+    }
+
+    /// Acts as a service that ignores a request whose key it knows.
+    fn add_once(&self, key: i64) {
+        let mut values = self.0.lock().unwrap();
+        if !values.contains(&key) {
+            values.push(key);
+        }
     }
 
     fn of(app: &RunningTestApp) -> Vec<i64> {

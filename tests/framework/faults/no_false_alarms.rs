@@ -29,6 +29,7 @@ fn correct_services_of_every_kind_pass_with_faults_100_times() {
         durable_subscription_over_tcp,
         subscription_that_is_not_durable,
         blocking_handler,
+        template_of_the_test_outlasts_a_crash,
         test_has_faults_and_crashes_of_its_own,
     ]);
 }
@@ -195,7 +196,8 @@ async fn once_an_hour(number: i64) -> i64 {
 
 #[corriere::test(faults)]
 async fn rate_limit_is_not_used_up(app: TestApp) {
-    let app = app.listeners([once_an_hour::DEF]).start().await;
+    // A new process has a new allowance.
+    let app = app.without_fault("crash").listeners([once_an_hour::DEF]).start().await;
     app.send("in", &1).await;
     app.send("in", &2).await;
     assert_eq!(drain::<i64>(&app, "out").await, [1]);
@@ -264,4 +266,13 @@ async fn test_has_faults_and_crashes_of_its_own(app: TestApp) {
     app.idle().await.drop_connections();
     app.send("in", &2).await;
     assert_eq!(drain::<i64>(&app, "out").await, [1, 2]);
+}
+
+#[corriere::test(faults)]
+async fn template_of_the_test_outlasts_a_crash(app: TestApp) {
+    let app = app.config(SEPARATE_TEMPLATE).listeners([send_until_confirmed::DEF]).start().await;
+    let template = app.application().template().unwrap();
+    app.send("in", &1).await;
+    app.idle().await.call(async || template.convert_and_send_to("out", &2).await).await;
+    assert_eq!(BTreeSet::from_iter(drain::<i64>(&app, "out").await), [1, 2].into());
 }

@@ -74,15 +74,33 @@ async fn dead_letter_that_the_fault_causes_is_counted(app: TestApp) {
     app.settled(give_up_on_any_error::DEF).await.dead_lettered().times(1);
 }
 
+#[corriere::test(faults)]
+#[should_panic(expected = "`test_that_gets_no_fault_fails` got no fault")]
+async fn test_that_gets_no_fault_fails(app: TestApp) {
+    let app = app.start().await;
+    app.application().template().unwrap().convert_and_send_to("out", &7).await.unwrap();
+}
+
+#[test]
+#[should_panic(
+    expected = "unknown fault `crashes`; expected one of `disconnect`, `crash`, `retry`, `repeat`"
+)]
+fn unknown_kind_of_fault_is_refused() {
+    _ = TestApp::new().without_fault("crashes");
+}
+
 #[test]
 fn variable_selects_one_case() {
     let run = |case| output_of("bugs::email_is_sent_twice", case);
-    let failure = run("on_email:before-ack-1");
-    assert_contains(&failure, "CORRIERE_FAULT=on_email:before-ack-1 cargo test email_is_sent_twice");
-    assert_contains(&run("on_email:after-ack-1"), "did not panic");
+    let failure = run("on_email:disconnect-before-ack-1");
     assert_contains(
-        &run("on_email:before-ack-2"),
-        "had no fault, because it never reached `on_email:before-ack-2`",
+        &failure,
+        "CORRIERE_FAULT=on_email:disconnect-before-ack-1 cargo test email_is_sent_twice",
+    );
+    assert_contains(&run("on_email:disconnect-after-ack-1"), "did not panic");
+    assert_contains(
+        &run("on_email:disconnect-before-ack-2"),
+        "had no fault, because it never reached `on_email:disconnect-before-ack-2`",
     );
     assert_contains(&run("on_email"), "CORRIERE_FAULT is `on_email`; expected `all`, or a case");
 }
@@ -90,10 +108,9 @@ fn variable_selects_one_case() {
 #[test]
 fn each_step_gets_its_faults() {
     for (test, summary) in [
-        ("bugs::idempotent_listener_sends_one_email", "passed with 4 faults at 2 steps"),
-        ("bugs::forward_with_a_key_is_credited_once_on_kafka", "passed with 5 faults at 2 steps"),
-        ("bugs::write_and_send_with_an_inbox_lose_nothing", "passed with 4 faults at 2 steps"),
-        ("bugs::request_that_sends_through_the_outbox_loses_nothing", "had no step that can get a fault"),
+        ("bugs::email_with_a_key_is_sent_once", "passed with 10 faults at 2 steps"),
+        ("bugs::forward_with_a_key_is_credited_once_on_kafka", "passed with 7 faults at 2 steps"),
+        ("no_false_alarms::chain_of_inboxes_on_kafka", "passed with 17 faults at 5 steps"),
         ("no_false_alarms::subscription_that_is_not_durable", "left out the steps of `ticker`"),
     ] {
         assert_contains(&output_of(test, ""), summary);
@@ -111,13 +128,13 @@ async fn service_with_sixty_steps_passes_with_faults(app: TestApp) {
 }
 
 #[test]
-#[ignore = "runs a test more than 200 times"]
+#[ignore = "runs a test more than 500 times"]
 fn runs_with_a_fault_are_bounded_unless_all_are_asked_for() {
     let run = |case| output_of("reports::service_with_sixty_steps_passes_with_faults", case);
     let bounded = run("");
-    assert_contains(&bounded, "passed with 100 faults at 50 steps");
-    assert_contains(&bounded, "left out 10 of 60 steps");
-    assert_contains(&run("all"), "passed with 120 faults at 60 steps");
+    assert_contains(&bounded, "passed with 260 faults at 50 steps");
+    assert_contains(&bounded, "left out 40 of 300 faults");
+    assert_contains(&run("all"), "passed with 300 faults at 60 steps");
 }
 
 #[corriere::test(faults)]

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use corriere_config::Document;
 use corriere_container::application::{Application, ApplicationBuilder};
 use corriere_container::harness;
-use corriere_container::listener::Invocation;
+use corriere_container::listener::{Invocation, ListenerDef};
 use corriere_core::{ConnectionFactory, ConnectionId};
 use corriere_database::{DataSource, Dialect, SqlError};
 use sha2::{Digest, Sha256};
@@ -14,7 +14,8 @@ use sqlx::{Connection, Executor};
 
 use super::defaults::{SAGA_DATABASE_KEY, needs_saga_database, only_postgres_source, saga_database_url};
 use super::schema::{is_in_url, with_options};
-use crate::inbox::UnitOfWork;
+use crate::inbox::{UnitOfWork, transaction_arguments};
+use crate::outbox::Outbox;
 use crate::saga::{SagaStore, assume_caught_up, forget_instance};
 
 /// A PostgreSQL schema that belongs to one test. Dropping the value drops the schema, and blocks until it is gone.
@@ -114,6 +115,22 @@ pub fn default_queues(document: &Document) -> Option<ConnectionFactory> {
     }
     let (configuration, _) = document.read_partial(&[]);
     ConnectionFactory::from_url(&only_postgres_source(&configuration)?.url.value.0).ok()
+}
+
+/// Ends the leases of a crashed application, which its successor would wait for in real time. The relay finishes its batch,
+/// and the pools stay open.
+///
+/// # Errors
+/// Fails if the database is unavailable.
+pub async fn release_leases(outbox: &Outbox) -> sqlx::Result<()> {
+    outbox.stop_relay().await;
+    outbox.expire_job_leases().await
+}
+
+/// Returns whether the listener has an `Inbox` argument or belongs to a saga.
+#[must_use]
+pub fn begins_transaction(listener: &ListenerDef) -> bool {
+    transaction_arguments(listener).next().is_some()
 }
 
 /// Returns whether the container will commit a database transaction for this call.

@@ -30,6 +30,7 @@ mod withdraw;
 use std::error::Error as StdError;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
 
 use corriere_core::id::ConnectionId;
 use corriere_core::{Clock, ConnectionFactory, Destination};
@@ -245,11 +246,7 @@ impl Outbox {
     /// Stops the relay after its current batch. The remaining rows are published by another instance or after
     /// the next start.
     pub async fn stop(&self) {
-        self.relay.stop.cancel();
-        let task = self.task.lock().take();
-        if let Some(task) = task {
-            _ = task.await;
-        }
+        self.stop_relay().await;
         self.watchers.lock().abort_all();
         if let Some(broker) = &self.relay.broker {
             broker.release().await;
@@ -258,5 +255,27 @@ impl Outbox {
             // A dead connection may never return to its pool.
             _ = timeout(PING_TIMEOUT, pool.close()).await;
         }
+    }
+
+    pub(crate) async fn stop_relay(&self) {
+        self.relay.stop.cancel();
+        let task = self.task.lock().take();
+        if let Some(task) = task {
+            _ = task.await;
+        }
+    }
+
+    /// Ends the lease of every job. Only the test kit may do this, because it knows that no job is running.
+    pub(crate) async fn expire_job_leases(&self) -> sqlx::Result<()> {
+        let pool = &self.relay.writers;
+        // An aborted job's request for its lease may still be on its way.
+        let is_quiet = async {
+            while pool.num_idle() < pool.size() as usize {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        _ = timeout(PING_TIMEOUT, is_quiet).await;
+        let expire = self.relay.tables.namespace.sql("UPDATE corriere_jobs SET expires_at = 0");
+        sqlx::query(expire).execute(&self.relay.tables.pool).await.map(drop)
     }
 }

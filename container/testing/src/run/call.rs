@@ -1,9 +1,7 @@
 //! The record of one handler call.
 
-use std::sync::Arc;
-
+use corriere_core::message::Body;
 use corriere_core::{ConnectionId, MessageId, Session};
-use tokio::sync::Notify;
 use tokio::task;
 
 /// The position of a call in its run.
@@ -20,6 +18,9 @@ pub(super) struct Call {
     /// The worker's session while the handler runs. It identifies a handler that runs on another thread.
     pub(super) session: Option<Session>,
     pub(super) messages: Vec<MessageId>,
+    /// In the order of `messages`.
+    pub(super) bodies: Vec<Body>,
+    pub(super) is_last_attempt: bool,
     /// The messages that the broker still waits for.
     pub(super) unsettled: Vec<MessageId>,
     pub(super) has_atomic_commits: bool,
@@ -31,8 +32,8 @@ pub(super) struct Call {
     pub(super) is_acknowledged: bool,
     /// Whether the worker has finished with the call.
     pub(super) is_over: bool,
-    /// Ends the handler as a crash would.
-    pub(super) stop: Arc<Notify>,
+    /// Whether the crash has ended the call.
+    pub(super) has_crashed: bool,
 }
 
 impl Call {
@@ -43,6 +44,8 @@ impl Call {
             connection: None,
             session: None,
             messages: Vec::new(),
+            bodies: Vec::new(),
+            is_last_attempt: false,
             unsettled: Vec::new(),
             has_atomic_commits: true,
             events: Vec::new(),
@@ -50,7 +53,7 @@ impl Call {
             is_interrupted: false,
             is_acknowledged: false,
             is_over: false,
-            stop: Arc::default(),
+            has_crashed: false,
         }
     }
 

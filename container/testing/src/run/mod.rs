@@ -4,6 +4,9 @@
 //! counts the steps, and says which of them the fault strikes. It submits nothing itself.
 
 mod call;
+mod delays;
+mod failures;
+mod process;
 mod state;
 
 use std::sync::Arc;
@@ -15,14 +18,17 @@ use corriere_container::listener_container::{DeliveryReport, ListenerRegistry};
 use corriere_core::provider::Subscribe;
 use corriere_core::{Clock, ConnectionId, Destination, MessageId, Session};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use self::call::Call;
 pub(super) use self::call::CallId;
+pub(super) use self::failures::{Baseline, FailedMessage, Fate};
+pub(super) use self::process::Side;
 use self::state::State;
-pub(super) use self::state::{Fault, Line, Operation, Record, Strike};
-use super::case::{Action, CALLER, Case, OUTBOX, Timing};
+pub(super) use self::state::{Life, Line, Operation, Record, Strike};
+use super::case::{Action, BACKGROUND, CALLER, Case, Kind, OUTBOX, Timing};
 use super::groups::{self, Groups};
 
 /// The default timeout of the harness's waits. The test fails if it expires.
@@ -31,6 +37,8 @@ pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// test has paused their listener.
 const MAX_RECOVERY_TIME: Duration = Duration::from_secs(3);
 pub(super) const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The delay of the attempt that the fault fails. It lasts until the clock moves, and is too short to upset the test's timers.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
 pub(super) struct Run {
@@ -44,6 +52,9 @@ pub(super) struct Run {
     /// Whether the application has learned of the lost connection.
     is_loss_complete: watch::Sender<bool>,
     application: Mutex<Option<(ListenerRegistry, Clock)>>,
+    process: Mutex<Option<Runtime>>,
+    /// Has a further reference for each use of [`Self::keep_delays`].
+    delay_holders: Arc<()>,
 }
 
 /// A call that [`Run::begin_call`] has recorded.
@@ -51,7 +62,6 @@ pub(super) struct Begun {
     pub(super) id: CallId,
     /// Whether the call's connection is lost or about to be, so that the handler must not run.
     pub(super) is_too_late: bool,
-    pub(super) stop: Arc<Notify>,
 }
 
 /// How a delivery counts in a listener's statistics.
@@ -68,32 +78,46 @@ pub(super) enum Verdict {
 impl Run {
     /// Creates the only run of a test without `faults`.
     pub(super) fn plain() -> Arc<Self> {
-        Self::new(false, None, WAIT_TIMEOUT)
+        Self::new(false, State::default(), WAIT_TIMEOUT)
     }
 
-    pub(super) fn recording(case: Option<Case>, patience: Duration) -> Arc<Self> {
-        Self::new(true, case, patience)
+    pub(super) fn recording(case: Option<Case>, baseline: Baseline, patience: Duration) -> Arc<Self> {
+        Self::new(true, State::new(case, baseline), patience)
     }
 
-    fn new(is_recording: bool, case: Option<Case>, patience: Duration) -> Arc<Self> {
+    fn new(is_recording: bool, state: State, patience: Duration) -> Arc<Self> {
         Arc::new(Self {
             is_recording,
             patience,
             groups: Groups::default(),
-            state: Mutex::new(State::new(case)),
+            state: Mutex::new(state),
             is_loss_complete: watch::Sender::new(false),
             application: Mutex::default(),
+            process: Mutex::default(),
+            delay_holders: Arc::default(),
         })
+    }
+
+    pub(super) fn exclude(&self, kind: Kind) {
+        self.state.lock().excluded.push(kind);
+    }
+
+    /// Records that queues in PostgreSQL would be in the application's own database.
+    pub(super) fn on_shared_database(&self) {
+        self.state.lock().shares_database = true;
     }
 
     /// Gives up on the calls of an earlier application, which a crash may have aborted.
     pub(super) fn on_starting(&self) {
-        for call in &mut self.state.lock().calls {
+        let mut state = self.state.lock();
+        (state.is_starting, state.can_crash) = (true, true);
+        for call in &mut state.calls {
             call.is_over |= call.worker.is_some();
         }
     }
 
     pub(super) fn on_started(&self, listeners: ListenerRegistry, clock: Clock) {
+        self.state.lock().is_starting = false;
         *self.application.lock() = Some((listeners, clock));
     }
 
@@ -117,23 +141,34 @@ impl Run {
 
     /// Returns whether the fault has happened at a step of `owner`.
     pub(super) fn has_struck_at(&self, owner: &str) -> bool {
-        self.state.lock().record.fault.as_ref().is_some_and(|fault| fault.case.step.owner == owner)
+        self.state.lock().record.fault.as_ref().is_some_and(|case| case.step.owner == owner)
     }
 
     /// Returns whether the fault has happened, and the application has yet to catch up.
     pub(super) fn is_recovering(&self) -> bool {
         let state = self.state.lock();
         let is_losing = state.loss.is_some() && !*self.is_loss_complete.borrow();
-        state.struck_at.is_some_and(|time| time.elapsed() < MAX_RECOVERY_TIME)
+        if *state.life.borrow() != Life::Up {
+            return true;
+        }
+        state.recovering_since.is_some_and(|time| time.elapsed() < MAX_RECOVERY_TIME)
             && (is_losing || !state.awaited.is_empty())
+    }
+
+    /// Returns whether a handler has returned, and its messages have yet to be settled.
+    pub(super) fn is_settling(&self) -> bool {
+        self.state
+            .lock()
+            .calls
+            .iter()
+            .any(|call| call.is_under_way() && !call.is_running() && !call.has_crashed)
     }
 
     /// Waits until the handlers that have returned are settled, and the application has recovered from any fault in that.
     pub(super) async fn recovered(&self) {
         let deadline = Instant::now() + MAX_RECOVERY_TIME;
-        let is_settling =
-            || self.state.lock().calls.iter().any(|call| call.is_under_way() && !call.is_running());
-        while (is_settling() && Instant::now() < deadline) || self.is_recovering() {
+        let is_busy = || self.is_settling() || self.state.lock().delayed.is_some();
+        while (is_busy() && Instant::now() < deadline) || self.is_recovering() {
             sleep(RECOVERY_POLL_INTERVAL).await;
         }
     }
@@ -149,20 +184,26 @@ impl Run {
     pub(super) fn begin_call(&self, invocation: &Invocation) -> Begun {
         let connection = invocation.session().connection();
         let provider = connection.factory().provider();
-        let ids = invocation.deliveries().iter().filter_map(|delivery| delivery.headers().message_id.clone());
-        let messages = Vec::from_iter(ids);
+        let (mut messages, mut bodies) = (Vec::new(), Vec::new());
+        for delivery in invocation.deliveries() {
+            if let Some(id) = &delivery.headers().message_id {
+                messages.push(id.clone());
+                bodies.push(delivery.message().body().clone());
+            }
+        }
         let call = Call {
             worker: tokio::task::try_id(),
             connection: Some(connection.id().clone()),
             session: Some(invocation.session().clone()),
             unsettled: messages.clone(),
             messages,
+            bodies,
+            is_last_attempt: invocation.delivery().is_last_attempt(),
             has_atomic_commits: provider.is_ok_and(|provider| provider.has_atomic_transactions()),
             ..Call::new(invocation.listener())
         };
-        let stop = Arc::clone(&call.stop);
         let (id, is_too_late) = self.state.lock().begin(call, invocation.deliveries());
-        Begun { id, is_too_late, stop }
+        Begun { id, is_too_late }
     }
 
     /// Records that the handler is no longer running.
@@ -183,11 +224,52 @@ impl Run {
         self.state.lock().calls[call].events.push(event.into());
     }
 
-    /// Counts the commit of the call's database transaction as a step. Returns when it fails, if it does.
-    pub(super) fn on_transaction(&self, call: CallId) -> Option<Timing> {
+    /// Counts a step that all of the call's messages take, and that can have the given `faults`. Returns the one that it has.
+    pub(super) fn take_step(
+        &self,
+        call: CallId,
+        action: Action,
+        faults: &[(Kind, Timing)],
+    ) -> Option<(Kind, Timing)> {
         let mut state = self.state.lock();
         let count = state.calls[call].messages.len();
-        state.take_step(call, Action::Transaction, count, &[Timing::Before, Timing::After])
+        state.take_step(call, action, count, faults)
+    }
+
+    /// Counts a crash point. Returns whether the call ends there.
+    pub(super) fn crashes_at(&self, id: CallId, action: Action, timing: Timing) -> bool {
+        {
+            let mut state = self.state.lock();
+            let call = &state.calls[id];
+            // The crash at the acknowledgement has already shown whether the rest of the call matters.
+            if !(call.is_acknowledged && call.unsettled.is_empty()) {
+                state.take_step(id, action, 1, &[(Kind::Crash, timing)]);
+            }
+        }
+        self.stops(id)
+    }
+
+    /// Ends a call that is about to continue in a crashed process. Returns whether it has ended.
+    pub(super) fn stops(&self, id: CallId) -> bool {
+        let mut state = self.state.lock();
+        let is_dying = state.is_dying();
+        let call = &mut state.calls[id];
+        call.has_crashed |= is_dying;
+        call.has_crashed
+    }
+
+    /// Returns the call that an outside call on the current thread belongs to, or `None` if it gets no fault.
+    pub(super) fn find_outside_caller(&self, side: Side) -> Option<CallId> {
+        if side == Side::Test {
+            return self.find_caller();
+        }
+        let session = Session::current();
+        let mut state = self.state.lock();
+        match state.current(session.as_ref()) {
+            Some(call) => Some(call),
+            None if state.is_starting => None,
+            None => Some(state.add(Call { is_over: true, ..Call::new(BACKGROUND) })),
+        }
     }
 
     /// Makes the sends outside listeners steps, until [`Self::end_caller`].
@@ -195,10 +277,8 @@ impl Run {
         self.state.lock().add(Call::new(CALLER))
     }
 
-    pub(super) fn end_caller(&self, call: CallId, event: String) {
-        let call = &mut self.state.lock().calls[call];
-        call.is_over = true;
-        call.events.push(event);
+    pub(super) fn end_caller(&self, call: CallId) {
+        self.state.lock().calls[call].is_over = true;
     }
 
     /// Records the outcome of a delivery, on the task of its worker.
@@ -243,9 +323,16 @@ impl Run {
         if !state.sources.contains(&subscribe.destination) {
             state.sources.push(subscribe.destination.clone());
         }
+        if subscribe.destination.is_topic() && !subscribe.kind.is_durable() {
+            state.volatile_connections.insert(connection.clone());
+        }
         if subscribe.redelivery.as_ref().is_some_and(|redelivery| redelivery.listener.is_some()) {
             state.listener_connections.insert(connection.clone());
         }
+    }
+
+    pub(super) fn has_listeners(&self, connection: &ConnectionId) -> bool {
+        self.state.lock().listener_connections.contains(connection)
     }
 
     /// Records a send, an acknowledgement or a commit. Returns the fault, if it strikes now.
@@ -263,15 +350,24 @@ impl Run {
         if !state.is_consumed(destination) {
             return None;
         }
-        state.take_step(call, Action::Publish, 1, &[Timing::After])?;
+        // In production, the transaction inserts the message into its queue, and there is no relay.
+        if state.shares_database && state.record.brokers == ["PostgreSQL"] {
+            return None;
+        }
+        state.take_step(call, Action::Publish, 1, &[(Kind::Disconnect, Timing::After)])?;
         state.calls[call].events.push("got no answer, sent it again".to_owned());
         let copy = MessageId { producer: format!("{}:1:1", ConnectionId::unique()).into(), sequence: 1 };
         Some(state.copy.insert(copy).clone())
     }
 
-    /// Records that `messages` go back to the broker or to a dead-letter queue. Returns whether the fault is the reason.
-    pub(super) fn on_release(&self, connection: &ConnectionId, messages: &[MessageId], event: &str) -> bool {
-        self.state.lock().on_release(connection, messages, event)
+    /// Records that `messages` go back to the broker. Returns the kind of the fault, if that is the reason.
+    pub(super) fn on_release(&self, connection: &ConnectionId, messages: &[MessageId]) -> Option<Kind> {
+        let mut state = self.state.lock();
+        if state.on_release(connection, messages, false) { state.struck_kind() } else { None }
+    }
+
+    pub(super) fn on_dead_letter(&self, connection: &ConnectionId, messages: &[MessageId]) {
+        self.state.lock().on_release(connection, messages, true);
     }
 }
 
@@ -292,8 +388,8 @@ impl Run {
     }
 
     /// Interrupts each call of the connection that has unsettled messages, and returns those.
-    pub(super) fn interrupt_calls(&self) -> Vec<MessageId> {
-        self.state.lock().interrupt_calls()
+    pub(super) fn interrupt_calls(&self, connection: &ConnectionId) -> Vec<MessageId> {
+        self.state.lock().interrupt_calls(connection)
     }
 
     /// Lets the calls continue that have waited for the loss.

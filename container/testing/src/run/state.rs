@@ -1,19 +1,33 @@
 //! The bookkeeping of a run.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use corriere_container::listener_container::DeliveryReport;
+use corriere_container::listener_container::{DeliveryOutcome, DeliveryReport};
 use corriere_core::{ConnectionId, Delivery, Destination, MessageId, Session};
-use tokio::sync::Notify;
+use tokio::sync::watch;
 
 use super::call::{Call, CallId};
-use super::{Verdict, display_name, sent_to};
-use crate::case::{Action, Case, Step, Timing};
+use super::failures::{Baseline, FailedMessage, FailedMessages, Fate};
+use super::{RETRY_DELAY, Verdict, display_name, sent_to};
+use crate::case::{Action, Case, Kind, Step, Timing};
 
 /// The number of different refusals, and of different failures, that a report shows.
 const MAX_NOTES: usize = 5;
+/// How often the clock moves for a retry that the test has not planned. The steps double from 1 s, so they cover about an hour.
+const MAX_SKIPS: u32 = 12;
+
+/// The state of the application's process.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Life {
+    #[default]
+    Up,
+    /// The crash has struck, but the old application's tasks still exist.
+    Dying,
+    Restarting,
+    /// The restart has failed.
+    Dead,
+}
 
 /// A command that changes what the broker stores.
 #[derive(Debug)]
@@ -24,28 +38,17 @@ pub(crate) struct Operation<'a> {
     pub(crate) messages: &'a [MessageId],
     /// The destination of a send, or of a transaction's last send.
     pub(crate) destination: Option<&'a Destination>,
-    /// Whether the connection has a subscription that would end with it.
-    pub(crate) is_volatile: bool,
 }
 
 /// The fault, as the connection must carry it out.
 #[derive(Debug)]
 pub(crate) struct Strike {
     pub(crate) call: CallId,
+    pub(crate) kind: Kind,
     pub(crate) timing: Timing,
     /// Whether the connection is the listener's own. If not, it belongs to a template that the test may be using too,
     /// and only the call loses it.
     pub(crate) ends_connection: bool,
-    /// Stops a handler that has acknowledged its message and is still running.
-    pub(crate) stop: Option<Arc<Notify>>,
-}
-
-/// The fault, as a report describes it.
-#[derive(Clone, Debug)]
-pub(crate) struct Fault {
-    pub(crate) case: Case,
-    /// Whether the handler was stopped after its acknowledgement.
-    pub(crate) has_stopped_handler: bool,
 }
 
 /// One call in a report.
@@ -62,9 +65,10 @@ pub(crate) struct Record {
     pub(crate) lines: Vec<Line>,
     /// The faults that the run could have had, in order.
     pub(crate) cases: Vec<Case>,
-    /// The listeners whose steps are not among those, because they miss messages by design while they are disconnected.
+    /// The listeners whose steps get no outage, because they miss messages by design while they are disconnected.
     pub(crate) volatile_listeners: Vec<&'static str>,
-    pub(crate) fault: Option<Fault>,
+    pub(crate) fault: Option<Case>,
+    pub(crate) failed: FailedMessages,
     /// The brokers whose rules applied, and what they have refused.
     pub(crate) brokers: Vec<&'static str>,
     pub(crate) refusals: Vec<String>,
@@ -76,6 +80,13 @@ pub(crate) struct Record {
 pub(super) struct State {
     /// The fault that this run gets.
     case: Option<Case>,
+    baseline: Baseline,
+    /// The kinds of fault that the test has turned off.
+    pub(super) excluded: Vec<Kind>,
+    /// Whether the queues are in the application's own database, provided that they are in PostgreSQL.
+    pub(super) shares_database: bool,
+    /// The faults that each call could have had, in a run without one.
+    candidates: Vec<(CallId, Case)>,
     pub(super) record: Record,
     pub(super) calls: Vec<Call>,
     /// How many messages have taken each owner's steps.
@@ -86,19 +97,30 @@ pub(super) struct State {
     /// What the application has consumed from.
     pub(super) sources: Vec<Destination>,
     pub(super) listener_connections: HashSet<ConnectionId>,
+    /// The connections that have a subscription which would end with them.
+    pub(super) volatile_connections: HashSet<ConnectionId>,
     struck_call: Option<CallId>,
-    pub(super) struck_at: Option<Instant>,
+    /// Since when the harness has been waiting for the `awaited` messages.
+    pub(super) recovering_since: Option<Instant>,
     /// The struck call, if the fault ends its connection.
     pub(super) loss: Option<CallId>,
     /// The interrupted messages that have had no outcome since.
     pub(super) awaited: HashSet<MessageId>,
     /// The id of the outbox's second copy of a row.
     pub(super) copy: Option<MessageId>,
+    /// The listener and the message whose attempt the fault has failed, while the broker delays it.
+    pub(super) delayed: Option<(&'static str, MessageId)>,
+    /// How often the clock has moved for other retries.
+    skips: u32,
+    pub(super) life: watch::Sender<Life>,
+    pub(super) can_crash: bool,
+    pub(super) is_starting: bool,
+    pub(super) restart_failure: String,
 }
 
 impl State {
-    pub(super) fn new(case: Option<Case>) -> Self {
-        Self { case, ..Self::default() }
+    pub(super) fn new(case: Option<Case>, baseline: Baseline) -> Self {
+        Self { case, baseline, ..Self::default() }
     }
 
     pub(super) fn to_record(&self) -> Record {
@@ -108,7 +130,11 @@ impl State {
             text: call.describe(),
             has_fault: self.struck_call == Some(id),
         };
-        Record { lines: shown.map(line).collect(), ..self.record.clone() }
+        // A crash inside a call that is meant to fail would hide the failure, which the test may count.
+        let is_wanted =
+            |(id, case): &&(CallId, Case)| !(self.calls[*id].has_failed && case.kind == Kind::Crash);
+        let cases = self.candidates.iter().filter(is_wanted).map(|(_, case)| case.clone()).collect();
+        Record { lines: shown.map(line).collect(), cases, ..self.record.clone() }
     }
 
     pub(super) fn add(&mut self, call: Call) -> CallId {
@@ -116,19 +142,32 @@ impl State {
         self.calls.len() - 1
     }
 
-    /// Adds a handler's call. Also returns whether it comes too late, because its connection is being lost.
+    /// Adds a handler's call. Also returns whether it comes too late, because its connection or its process is ending.
     pub(super) fn begin(&mut self, mut call: Call, deliveries: &[Delivery]) -> (CallId, bool) {
         // A batch that goes back to the broker has no report.
         if let Some(previous) = self.calls.iter_mut().rfind(|previous| previous.is_on_this_task()) {
             previous.is_over = true;
         }
-        let is_too_late = self.loss.is_some_and(|struck| self.calls[struck].connection == call.connection);
+        let is_too_late = self.is_dying()
+            || self.loss.is_some_and(|struck| self.calls[struck].connection == call.connection);
         if is_too_late {
             call.is_interrupted = true;
         } else {
             call.events.push(self.describe_arrival(call.owner, deliveries));
+            self.delayed
+                .take_if(|(listener, message)| *listener == call.owner && call.messages.contains(message));
+            for delivery in deliveries {
+                self.record.failed.on_arrival(call.owner, delivery);
+            }
+            if self.is_volatile(&call) && !self.record.volatile_listeners.contains(&call.owner) {
+                self.record.volatile_listeners.push(call.owner);
+            }
         }
         (self.add(call), is_too_late)
+    }
+
+    fn is_volatile(&self, call: &Call) -> bool {
+        call.connection.as_ref().is_some_and(|connection| self.volatile_connections.contains(connection))
     }
 
     fn describe_arrival(&mut self, listener: &'static str, deliveries: &[Delivery]) -> String {
@@ -184,7 +223,11 @@ impl State {
     pub(super) fn on_operation(&mut self, call: Option<CallId>, operation: &Operation<'_>) -> Option<Strike> {
         let strike = call.and_then(|call| self.strike(call, operation));
         let timing = strike.as_ref().map(|strike| strike.timing);
-        let event = describe(operation, timing);
+        let event = match strike.as_ref().map(|strike| (strike.kind, strike.timing)) {
+            Some((Kind::Crash, Timing::Before)) => None,
+            Some((Kind::Crash, Timing::After)) => describe(operation, None),
+            _ => describe(operation, timing),
+        };
         let mut calls = Vec::from_iter(call);
         if matches!(timing, None | Some(Timing::After)) {
             for message in operation.messages {
@@ -210,40 +253,35 @@ impl State {
             return None;
         }
         let ends_connection = call.connection.as_ref() == Some(operation.connection);
-        if ends_connection && operation.is_volatile {
-            if !self.record.volatile_listeners.contains(&call.owner) {
-                self.record.volatile_listeners.push(call.owner);
-            }
+        if ends_connection && self.is_volatile(call) {
             return None;
         }
-        let has_two_parts = operation.destination.is_some() && !operation.messages.is_empty();
-        let timings: &[Timing] = if has_two_parts && !call.has_atomic_commits {
-            &Timing::ALL
-        } else {
-            &[Timing::Before, Timing::After]
-        };
-        let is_early = operation.action == Action::Acknowledge && call.is_running();
-        let stop = Arc::clone(&call.stop);
-
-        let timing = self.take_step(id, operation.action, operation.messages.len(), timings)?;
-        let stops_handler = is_early && timing == Timing::After;
-        if let Some(fault) = &mut self.record.fault {
-            fault.has_stopped_handler = stops_handler;
+        let mut faults = vec![(Kind::Disconnect, Timing::Before)];
+        // Otherwise this would repeat the crash after the handler's return, or after the previous step.
+        if call.is_running() || call.worker.is_none() {
+            faults.push((Kind::Crash, Timing::Before));
         }
-        if ends_connection {
+        let has_two_parts = operation.destination.is_some() && !operation.messages.is_empty();
+        if has_two_parts && !call.has_atomic_commits {
+            faults.extend([(Kind::Disconnect, Timing::During), (Kind::Crash, Timing::During)]);
+        }
+        faults.extend([(Kind::Disconnect, Timing::After), (Kind::Crash, Timing::After)]);
+
+        let (kind, timing) = self.take_step(id, operation.action, operation.messages.len(), &faults)?;
+        if ends_connection && kind == Kind::Disconnect {
             self.loss = Some(id);
         }
-        Some(Strike { call: id, timing, ends_connection, stop: stops_handler.then_some(stop) })
+        Some(Strike { call: id, kind, timing, ends_connection })
     }
 
-    /// Counts a step that `messages` take together, and that can fail at `timings`. Returns when it fails, if it does.
+    /// Counts a step that `messages` take together, and that can have the given `faults`. Returns the one that it has.
     pub(super) fn take_step(
         &mut self,
         id: CallId,
         action: Action,
         messages: usize,
-        timings: &[Timing],
-    ) -> Option<Timing> {
+        faults: &[(Kind, Timing)],
+    ) -> Option<(Kind, Timing)> {
         let Call { owner, ref connection, .. } = self.calls[id];
         // The call retries a dead letter. Only an operator would repeat that.
         if connection.as_ref().is_some_and(|connection| !self.listener_connections.contains(connection)) {
@@ -253,20 +291,33 @@ impl State {
         let count = self.counts.entry((owner, action)).or_default();
         let numbers = *count + 1..=*count + messages.max(1) as u64;
         *count = *numbers.end();
+        let can_crash = self.can_crash && !self.is_volatile(&self.calls[id]);
+        let mut faults = faults.to_vec();
+        faults.retain(|(kind, _)| !self.excluded.contains(kind) && (*kind != Kind::Crash || can_crash));
         let Some(case) = &self.case else {
             let step = Step { owner: owner.to_owned(), action, number: *numbers.start() };
-            self.record.cases.extend(timings.iter().map(|&timing| Case { step: step.clone(), timing }));
+            for (kind, timing) in faults {
+                self.candidates.push((id, Case { step: step.clone(), kind, timing }));
+            }
             return None;
         };
-        let Case { step, timing } = case.clone();
+        let Case { ref step, kind, timing } = *case;
         let is_due = step.owner == owner && step.action == action && numbers.contains(&step.number);
-        if !is_due || !timings.contains(&timing) {
+        if !is_due || !faults.contains(&(kind, timing)) {
             return None;
         }
-        self.record.fault = Some(Fault { case: Case { step, timing }, has_stopped_handler: false });
-        (self.struck_call, self.struck_at) = (Some(id), Some(Instant::now()));
+        self.record.fault = Some(case.clone());
+        (self.struck_call, self.recovering_since) = (Some(id), Some(Instant::now()));
         self.interrupt(id);
-        Some(timing)
+        if kind == Kind::Crash {
+            self.calls[id].has_crashed = true;
+            self.life.send_replace(Life::Dying);
+        }
+        Some((kind, timing))
+    }
+
+    pub(super) fn struck_kind(&self) -> Option<Kind> {
+        self.record.fault.as_ref().map(|case| case.kind)
     }
 
     fn interrupt(&mut self, id: CallId) {
@@ -275,12 +326,10 @@ impl State {
         self.awaited.extend(call.unsettled.iter().cloned());
     }
 
-    pub(super) fn interrupt_calls(&mut self) -> Vec<MessageId> {
-        let Some(struck) = self.loss else { return Vec::new() };
+    pub(super) fn interrupt_calls(&mut self, connection: &ConnectionId) -> Vec<MessageId> {
         let mut messages = Vec::new();
         for id in 0..self.calls.len() {
-            if self.calls[id].connection == self.calls[struck].connection
-                && !self.calls[id].unsettled.is_empty()
+            if self.calls[id].connection.as_ref() == Some(connection) && !self.calls[id].unsettled.is_empty()
             {
                 self.interrupt(id);
                 messages.append(&mut self.calls[id].unsettled);
@@ -300,18 +349,22 @@ impl State {
         &mut self,
         connection: &ConnectionId,
         messages: &[MessageId],
-        event: &str,
+        is_dead: bool,
     ) -> bool {
+        let event = if is_dead { "dead-lettered it" } else { "returned it to the broker" };
         let mut is_interrupted = false;
         for message in messages {
             let Some(holder) = self.settle(connection, message) else { continue };
+            if is_dead {
+                self.add_failed(holder, message, Fate::Dead);
+            }
             let call = &mut self.calls[holder];
             call.is_over |= call.messages.len() > 1 && !call.is_running();
             if call.unsettled.is_empty() && !call.events.is_empty() {
                 call.events.push(event.to_owned());
             }
             is_interrupted |= call.is_interrupted;
-            if !call.is_interrupted {
+            if is_dead || !call.is_interrupted {
                 self.awaited.remove(message);
             }
         }
@@ -321,13 +374,14 @@ impl State {
     pub(super) fn on_report(&mut self, report: &DeliveryReport) -> Verdict {
         let has_message =
             |call: &Call| report.message_id.as_ref().is_some_and(|id| call.messages.contains(id));
-        let mut call =
-            self.calls.iter_mut().rfind(|call| call.is_on_this_task()).filter(|call| has_message(call));
-        if let Some(call) = &mut call {
-            call.is_over = true;
+        let id =
+            self.calls.iter().rposition(Call::is_on_this_task).filter(|&id| has_message(&self.calls[id]));
+        if let (Some(id), Some(message)) = (id, &report.message_id) {
+            self.calls[id].is_over = true;
+            self.on_outcome(id, message, report.outcome);
         }
         let Some(failure) = &report.failure else { return Verdict::AsReported };
-        match call {
+        match id.map(|id| &mut self.calls[id]) {
             Some(call) if call.is_interrupted && call.is_acknowledged => return Verdict::Acknowledged,
             Some(call) if call.is_interrupted => return Verdict::Excused,
             // The handler has succeeded, but its reply or its commit has not.
@@ -339,6 +393,85 @@ impl State {
         }
         add_note(&mut self.record.failures, format!("`{}` failed: {failure}", report.listener));
         Verdict::AsReported
+    }
+}
+
+/// Failed messages and their delays.
+impl State {
+    fn on_outcome(&mut self, id: CallId, message: &MessageId, outcome: DeliveryOutcome) {
+        let call = &self.calls[id];
+        match outcome {
+            DeliveryOutcome::Redelivered
+                if call.is_interrupted && self.struck_kind() == Some(Kind::Retry) =>
+            {
+                self.delayed = Some((call.owner, message.clone()));
+                self.awaited.remove(message);
+            }
+            DeliveryOutcome::Redelivered if call.is_interrupted => {}
+            DeliveryOutcome::Redelivered if call.is_last_attempt => self.add_failed(id, message, Fate::Dead),
+            DeliveryOutcome::Redelivered => self.add_failed(id, message, Fate::Retrying),
+            DeliveryOutcome::Stored => self.add_failed(id, message, Fate::Stored),
+            _ => {}
+        }
+    }
+
+    fn add_failed(&mut self, id: CallId, message: &MessageId, fate: Fate) {
+        let call = &self.calls[id];
+        let position = call.messages.iter().position(|own| own == message).expect("the call has the message");
+        let body = call.bodies[position].clone();
+        self.record.failed.add(FailedMessage { listener: call.owner, fate, id: message.clone(), body });
+        // Without a delay, another worker can have the message before the first has reported its failure.
+        let is_retry = |later: &Call| later.owner == call.owner && later.messages.contains(message);
+        if fate == Fate::Retrying && self.calls[id + 1..].iter().any(is_retry) {
+            self.record.failed.forget_latest();
+        }
+    }
+
+    /// Returns how far the clock must move now for a delay that the fault has caused.
+    pub(super) fn time_to_skip(&mut self) -> Option<Duration> {
+        if let Some((_, message)) = self.delayed.take() {
+            self.awaited.insert(message);
+            self.recovering_since = Some(Instant::now());
+            return Some(RETRY_DELAY);
+        }
+        let is_waiting =
+            self.record.fault.is_some() && self.baseline.has_unplanned_retry(&self.record.failed);
+        // A running handler may be about to remove the reason for the failure.
+        if !is_waiting || self.skips == MAX_SKIPS || self.calls.iter().any(Call::is_under_way) {
+            return None;
+        }
+        let time = Duration::from_secs(1 << self.skips);
+        self.skips += 1;
+        Some(time)
+    }
+}
+
+/// The crash.
+impl State {
+    pub(super) fn is_dying(&self) -> bool {
+        *self.life.borrow() == Life::Dying
+    }
+
+    pub(super) fn on_process_ended(&mut self) -> Vec<&'static str> {
+        let mut unreported = Vec::new();
+        for call in &mut self.calls {
+            if call.is_under_way() && call.is_acknowledged && !call.has_failed {
+                unreported.extend(call.messages.iter().map(|_| call.owner));
+            }
+            if call.is_under_way() || (call.has_crashed && call.worker.is_none()) {
+                call.events.push("crashed".to_owned());
+            }
+        }
+        let events = vec!["started again with an empty memory".to_owned()];
+        self.add(Call { events, is_over: true, ..Call::new("process") });
+        self.life.send_replace(Life::Restarting);
+        unreported
+    }
+
+    pub(super) fn on_restarted(&mut self, result: Result<(), String>) {
+        self.recovering_since = Some(Instant::now());
+        self.life.send_replace(if result.is_ok() { Life::Up } else { Life::Dead });
+        self.restart_failure = result.err().unwrap_or_default();
     }
 }
 

@@ -1,0 +1,129 @@
+//! Carries out the crash of a test with `faults`, and starts the application again while the test goes on.
+//!
+//! 1. No handler starts or resumes. Those that have returned are settled, except for the struck one.
+//! 2. The listeners are aborted. Nothing that they do from now on reaches the broker.
+//! 3. The broker takes back the unsettled messages, without a delay or an attempt.
+//! 4. Every other task of the application ends. Its beans are not closed.
+//! 5. A new application starts on the same broker and databases.
+
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use corriere_container::application::Application;
+#[cfg(feature = "sql")]
+use corriere_container::beans::Bean;
+use corriere_container::harness;
+use corriere_container::listener_container::ListenerRegistry;
+use corriere_core::panic::catch_panic;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{Instant, sleep};
+
+use super::faults::FaultProvider;
+use super::observer::OutcomeRecorder;
+use super::run::{Life, RECOVERY_POLL_INTERVAL, Run};
+
+/// How long the crash waits for the other workers to settle, which may need a lock that the struck one holds.
+const MAX_SETTLEMENT_WAIT: Duration = Duration::from_secs(1);
+
+/// An application, or the one that has replaced it after the crash.
+#[derive(Debug)]
+pub(super) struct Supervised {
+    /// Aborts the supervisor when it is dropped.
+    _task: JoinSet<()>,
+    /// Outlives its crash, because the test may have borrowed it.
+    first: Application,
+    successor: Arc<OnceLock<Application>>,
+}
+
+impl Supervised {
+    /// Awaits `restart` only after a crash.
+    pub(super) fn new(
+        first: Application,
+        run: &Arc<Run>,
+        faults: &Arc<FaultProvider>,
+        outcomes: &Arc<OutcomeRecorder>,
+        restart: impl Future<Output = Application> + Send + 'static,
+    ) -> Self {
+        let (mut task, successor) = (JoinSet::new(), Arc::default());
+        if run.is_recording {
+            let supervisor = Supervisor {
+                run: Arc::clone(run),
+                faults: Arc::clone(faults),
+                outcomes: Arc::clone(outcomes),
+                listeners: first.listener_registry(),
+                #[cfg(feature = "sql")]
+                outboxes: first.beans().all().collect(),
+                successor: Arc::downgrade(&successor),
+            };
+            task.spawn(supervisor.supervise(Box::pin(restart)));
+        }
+        Self { _task: task, first, successor }
+    }
+
+    pub(super) fn get(&self) -> &Application {
+        self.successor.get().unwrap_or(&self.first)
+    }
+
+    pub(super) fn into_inner(self) -> Application {
+        Arc::into_inner(self.successor).and_then(OnceLock::into_inner).unwrap_or(self.first)
+    }
+}
+
+struct Supervisor {
+    run: Arc<Run>,
+    faults: Arc<FaultProvider>,
+    outcomes: Arc<OutcomeRecorder>,
+    listeners: ListenerRegistry,
+    #[cfg(feature = "sql")]
+    outboxes: Vec<Bean<corriere_sql::Outbox>>,
+    successor: Weak<OnceLock<Application>>,
+}
+
+impl Supervisor {
+    async fn supervise(self, restart: impl Future<Output = Application>) {
+        self.run.reach(Life::Dying).await;
+        let replace = async {
+            self.kill().await;
+            let application = restart.await;
+            if let Some(successor) = self.successor.upgrade() {
+                successor.set(application).expect("a run has only one crash");
+            }
+        };
+        self.run.on_restarted(catch_panic(|| Box::pin(replace)).await);
+    }
+
+    async fn kill(&self) {
+        let deadline = Instant::now() + MAX_SETTLEMENT_WAIT;
+        while self.run.is_settling() && Instant::now() < deadline {
+            sleep(RECOVERY_POLL_INTERVAL).await;
+        }
+        let mut connections = self.faults.take_interceptors();
+        for connection in &connections {
+            connection.cut_off_listeners();
+        }
+        let kills: Vec<_> = self.listeners.all().iter().map(harness::kill).collect();
+        for kill in kills {
+            kill.await;
+        }
+        #[cfg(feature = "sql")]
+        for outbox in &self.outboxes {
+            let released = corriere_sql::harness::release_leases(outbox).await;
+            released
+                .unwrap_or_else(|error| panic!("cannot end the leases of the crashed application: {error}"));
+        }
+        // A relay may have connected for its last batch.
+        connections.extend(self.faults.take_interceptors());
+        for connection in &connections {
+            connection.close_for_crash().await;
+        }
+        let run = Arc::clone(&self.run);
+        // This fails only if the test has ended.
+        _ = spawn_blocking(move || run.end_process()).await;
+        for connection in &connections {
+            connection.announce_crash();
+        }
+        for listener in self.run.on_process_ended() {
+            self.outcomes.count_acknowledged(listener);
+        }
+    }
+}
