@@ -119,6 +119,10 @@ impl Supervisor {
         let run = Arc::clone(&self.run);
         // This fails only if the test has ended.
         _ = spawn_blocking(move || run.end_process()).await;
+        #[cfg(feature = "sql")]
+        for outbox in &self.outboxes {
+            corriere_sql::harness::replace_connections(outbox);
+        }
         for connection in &connections {
             connection.announce_crash();
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use corriere::middleware::{KeyStore, async_trait};
 use corriere::prelude::*;
 use corriere::testing::outside_call;
+use corriere_tests::databases::Database;
 use sqlx::{AnyPool, Executor};
 
 use super::{DATABASE, Effects};
@@ -136,6 +137,20 @@ async fn pay_with_a_key(id: i64, mut inbox: Inbox, charges: Bean<Effects>) -> sq
 
 #[corriere::test(faults)]
 pub(super) async fn charge_with_a_key_happens_once(app: TestApp) {
+    order_is_paid_once(app).await;
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+fn pool_of_the_test_outlasts_a_crash_on_postgres() {
+    // The attribute would start a server for each run.
+    let database = Database::postgres();
+    corriere::__private::run_test_with_faults("order_is_paid_once", |app| {
+        order_is_paid_once(app.set("data_sources.shop.url", database.url()).without_fault("disconnect"))
+    });
+}
+
+async fn order_is_paid_once(app: TestApp) {
     let app = app.config(DATABASE).listeners([pay_with_a_key::DEF]).bean(Effects::default()).start().await;
     let pool = app.bean::<AnyPool>("shop");
     pool.execute("CREATE TABLE paid (id BIGINT)").await.unwrap();
@@ -166,6 +181,21 @@ async fn spawned_task_ends_with_the_process(app: TestApp) {
     app.idle().await;
 
     assert!(tasks.strong_count() > 1, "nothing is going to send the e-mail");
+}
+
+#[corriere::test(faults)]
+#[should_panic(expected = "fails if the process crashes after a background task makes its 1st outside call")]
+async fn outside_call_of_a_spawned_task_gets_a_crash(app: TestApp) {
+    let pay = async |id: i64, is_paid: Bean<AtomicBool>, charges: Bean<Effects>| {
+        let task = tokio::spawn(async move {
+            if !is_paid.load(Ordering::Relaxed) {
+                outside_call("charge", || charges.add(id));
+                is_paid.store(true, Ordering::Relaxed);
+            }
+        });
+        task.await
+    };
+    order_has_one_effect(app.bean(AtomicBool::new(false)), ListenerDef::new("pay", pay)).await;
 }
 
 #[corriere::test(faults)]

@@ -25,6 +25,7 @@ fn correct_services_of_every_kind_pass_with_faults_100_times() {
         handler_times_out,
         rate_limit_is_not_used_up,
         job_with_an_inbox,
+        job_without_a_database,
         chain_of_inboxes_on_kafka,
         durable_subscription_over_tcp,
         subscription_that_is_not_durable,
@@ -211,6 +212,14 @@ async fn job_with_an_inbox(app: TestApp) {
     let app = app.config(DATABASE).listeners([job]).start().await;
     app.advance(secs(3600));
     assert_eq!(drain::<i64>(&app, "ticks").await, [7]);
+}
+
+#[corriere::test(faults)]
+async fn job_without_a_database(app: TestApp) {
+    let job = ListenerDef::new("tick", async |ticks: Bean<Effects>| ticks.add_once(7)).set("every", "1h");
+    let app = app.listeners([job]).bean(Effects::default()).start().await;
+    app.advance(secs(3600));
+    assert_eq!(Effects::of(app.idle().await), [7]);
 }
 
 #[corriere::test(faults)]

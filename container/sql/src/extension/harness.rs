@@ -127,6 +127,12 @@ pub async fn release_leases(outbox: &Outbox) -> sqlx::Result<()> {
     outbox.expire_job_leases().await
 }
 
+/// Makes the pools of a crashed application connect again, because the test may still use them. Their sockets have ended
+/// with its runtime.
+pub fn replace_connections(outbox: &Outbox) {
+    outbox.replace_connections();
+}
+
 /// Returns whether the listener has an `Inbox` argument or belongs to a saga.
 #[must_use]
 pub fn begins_transaction(listener: &ListenerDef) -> bool {

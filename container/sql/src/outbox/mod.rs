@@ -265,6 +265,11 @@ impl Outbox {
         }
     }
 
+    /// Makes the data source's pools discard their open connections.
+    pub(crate) fn replace_connections(&self) {
+        self.relay.failover.replace_connections(std::time::Instant::now());
+    }
+
     /// Ends the lease of every job. Only the test kit may do this, because it knows that no job is running.
     pub(crate) async fn expire_job_leases(&self) -> sqlx::Result<()> {
         let pool = &self.relay.writers;
