@@ -350,7 +350,14 @@ pub(super) async fn steps_that_wait_for_one_instance_take_no_connections(url: &s
     let store = app.idle().await.bean::<Bean<SagaStore>>("db");
     let mut message = Message::from_text("");
     message.set_property(MESSAGE_KEY, "once").unwrap();
-    let begin = || Box::pin(store.begin("tally", "added", "hot", &message));
+    let template = app.application().template().unwrap();
+    template.to("spare").send(&message).await.unwrap();
+    let connection = template.connection_factory().create_connection().await.unwrap();
+    connection.start().unwrap();
+    let session = connection.create_session(corriere::core::AcknowledgeMode::Auto).await.unwrap();
+    let consumer = session.create_consumer(&"spare".parse().unwrap()).await.unwrap();
+    let delivery = or_timeout(consumer.receive()).await.unwrap().unwrap();
+    let begin = || Box::pin(store.begin("tally", "added", "hot", &delivery));
     let _first = begin().await.unwrap();
 
     // The pool has ten connections.
