@@ -155,3 +155,18 @@ async fn lease_is_renewed_while_the_only_thread_of_the_runtime_is_blocked() {
     }));
     delivery.acknowledge().await.unwrap();
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn newcomer_takes_a_lapsed_client_id_but_ends_other_leases_only_once_they_are_long_missed() {
+    let schema = Schema("newcomer");
+    schema.process("").connect("").await.close().await.unwrap();
+    schema.sql(
+        "INSERT INTO queue_clients (process, client_id, renewed_at, lease) \
+         VALUES (0, 'shop', now() - interval '1 day', '1 s'), (0, 'other', now() - interval '1 day', '1 h'), \
+         (0, 'missed', now() - interval '1 day', '1 h')",
+    );
+    let _connection = schema.process("").connect("jms.clientID=shop").await;
+    schema.sql("UPDATE queue_clients SET missed_at = now() - interval '7 h' WHERE client_id = 'missed'");
+    schema.wait_for("SELECT client_id FROM queue_clients WHERE process = 0", "other").await;
+}

@@ -108,7 +108,7 @@ async fn outage_beyond_the_lease_costs_neither_a_running_job_nor_a_subscription(
     let subscriber = session.create_consumer(&topic).await.unwrap();
     send_text(&session, &topic, "prefetched").await;
     let sender = process.session(AcknowledgeMode::Auto).await;
-    send(&process, ["a 1", "a 2"]).await;
+    send(&process, ["a 1"]).await;
     let container = start(listener, &process, "", "1");
     calls.wait_for(1).await;
     wait_until("the event has been prefetched", || subscriber.has_buffered()).await;
@@ -122,6 +122,7 @@ async fn outage_beyond_the_lease_costs_neither_a_running_job_nor_a_subscription(
     finish.add_permits(1);
 
     reconnect(&proxy);
+    send(&process, ["a 2"]).await;
     assert_eq!(calls.wait_for(2).await, [first("a 1"), first("a 2")]);
     assert_eq!(DeliverySummary::of(&next(&subscriber).await), first("prefetched"));
     or_timeout(container.stop()).await;

@@ -1,15 +1,9 @@
 //! Queues in PostgreSQL: reached directly, through a pooler, or at an address that moves to a replica.
 
-use std::os::unix::fs::MetadataExt;
-use std::process::{Command, Stdio};
-use std::{env, fs};
+use corriere_tests::databases::Database;
+use corriere_tests::pgbouncer::PgBouncer;
 
-use corriere_tests::databases::{Database, PASSWORD};
-use corriere_tests::free_port;
-use corriere_tests::process::KillOnDrop;
-use tempfile::TempDir;
-
-use super::{Deployment, Fault, wait_for_port};
+use super::{Deployment, Fault};
 use crate::service_suite::network::{Network, ports_in};
 use crate::service_suite::scenario::{Broker, Scenario};
 
@@ -19,7 +13,8 @@ pub(crate) fn postgres() -> impl Deployment {
 
 pub(crate) fn pgbouncer() -> impl Deployment {
     let database = start_database();
-    Server { pooler: Some(PgBouncer::start(database.port())), database }
+    let pooler = PgBouncer::start(&database, "ignore_startup_parameters = extra_float_digits");
+    Server { pooler: Some(pooler.expect("this deployment needs PgBouncer")), database }
 }
 
 pub(crate) fn promoted_replica() -> impl Deployment {
@@ -57,11 +52,7 @@ impl Deployment for Server {
     }
 
     fn prepare(&self, scenario: &Scenario) -> String {
-        create(
-            &self.database,
-            scenario,
-            self.pooler.as_ref().map_or(self.database.port(), |pooler| pooler.port),
-        )
+        create(&self.database, scenario, self.pooler.as_ref().map_or(self.database.port(), PgBouncer::port))
     }
 
     fn database(&self) -> Option<&Database> {
@@ -74,37 +65,6 @@ impl Deployment for Server {
 
     fn end(&mut self, _: Fault) {
         self.database.start();
-    }
-}
-
-/// A pooler in transaction mode, with its default of 20 server connections for each database.
-struct PgBouncer {
-    port: u16,
-    _process: KillOnDrop,
-    _directory: TempDir,
-}
-
-impl PgBouncer {
-    fn start(server_port: u16) -> Self {
-        let program =
-            env::var_os("CORRIERE_PGBOUNCER").expect("CORRIERE_PGBOUNCER must name PgBouncer 1.21 or later");
-        let (port, directory) = (free_port(), tempfile::tempdir().unwrap());
-        let config = format!(
-            "[databases]\n* = host=127.0.0.1 port={server_port} user=corriere password={PASSWORD}\n\
-             [pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n\
-             pool_mode = transaction\nmax_prepared_statements = 200\nmax_client_conn = 600\nserver_login_retry = 1\n\
-             ignore_startup_parameters = extra_float_digits\n"
-        );
-        let file = directory.path().join("pgbouncer.ini");
-        fs::write(&file, config).unwrap();
-        let mut command = Command::new(program);
-        // It refuses to run as root.
-        if file.metadata().unwrap().uid() == 0 {
-            command.args(["-u", "nobody"]);
-        }
-        let process = KillOnDrop(command.arg(file).stderr(Stdio::null()).spawn().unwrap());
-        wait_for_port(port);
-        Self { port, _process: process, _directory: directory }
     }
 }
 
