@@ -98,7 +98,7 @@ struct Change {
     failures: u32,
     flags: i16,
     retry_at: Option<Instant>,
-    error: Option<String>,
+    error: Option<Vec<u8>>,
 }
 
 /// How many messages an exchange may claim.

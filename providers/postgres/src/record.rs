@@ -103,18 +103,9 @@ pub(crate) fn stored(row: &PgRow) -> sqlx::Result<Stored> {
     Ok(Stored { headers: row.try_get("headers")?, body: row.try_get::<Vec<u8>, _>("body")?.into() })
 }
 
-/// Returns the start of an error for the column `last_error`. It is escaped to ASCII without NUL, because a character
-/// that the database cannot hold would fail the whole exchange.
-pub(crate) fn error_text(error: &str) -> String {
-    let mut text = String::new();
-    for character in error.chars().take(MAX_ERROR_CHARS) {
-        if character.is_ascii() && character != '\0' {
-            text.push(character);
-        } else {
-            text.extend(character.escape_unicode());
-        }
-    }
-    text
+/// Returns the start of an error for `queue_error_text`.
+pub(crate) fn error_text(error: &str) -> Vec<u8> {
+    String::from_iter(error.chars().filter(|character| *character != '\0').take(MAX_ERROR_CHARS)).into_bytes()
 }
 
 /// Counts what `queue_send` has discarded. Fails if its `outcome` says that a temporary destination does not exist.

@@ -39,7 +39,7 @@ async fn send(pool: &PgPool, arguments: &str) -> Result<String, String> {
 
 async fn fail_the_first_once(invoice: Value, delivery: Delivery) -> Result<Value, ListenerError> {
     if invoice["id"] == 1 && !delivery.headers().redelivered() {
-        return Err(ListenerError::redeliver("out of paper\0"));
+        return Err(ListenerError::redeliver("papier épuisé\0"));
     }
     Ok(invoice["id"].clone())
 }
@@ -75,7 +75,7 @@ async fn trigger_python_and_rust_share_a_group(database: &Database) {
     })
     .await;
     let found = psql(sql_of_the_guide("payload ->> 'customer'"));
-    assert!(found.starts_with("invoices|retrying|7|1|") && found.contains("out of paper"), "{found}");
+    assert!(found.starts_with("invoices|retrying|7|1|") && found.contains("papier épuisé"), "{found}");
     assert_eq!(found.lines().count(), 4, "{found}");
     assert_eq!(
         psql("SELECT COUNT(headers), COUNT(payload) FROM corriere_queues.messages WHERE queue = 'raw'"),

@@ -46,11 +46,19 @@ BEGIN
     RETURN true;
 END $$;
 
+-- An error arrives as UTF-8, because text with a character that the database's encoding lacks would fail the exchange.
+CREATE OR REPLACE FUNCTION corriere.queue_error_text(p_error bytea) RETURNS text LANGUAGE plpgsql STABLE STRICT AS $$
+BEGIN
+    RETURN convert_from(p_error, 'UTF8');
+EXCEPTION WHEN data_exception THEN
+    RETURN encode(p_error, 'escape');
+END $$;
+
 -- Deletes the messages `p_consumed`, and stores the new state of the messages `p_ids`. Ignores those that the consumer
 -- no longer has. Returns the lowest id that has become ready.
 CREATE OR REPLACE FUNCTION corriere.queue_settle(
     p_consumer bigint, p_consumed bigint[], p_ids bigint[], p_states text[], p_failures integer[], p_flags smallint[],
-    p_delays_ms bigint[], p_errors text[]
+    p_delays_ms bigint[], p_errors bytea[]
 ) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     v_change record;
@@ -65,7 +73,7 @@ BEGIN
     LOOP
         UPDATE corriere.queue_messages
         SET state = v_change.state, failures = v_change.failures, flags = v_change.flags,
-            last_error = coalesce(v_change.error, last_error),
+            last_error = coalesce(corriere.queue_error_text(v_change.error), last_error),
             consumer = CASE WHEN v_change.state = 'claimed' THEN p_consumer END,
             due_at = clock_timestamp() + v_change.delay_ms * interval '1 millisecond'
         WHERE id = v_change.id AND consumer = p_consumer;
@@ -332,7 +340,7 @@ CREATE OR REPLACE PROCEDURE corriere.queue_exchange(
     p_queue text, p_consumer bigint, p_epoch bigint,
     -- The arguments of `queue_settle`.
     p_consumed bigint[], p_ids bigint[], p_states text[], p_failures integer[], p_flags smallint[], p_delays_ms bigint[],
-    p_errors text[],
+    p_errors bytea[],
     -- What the consumer wants, and what it keeps from one exchange to the next.
     p_freed_groups bigint[], p_busy_groups bigint[], p_limit integer, p_group_limit integer, p_lookahead integer,
     INOUT rotation bigint, INOUT floor_id bigint, INOUT has_groups boolean,
