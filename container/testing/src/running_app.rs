@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::Broker;
-use corriere_core::{Clock, ConnectionFactory, Destination, Message, dead_letter, identity};
+use corriere_core::{Clock, Destination, Message, dead_letter, identity};
 use corriere_simulation::SimFileSystem;
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, ReceiveTimeout};
 use serde::Serialize;
@@ -32,8 +32,7 @@ pub struct RunningTestApp {
 
 impl RunningTestApp {
     pub(super) fn new(instance: Instance) -> Self {
-        let url = instance.stand_ins.url_for_test();
-        let factory = ConnectionFactory::from_url(&url).unwrap_or_else(|error| panic!("{error}"));
+        let factory = instance.stand_ins.factory_for_test().clone();
         let destinations = instance.application().destinations().clone();
         let template = JmsTemplate::builder(factory)
             .destination_resolver(Arc::new(destinations.clone()))

@@ -170,6 +170,8 @@ impl Setup {
         };
         let application =
             started.unwrap_or_else(|error| panic!("the application did not start{context}: {error:?}{hint}"));
+        #[cfg(feature = "sql")]
+        corriere_sql::harness::adopt_factory(&application, stand_ins.factory_for_test());
         self.run.on_started(application.listener_registry(), self.clock.clone());
         for container in application.containers() {
             if let Err(error) = wait_for_remote_listener(&container, self.run.patience).await {

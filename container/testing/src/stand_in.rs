@@ -1,6 +1,6 @@
 //! Leads each of the application's connection factories to the test broker, under the rules of the one that it replaces.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use corriere_broker::Broker;
 use corriere_container::extension::vm_name;
@@ -65,6 +65,7 @@ pub(super) struct StandIns {
     replaced: Mutex<Vec<Option<Rules>>>,
     /// Keeps the registered providers alive.
     providers: Mutex<Vec<Arc<dyn Provider>>>,
+    for_test: OnceLock<ConnectionFactory>,
 }
 
 impl StandIns {
@@ -84,6 +85,7 @@ impl StandIns {
             run,
             replaced: Mutex::default(),
             providers: Mutex::default(),
+            for_test: OnceLock::new(),
         }
     }
 
@@ -91,9 +93,15 @@ impl StandIns {
         &self.url
     }
 
-    /// Returns the URL for the test's own sends and receives, which have no faults. The test plays other services on the
+    /// Returns the factory for the test's own sends and receives, which have no faults. The test plays other services on the
     /// same broker, so it has the same rules, unless the application uses several kinds of broker.
-    pub(super) fn url_for_test(&self) -> String {
+    pub(super) fn factory_for_test(&self) -> &ConnectionFactory {
+        self.for_test.get_or_init(|| {
+            ConnectionFactory::from_url(&self.url_for_test()).unwrap_or_else(|error| panic!("{error}"))
+        })
+    }
+
+    fn url_for_test(&self) -> String {
         let replaced = self.replaced.lock().clone();
         let name = |rules: &Option<Rules>| rules.as_ref().map(Rules::broker);
         match replaced.first() {

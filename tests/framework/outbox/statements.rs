@@ -27,6 +27,15 @@ pub(crate) async fn statement_sends_its_messages_in_order_if_it_commits(url: &st
     orders().convert_and_send_in(&mut *transaction, &-1).await.unwrap();
     let groups = sqlx::query_scalar::<_, i64>("SELECT COUNT(DISTINCT message_group) FROM corriere_outbox");
     assert_eq!(groups.fetch_one(&mut *transaction).await.unwrap(), 2);
+    let mut newsletter = SendStatement::new(template, Dialect::from_url(url).unwrap());
+    for reader in 0..10_000 {
+        newsletter.add(template.to("news"), &reader).unwrap();
+    }
+    let start = std::time::Instant::now();
+    newsletter.execute(&mut transaction).await.unwrap();
+    println!("10,000 rows in {:?}", start.elapsed());
+    let rows = "SELECT COUNT(*) FROM corriere_outbox WHERE destination = 'queue://news'";
+    assert_eq!(sqlx::query_scalar::<_, i64>(rows).fetch_one(&mut *transaction).await.unwrap(), 10_000);
     transaction.rollback().await.unwrap();
     send.execute(&mut connection).await.unwrap();
     orders().convert_and_send_in(&mut connection, &20).await.unwrap();
@@ -86,6 +95,8 @@ pub(crate) async fn statement_stores_the_same_rows_as_single_sends(url: &str) {
 async fn statement_and_sql_function_reach_the_broker_of_a_test(app: TestApp) {
     let database = Database::postgres();
     let app = app.listeners([]).set("data_sources.database.url", database.url()).start().await;
+    let _other_test =
+        TestApp::new().listeners([]).set("data_sources.database.url", database.url()).start().await;
     let mut send = SendStatement::new(app.template(), Dialect::Postgres);
     send.add(app.template().to("orders"), &1).unwrap();
     let mut own = PgConnection::connect(&database.url()).await.unwrap();

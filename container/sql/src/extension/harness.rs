@@ -16,6 +16,7 @@ use super::defaults::{SAGA_DATABASE_KEY, needs_saga_database, only_postgres_sour
 use super::schema::{is_in_url, with_options};
 use crate::inbox::{UnitOfWork, transaction_arguments};
 use crate::outbox::Outbox;
+use crate::outbox::Outbox;
 use crate::saga::{SagaStore, assume_caught_up, forget_instance};
 
 /// A PostgreSQL schema that belongs to one test. Dropping the value drops the schema, and blocks until it is gone.
@@ -101,6 +102,13 @@ pub fn place_saga_database(
 pub fn assume_sagas_caught_up(application: &Application) {
     for store in application.beans().all::<SagaStore>() {
         assume_caught_up(&store, &application.listener_registry());
+    }
+}
+
+/// Makes the transactional sends of the templates of `factory` use the tables of `application`, and not another test's.
+pub fn adopt_factory(application: &Application, factory: &ConnectionFactory) {
+    for outbox in application.beans().all::<Outbox>() {
+        outbox.route().test_factory.get_or_init(|| factory.clone());
     }
 }
 

@@ -25,7 +25,7 @@ impl Recipient {
     pub(super) fn of(template: &JmsTemplate, dialect: Dialect) -> Self {
         let factory = template.connection_factory();
         let (own, others): (Vec<_>, Vec<_>) =
-            Route::running(dialect).into_iter().partition(|route| route.factory.is_same(factory));
+            Route::running(dialect).into_iter().partition(|route| route.serves(factory));
         let candidates = if own.is_empty() { &others } else { &own };
         let Some(first) = candidates.first() else { return Self::without_data_source(factory, dialect) };
         // The data source selects the broker.

@@ -1,6 +1,6 @@
 //! Chooses where a transaction puts its messages: into the outbox, or into queues in the same database.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use corriere_core::{ConnectionFactory, Delivery, Destination, Message, Value};
 use corriere_database::{Dialect, Namespace};
@@ -27,13 +27,15 @@ pub(crate) struct Route {
     /// Cancelled when the application's subscriptions exist, so that the relay may begin to publish.
     pub(super) opened: CancellationToken,
     pub(super) holds: Holds,
+    /// The factory of a test's own template, which leads to the same broker as `factory`.
+    pub(crate) test_factory: OnceLock<ConnectionFactory>,
 }
 
 impl Route {
     /// Creates a route, which [`Route::running`] lists until it is dropped.
     pub(super) fn new(namespace: Namespace, factory: ConnectionFactory, queues: Option<Queues>) -> Arc<Self> {
-        let (opened, holds) = Default::default();
-        let route = Arc::new(Self { namespace, factory, queues, opened, holds });
+        let (opened, holds, test_factory) = Default::default();
+        let route = Arc::new(Self { namespace, factory, queues, opened, holds, test_factory });
         let mut running = RUNNING.lock();
         running.retain(|route| route.strong_count() > 0);
         running.push(Arc::downgrade(&route));
@@ -48,6 +50,11 @@ impl Route {
             .filter_map(Weak::upgrade)
             .filter(|route| route.namespace.dialect() == dialect)
             .collect()
+    }
+
+    /// Returns whether the templates of `factory` belong to this route's application.
+    pub(super) fn serves(&self, factory: &ConnectionFactory) -> bool {
+        self.factory.is_same(factory) || self.test_factory.get().is_some_and(|own| own.is_same(factory))
     }
 
     /// Returns whether the queues are in this database.
