@@ -223,8 +223,17 @@ impl History {
         }
     }
 
+    /// Returns a number that grows as long as the run is only slow.
+    pub(super) fn progress(&self) -> usize {
+        self.jobs.len() + self.succeeded.len() + self.outputs.len() + self.incidents.len()
+    }
+
     pub(super) fn was_killed(&self, instance: u32) -> bool {
         self.incidents.iter().any(|it| it.event == Event::Kill && it.instance == Some(instance))
+    }
+
+    pub(super) fn is_busy(&self, instance: u32) -> bool {
+        self.calls.iter().any(|call| call.instance == instance && call.ended.is_none())
     }
 
     pub(super) fn health_of(&self, instance: u32) -> Health {

@@ -19,6 +19,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// More jobs than one instance has workers, so that some are left for the others.
 const MAX_PROBES_AT_ONCE: u64 = 12;
+/// A slow machine would otherwise fall ever further behind.
+const MAX_UNFINISHED_PROBES: usize = 30;
+/// The multiple of the patience after which a step gives up despite progress.
+const MAX_EXTENSION: u32 = 3;
 
 /// The run has given up waiting, and its history says for what.
 pub(super) struct Stalled;
@@ -33,7 +37,7 @@ pub(super) struct Run {
     directory: PathBuf,
     /// The instances' connection factory and data source, with the servers' own addresses.
     connections: String,
-    /// The limit of each wait.
+    /// How long a step waits without progress.
     patience: Duration,
     steps: VecDeque<Step>,
     /// The victim is first.
@@ -188,8 +192,9 @@ impl Run {
 
     /// Makes an instance with a running call the victim. Returns whether there is one.
     fn choose_busy_victim(&mut self) -> bool {
-        let is_busy = |id| self.history.calls.iter().any(|call| call.instance == id && call.ended.is_none());
-        let Some(index) = self.ids().into_iter().position(is_busy) else { return false };
+        let Some(index) = self.ids().into_iter().position(|id| self.history.is_busy(id)) else {
+            return false;
+        };
         self.instances.swap(0, index);
         true
     }
@@ -232,7 +237,8 @@ impl Run {
             if idle(run).is_empty() {
                 return true;
             }
-            if Instant::now() >= next_round && run.client.has_sent_all() {
+            let has_room = run.history.unfinished(false).len() < MAX_UNFINISHED_PROBES;
+            if Instant::now() >= next_round && run.client.has_sent_all() && has_room {
                 (count, next_round) = (MAX_PROBES_AT_ONCE.min(count + 2), Instant::now() + PROBE_INTERVAL);
                 // The pause lets Kafka's producer move on to another partition.
                 run.client.submit(
@@ -255,8 +261,12 @@ impl Run {
 
     /// Waits until instances that cannot reach the broker say so.
     pub(super) async fn wait_until_unhealthy(&mut self, ids: &[u32]) -> Result<(), Stalled> {
-        let down = Health { is_ready: false, is_listener_up: false };
-        if self.poll(|run| ids.iter().all(|id| run.history.health_of(*id) == down)).await {
+        let says_so = |history: &History, id| {
+            let Health { is_ready, is_listener_up } = history.health_of(id);
+            // A listener whose workers are all busy is not trying to receive.
+            !is_ready && (!is_listener_up || history.is_busy(id))
+        };
+        if self.poll(|run| ids.iter().all(|id| says_so(&run.history, *id))).await {
             return Ok(());
         }
         Err(self.give_up("health to show the silence", ids.to_vec()))
@@ -272,10 +282,14 @@ impl Run {
 
     /// Returns whether `condition` came true in time. Meanwhile, replaces the instances that a job has crashed.
     async fn poll(&mut self, mut condition: impl FnMut(&mut Self) -> bool) -> bool {
-        let deadline = Instant::now() + self.patience;
-        while Instant::now() < deadline {
+        let (start, mut progressed_at) = (Instant::now(), Instant::now());
+        while progressed_at.elapsed() < self.patience && start.elapsed() < self.patience * MAX_EXTENSION {
+            let progress = self.history.progress();
             let exited = self.instances.iter_mut().position(|it| it.process.exit_status().is_some());
             self.reader.read_into(&mut self.history);
+            if self.history.progress() > progress {
+                progressed_at = Instant::now();
+            }
             if let Some(index) = exited {
                 let id = self.instances.remove(index).process.id();
                 if !self.history.was_killed(id) {

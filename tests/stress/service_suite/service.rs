@@ -33,7 +33,8 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
         Handler::Forward => forward_job::DEF.id,
         Handler::Inbox => store_job::DEF.id,
     };
-    let mut lines = vec![connections.to_owned()];
+    // On a busy machine, the default timeout would make readiness flap.
+    let mut lines = vec![connections.to_owned(), "management.health_timeout = '6s'".to_owned()];
     if scenario.policy == Policy::Patient {
         lines.push("listener_containers.default.redelivery = 'patient'".to_owned());
     }

@@ -22,7 +22,7 @@ use super::service::EFFECTS_TABLE;
 
 const SIDE_BY_SIDE: usize = 12;
 /// Only a service that hangs or has lost a message makes a step wait this long.
-const PATIENCE_SECONDS: u64 = 180;
+const PATIENCE_SECONDS: u64 = 120;
 /// The patience with a scenario that is known to hang.
 const SHORT_PATIENCE_SECONDS: u64 = 40;
 
@@ -101,9 +101,7 @@ impl Suite<'_> {
             scenario.groups = 0;
         }
         let url = self.deployment.prepare(&scenario);
-        let mut factory = format!(
-            "connection_factories.default.url = '{url}'\nlistener_containers.default.maximum_recovery_interval = '2s'\n"
-        );
+        let mut factory = format!("connection_factories.default.url = '{url}'\n");
         if broker == Broker::Kafka {
             factory += "listener_containers.default.consumer_group = '{destination}.workers'";
         }
