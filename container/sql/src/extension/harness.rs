@@ -15,6 +15,7 @@ use sqlx::{Connection, Executor};
 use super::defaults::{SAGA_DATABASE_KEY, needs_saga_database, only_postgres_source, saga_database_url};
 use super::schema::{is_in_url, with_options};
 use crate::inbox::{UnitOfWork, transaction_arguments};
+use crate::outbox::Outbox;
 use crate::saga::{SagaStore, assume_caught_up, forget_instance};
 
 /// A PostgreSQL schema that belongs to one test. Dropping the value drops the schema, and blocks until it is gone.
