@@ -375,8 +375,7 @@ impl RabbitReceiver {
         }
         if self.reader.prefetch() == 0 && prefetch > 0 {
             // Workers that are busy with earlier messages enlarge the window when they are free.
-            let room = window.room().try_into().unwrap_or(u16::MAX);
-            let size = if window.has_competing_consumers() { room.clamp(1, prefetch) } else { prefetch };
+            let size = if window.has_competing_consumers() { room(window).min(prefetch) } else { prefetch };
             return self.reader.add_consumer(size).await.map(|()| Supply::More);
         }
         let mut supply = Supply::More;
@@ -398,7 +397,9 @@ impl RabbitReceiver {
         // Workers have been added. A single local consumer gets no second AMQP consumer, because the deliveries to
         // the two would be out of order.
         if prefetch > self.reader.prefetch() && window.has_competing_consumers() && window.has_demand() {
-            self.reader.add_consumer(prefetch - self.reader.prefetch()).await?;
+            // At least half of what is missing, so that the consumers stay few.
+            let missing = prefetch - self.reader.prefetch();
+            self.reader.add_consumer(room(window).clamp(missing / 2, missing)).await?;
             supply = Supply::More;
         }
         self.catch_up(window).await.map(|()| supply)
@@ -496,6 +497,11 @@ fn decode(subscription: &Subscription, delivery: &mut Delivery) -> Message {
 /// Returns the prefetch count to request from RabbitMQ.
 fn prefetch(window: &Window<Unacked>) -> u16 {
     window.prefetch().try_into().unwrap_or(u16::MAX)
+}
+
+/// Returns how many messages the workers can take now. It is at least 1, because a prefetch count of 0 has no limit.
+fn room(window: &Window<Unacked>) -> u16 {
+    window.room().max(1).try_into().unwrap_or(u16::MAX)
 }
 
 /// Reports the number of ready messages and of consumers. Uses a channel of its own, because a failed request closes it.
