@@ -104,7 +104,9 @@ impl Run {
         match step {
             Step::Send(work) => {
                 self.client.submit(work, self.scenario.groups, Duration::ZERO);
-                self.wait_for("the sends", |run| run.client.has_sent_all()).await?;
+                if self.instances.is_empty() {
+                    self.wait_for("the sends", |run| run.client.has_sent_all()).await?;
+                }
             }
             Step::Sleep(millis) => sleep(Duration::from_millis(millis)).await,
             Step::BeginOutage => fs::write(self.directory.join(OUTAGE_FILE), "").unwrap(),
@@ -240,12 +242,12 @@ impl Run {
             let has_room = run.history.unfinished(false).len() < MAX_UNFINISHED_PROBES;
             if Instant::now() >= next_round && run.client.has_sent_all() && has_room {
                 (count, next_round) = (MAX_PROBES_AT_ONCE.min(count + 2), Instant::now() + PROBE_INTERVAL);
-                // The pause lets Kafka's producer move on to another partition.
-                run.client.submit(
-                    Work { count, millis: 60, ..Work::default() },
-                    0,
-                    Duration::from_millis(10),
-                );
+                // ActiveMQ gives ungrouped jobs to the consumer with the fewest groups, so half of them have one.
+                for groups in [0, run.scenario.groups] {
+                    let work = Work { count: count / 2, millis: 60, ..Work::default() };
+                    // The pause lets Kafka's producer move on to another partition.
+                    run.client.submit(work, groups, Duration::from_millis(10));
+                }
             }
             false
         };

@@ -118,6 +118,7 @@ impl Policy {
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Step {
+    /// Sends a backlog if no instance is running. Otherwise the sends continue during the next steps.
     Send(Work),
     /// Waits for these milliseconds.
     Sleep(u64),

@@ -54,7 +54,7 @@ fn draw_work(random: &mut Random, scenario: &Scenario) -> Vec<Step> {
 
 /// Returns steps that begin and end with two instances.
 fn draw_event(random: &mut Random) -> Vec<Step> {
-    let mut steps = vec![Step::Sleep(random.below(500)), Step::AwaitCall];
+    let mut steps = vec![Step::Sleep(random.below(1_200)), Step::AwaitCall];
     steps.extend(match random.below(7) {
         0 => vec![Step::Start, Step::Stop, Step::Start, Step::Stop],
         1 => vec![Step::Start, Step::Drain, Step::Probe, Step::Stop],
