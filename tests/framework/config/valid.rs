@@ -115,7 +115,7 @@ fn every_supported_table_and_key_is_parsed() {
     assert!(broker.dead_letter_non_persistent);
     assert_eq!(
         broker.redelivery,
-        RedeliveryPolicy::default()
+        RedeliveryOverrides::default()
             .with_maximum_redeliveries(None)
             .with_initial_delay(Duration::from_millis(200))
             .with_delay(Duration::from_secs(1))
@@ -123,6 +123,7 @@ fn every_supported_table_and_key_is_parsed() {
             .with_maximum_delay(Some(Duration::from_secs(60)))
             .with_jitter_percent(15)
             .with_non_blocking(true)
+            .apply_to(&RedeliveryPolicy::default())
     );
 
     let [orders, prices] = ["orders", "prices"].map(|name| broker.policies.get(name).unwrap());

@@ -132,7 +132,7 @@ pub(super) async fn failing_message_holds_back_only_its_own_instance(url: &str) 
         app.advance(secs(1));
         app.idle().await.is_empty(RECEIPTS);
         let app = app.restart().await;
-        app.advance(secs(1));
+        app.advance(secs(3));
         assert_eq!(app.take_one(RECEIPTS).await, ["a"]);
         let dead_letters = app.idle().await.dead_letters(CARTS).await;
         assert!(
@@ -198,8 +198,8 @@ pub(super) async fn late_message_is_dead_lettered_unless_it_is_ignored_or_starts
 pub(super) async fn timeout_has_its_payload_and_headers_and_waits_for_earlier_messages(url: &str) {
     let app = start_with(url, Cart::DEFS).await;
     send(&app, [Event::Open(1), add(1, "a"), Event::Snooze(1), add(1, "poison"), add(1, "b")]).await;
-    for _ in 0..2 {
-        app.idle().await.is_empty(REMINDERS).advance(secs(1));
+    for delay in [1, 3] {
+        app.idle().await.is_empty(REMINDERS).advance(secs(delay));
     }
     assert_eq!(app.take_one(REMINDERS).await, "acme: cart 1 had 1, and has 2");
 }
