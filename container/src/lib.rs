@@ -13,6 +13,8 @@ pub mod listener;
 pub mod listener_container;
 pub mod middleware;
 pub mod observability;
+#[doc(hidden)]
+pub mod retry_table;
 pub mod settlement;
 
 #[doc(hidden)]
