@@ -11,6 +11,7 @@ pub mod harness;
 pub mod job;
 pub mod listener;
 pub mod listener_container;
+pub mod messages;
 pub mod middleware;
 pub mod observability;
 #[doc(hidden)]
