@@ -11,11 +11,8 @@ pub mod harness;
 pub mod job;
 pub mod listener;
 pub mod listener_container;
-pub mod messages;
 pub mod middleware;
 pub mod observability;
-#[doc(hidden)]
-pub mod retry_table;
 pub mod settlement;
 
 #[doc(hidden)]

@@ -185,23 +185,19 @@ struct Columns {
 impl Columns {
     fn of(letter: &Message) -> Result<Self> {
         let cause = dead_letter::cause_group(letter);
+        let headers = Vec::from_iter(letter.native_record().into_iter().flat_map(NativeRecord::headers));
         Ok(Self {
             cause_hash: hash(&cause),
             failed_at: column(dead_letter::failed_at(letter).unwrap_or_default()),
             cause: cause.into_bytes(),
-            raw_headers: raw_headers(letter)?,
+            raw_headers: if headers.is_empty() { Vec::new() } else { serde_json::to_vec(&headers)? },
             message: Stored::of(letter),
         })
     }
 }
 
-pub(crate) fn raw_headers(letter: &Message) -> Result<Vec<u8>> {
-    let headers = Vec::from_iter(letter.native_record().into_iter().flat_map(NativeRecord::headers));
-    Ok(if headers.is_empty() { Vec::new() } else { serde_json::to_vec(&headers)? })
-}
-
 /// Returns a damaged row as its bytes, so that it can still be seen and discarded.
-pub(crate) fn decode(raw_headers: &[u8], message: Stored) -> Message {
+fn decode(raw_headers: &[u8], message: Stored) -> Message {
     let Some(mut letter) = message.decode() else { return Message::from_bytes(message.body) };
     if let Ok(headers) = serde_json::from_slice::<RawHeaders>(raw_headers) {
         // The letter's properties have the position of its original.
@@ -218,7 +214,7 @@ fn listener(owner: &str) -> String {
     keys::bounded(owner.to_owned())
 }
 
-pub(crate) fn id_column(id: u64) -> i64 {
+fn id_column(id: u64) -> i64 {
     i64::try_from(id).unwrap_or(i64::MAX)
 }
 

@@ -2,15 +2,12 @@
 //!
 //! The crate registers itself with the container as an extension, so linking it is enough.
 
-#[cfg(feature = "postgres")]
-mod catalog;
 mod dead_letters;
 mod extension;
 mod inbox;
 #[cfg(feature = "postgres")]
 mod migrations;
 mod outbox;
-mod retries;
 pub mod saga;
 
 pub use corriere_database::{DEFAULT_SCHEMA, DataSource, Dialect, SqlError};

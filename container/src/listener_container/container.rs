@@ -7,32 +7,18 @@ use std::time::Duration;
 use corriere_core::provider::{Capability, ConsumerProblem};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::chain::Chain;
 use super::shared::Shared;
 use super::window::Window;
 use super::{
-    ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, drain, due_retries,
-    watchdog,
+    ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, drain, watchdog,
 };
 use crate::listener::current::ContainerId;
 use crate::listener::{AckMode, Concurrency, ListenerDef, Shutdown};
-use crate::retry_table::RetryTable;
 
 const FULL_OF_RETRIES: &str = "messages that wait for a retry have filled the provider's window, so healthy ones wait \
     behind them; repair what fails, or lower `redelivery.maximum_redeliveries` or its delays";
-
-/// Adds the likely cause to [`FULL_OF_RETRIES`].
-fn describe_overflow(shared: &Shared) -> String {
-    let retries = shared.recorder.retries().into_iter();
-    match retries.filter_map(|retry| Some((retry.attempt, retry.group?))).max() {
-        Some((attempt, group)) => {
-            format!("{FULL_OF_RETRIES}; the group `{group}` has failed most often (attempt {attempt})")
-        }
-        None => format!("{FULL_OF_RETRIES}; ungrouped messages can wait in a data source (`store_retries`)"),
-    }
-}
 
 /// A handle to the container that runs one listener. Clones refer to the same container. Dropping the last
 /// handle starts a graceful stop in the background.
@@ -138,19 +124,7 @@ impl ListenerContainer {
         );
         shared.connection_failures.store(0, Ordering::Relaxed);
         shared.runtime().spawn(watchdog::watch(Arc::clone(shared)));
-        if let Some(waits) = shared.chain().long_waits.clone() {
-            let task = shared.runtime().spawn(due_retries::feed(Arc::clone(shared), waits));
-            *shared.stored_retry_task.lock() = Some(AbortOnDropHandle::new(task));
-        }
         shared.fill();
-    }
-
-    /// Returns the table in which the listener's long retries wait, and their owner there.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn stored_retries(&self) -> Option<(Arc<dyn RetryTable>, String)> {
-        let waits = self.shared().chain().long_waits.clone()?;
-        Some((Arc::clone(&waits.table), waits.owner.clone()))
     }
 
     /// Returns the settings that the container was created with, except that their `beans` field is empty.
@@ -315,8 +289,7 @@ impl ListenerContainer {
             None => windows
                 .iter()
                 .any(|(_, window)| window.is_full_of_retries())
-                .then(|| describe_overflow(shared))
-                .or_else(|| shared.stored_retry_problem.lock().clone()),
+                .then(|| FULL_OF_RETRIES.to_owned()),
         };
         let problem = match shared.state() {
             ContainerState::Running => windows

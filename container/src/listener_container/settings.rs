@@ -4,7 +4,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::dead_letter::Subscriber;
 use corriere_core::provider::{Cursor, StartPosition, SubscriptionKind};
 use corriere_core::redelivery::RetryScope;
 use corriere_core::{
@@ -88,9 +87,6 @@ pub struct ContainerSettings {
     /// The recurring job that the listener runs. Default: none.
     #[doc(hidden)]
     pub job: Option<Arc<Job>>,
-    /// The data source in which long retries wait. Default: none.
-    #[doc(hidden)]
-    pub retry_data_source: Option<String>,
 }
 
 impl ContainerSettings {
@@ -129,7 +125,6 @@ impl ContainerSettings {
             send_chain: SendChain::default(),
             layers: Vec::new(),
             job: None,
-            retry_data_source: None,
         }
     }
 
@@ -155,16 +150,6 @@ impl ContainerSettings {
         } else {
             None
         }
-    }
-
-    /// Returns what tells the listener from the other readers of its destination.
-    pub(crate) fn subscriber(&self) -> Subscriber {
-        let Self { factory, destination, subscription, cursor, .. } = self;
-        let log_group = factory
-            .provider()
-            .ok()
-            .and_then(|it| it.consumer_group(destination, subscription, factory.client_id(), cursor));
-        Subscriber::new(subscription, factory.client_id(), log_group.as_deref().or(cursor.group.as_deref()))
     }
 
     /// Returns whether the listener handles one message at a time.

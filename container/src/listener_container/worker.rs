@@ -89,7 +89,7 @@ enum State {
     Gathering(Delivery),
     /// Handles this message, or the batch that begins with it.
     Handling(Delivery, Gathered),
-    /// Handles a retried dead letter or a stored retry, if one can start.
+    /// Handles a dead letter that is being retried, if one can start.
     Retrying,
     /// No message has arrived for the idle timeout.
     Idle,
@@ -298,11 +298,11 @@ impl ReceiveLoop<'_> {
         // The pool knows one window for each worker, and the letter needs its own.
         self.window.flush().await;
         let workers: Vec<_> = shared.pool().windows().into_iter().map(|(worker, _)| worker).collect();
-        let Some((offer, _entered)) = shared.offers.take(&workers) else {
+        let Some((loopback, attempt, _entered)) = shared.offers.take(&workers) else {
             return State::Receiving;
         };
-        if let Err(error) = retry::handle(shared, self.chain, &self.shutdown, *id, offer).await {
-            tracing::warn!(listener = shared.listener.id, %error, "cannot give a retried message to its listener");
+        if let Err(error) = retry::handle(shared, self.chain, &self.shutdown, *id, loopback, attempt).await {
+            tracing::warn!(listener = shared.listener.id, %error, "cannot give a dead letter to its listener");
         }
         shared.pool().set_window(*id, Some(Arc::clone(&self.settler.window)));
         // The letter waits for its next attempt elsewhere.

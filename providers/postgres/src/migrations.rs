@@ -18,7 +18,6 @@ pub const SCHEMA: Schema<'_> = Schema {
         include_str!("../sql/routines/browsing.sql"),
         include_str!("../sql/routines/leases.sql"),
         include_str!("../sql/routines/housekeeping.sql"),
-        include_str!("../sql/routines/operating.sql"),
         include_str!("../sql/routines/interface.sql"),
         include_str!("../sql/routines/planner.sql"),
     ],

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use corriere_core::provider::{ConnectOptions, Provider, ProviderError};
 use corriere_core::{ConnectionFactory, Delivery, Message};
@@ -11,18 +10,14 @@ use sqlx::postgres::PgConnectOptions;
 use sqlx::{Any, AnyConnection, PgConnection, Postgres};
 use thiserror::Error;
 
-use crate::census::{self, QueueCounts};
 use crate::claim::Claim;
-use crate::failure::{Failure, rejected};
+use crate::failure::rejected;
 use crate::instance::Instance;
 use crate::record::{Outgoing, Placement, report};
 use crate::settings::{SCHEMES, Settings};
 
 const SEND: &str = "SELECT corriere.queue_send($1, $2, $3, $4, $5, $6, $7, $8, $9), pg_current_xact_id()::text::bigint, \
                     CASE WHEN $10 <> '' THEN pg_notify('corriere', $10)::text ELSE '' END";
-
-/// How long a database may be too slow for a login before the startup fails.
-const SLOW_START: Duration = Duration::from_secs(60);
 
 /// A connection of the application that has an open transaction.
 #[derive(Debug)]
@@ -131,13 +126,7 @@ impl Queues {
     /// Fails if the database is unreachable or read-only, the tables are newer than this program, or they are missing and
     /// the user may not create them.
     pub async fn migrate(&self) -> Result<(), ProviderError> {
-        let start = Instant::now();
-        loop {
-            match self.instance().migrate().await {
-                Err(Failure::Timeout(_)) if start.elapsed() < SLOW_START => {}
-                result => return result.map_err(|failure| self.error(failure)),
-            }
-        }
+        self.instance().migrate().await.map_err(|failure| failure.into_connect_error(&self.0.settings.url))
     }
 
     /// Inserts `message`, whose headers are set, with one statement. Its consumers wake soon after the commit.
@@ -238,32 +227,7 @@ impl Queues {
         Ok(Settled(claims))
     }
 
-    /// Returns the database's URL, without its login and options.
-    #[must_use]
-    pub fn url(&self) -> &str {
-        &self.0.settings.url
-    }
-
-    /// Returns the queues that are in use, and the `expected` ones. If somebody `is_watching`, small ones are counted anew.
-    ///
-    /// # Errors
-    /// See [`Self::migrate`].
-    pub async fn counts(
-        &self,
-        expected: &[String],
-        is_watching: bool,
-    ) -> Result<Vec<QueueCounts>, ProviderError> {
-        self.migrate().await?;
-        census::read(&self.instance().database, expected, is_watching)
-            .await
-            .map_err(|failure| self.error(failure))
-    }
-
-    pub(crate) fn error(&self, failure: Failure) -> ProviderError {
-        failure.into_connect_error(self.url())
-    }
-
-    pub(crate) fn instance(&self) -> Arc<Instance> {
+    fn instance(&self) -> Arc<Instance> {
         let mut instance = self.0.instance.lock();
         instance.take_if(|instance| !instance.is_in_this_runtime());
         Arc::clone(instance.get_or_insert_with(|| Instance::shared(&self.0.settings, &self.0.login)))

@@ -28,7 +28,6 @@ use crate::config::{ConfigError, ConfigErrors, Configuration, Document};
 use crate::dead_letters::RunningService;
 use crate::listener::{BoxFuture, ListenerDef};
 use crate::listener_container::{ContainerSet, DeliveryObserver, ListenerRegistry};
-use crate::messages::RunningMessages;
 use crate::middleware::{ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware};
 use crate::observability::{Components, Monitor, logging};
 
@@ -414,17 +413,8 @@ impl ApplicationBuilder {
             return Err(error);
         }
         let containers = launcher.containers.clone();
-        let dead_letters = RunningService::start(ListenerRegistry::new(&containers), &beans);
-        let messages = RunningMessages::new(ListenerRegistry::new(&containers), &connection_factories);
-        // Counting dead letters can burden a broker, so it needs somebody who reads the metrics.
-        #[cfg(feature = "metrics")]
-        let messages = messages.with_gauges(
-            configuration.management.listen.is_some().then(|| dead_letters.handle()),
-            configuration.data_sources.values().any(|source| source.collect_dead_letters),
-        );
         let app = Application {
-            dead_letters,
-            messages,
+            dead_letters: RunningService::start(ListenerRegistry::new(&containers), &beans),
             containers,
             launcher,
             listeners,

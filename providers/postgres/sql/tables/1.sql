@@ -138,16 +138,6 @@ CREATE TABLE corriere.queue_replacements (
     PRIMARY KEY (revision, successor)
 );
 
--- The latest count of all queues. The instances share it, so that counting costs no more when there are more of them.
-CREATE TABLE corriere.queue_census (
-    id integer PRIMARY KEY CHECK (id = 1),
-    counted_at timestamptz NOT NULL,
-    took interval NOT NULL,
-    -- Whether an operator has changed messages since.
-    is_outdated boolean NOT NULL,
-    counts jsonb NOT NULL
-);
-
 -- Where `send` puts its messages. An application whose data source has this schema writes the only row at startup.
 -- Without that row there is no outbox, and they go into the queues of this schema.
 CREATE TABLE corriere.send_target (
