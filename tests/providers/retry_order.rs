@@ -153,8 +153,8 @@ async fn only_the_size_of_the_waiting_retries_holds_up_other_messages(peer: &Pee
     });
     wait_until("the healthy message passes", || !starting_with(&calls, "up").is_empty()).await;
     assert_eq!(container.status().problem(), None);
-    // The other brokers keep the waiting messages themselves.
-    if matches!(peer.kind, Kind::ActiveMq | Kind::RabbitMq) {
+    // The kit's limit has a unit test, and the other brokers keep the waiting messages themselves.
+    if peer.kind == Kind::ActiveMq {
         let mebibyte = "down".repeat(256 * 1024);
         for _ in 0..16 {
             send_all(&[mebibyte.as_str(); 4]).await;
