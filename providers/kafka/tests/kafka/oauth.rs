@@ -86,6 +86,8 @@ async fn topics_and_groups_are_created_and_deleted_with_a_token() {
 
     let topic = corriere_core::Destination::topic("oauth.prices").unwrap();
     let consumer = session.create_shared_durable_consumer(&topic, "oauth").await.unwrap();
+    // Kafka keeps a member that leaves while it is still joining, and with it the group.
+    or_timeout(consumer.receive_no_wait()).await.unwrap();
     consumer.close().await.unwrap();
     or_timeout(session.unsubscribe_shared("oauth")).await.unwrap();
     let error = or_timeout(session.unsubscribe_shared("oauth")).await.unwrap_err();
