@@ -11,6 +11,8 @@ use super::driver::Driver;
 use super::entry::Entry;
 use super::handler_transaction::HandlerTransaction;
 
+const MIGRATION_RETRIES: u32 = 4;
+
 #[derive(Debug)]
 pub(crate) struct Queues(corriere_postgres::Queues);
 
@@ -45,6 +47,15 @@ impl Queues {
     }
 
     pub(super) async fn migrate(&self) -> Result<(), ProviderError> {
+        // The server has just answered, so it is probably only slow.
+        for _ in 0..MIGRATION_RETRIES {
+            match self.0.migrate().await {
+                Err(error @ ProviderError::Unreachable { .. }) => {
+                    tracing::warn!(%error, "cannot prepare the queues; retrying")
+                }
+                result => return result,
+            }
+        }
         self.0.migrate().await
     }
 
