@@ -63,8 +63,9 @@ struct Service {
 impl Service {
     /// `form` is a URL in which `{}` stands for that of the proxy.
     async fn start(peer: &Peer, form: &str, destination: Destination, concurrency: &str, ack: &str) -> Self {
-        let address = peer.url().split(['/', '@', '?']).find(|part| part.starts_with("127.0.0.1:")).unwrap();
-        let proxy = FaultProxy::start(&format!("tcp://{address}")).await;
+        let address = peer.url().split(['/', '@', '?']).rfind(|part| part.contains(':')).unwrap();
+        let port = address.rsplit(':').next().unwrap();
+        let proxy = FaultProxy::start(&format!("tcp://127.0.0.1:{port}")).await;
         let url = form.replace("{}", &peer.url().replace(address, proxy.url().trim_start_matches("tcp://")));
         let calls = Arc::new(Calls { events: Mutex::default(), gate: Semaphore::new(0) });
         let shared = Arc::clone(&calls);

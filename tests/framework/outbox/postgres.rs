@@ -234,9 +234,11 @@ async fn inbox_handler_and_saga_step_cost_one_commit() {
         "corriere_queues.corriere_saga",
         "effects",
     ] {
-        let trigger = format!(
-            "CREATE TRIGGER record AFTER INSERT OR UPDATE OR DELETE ON {table} FOR EACH ROW EXECUTE FUNCTION record()"
-        );
+        // Claims are left out, because the machine's speed decides how many messages each takes.
+        let events =
+            if table.ends_with("messages") { "INSERT OR DELETE" } else { "INSERT OR UPDATE OR DELETE" };
+        let trigger =
+            format!("CREATE TRIGGER record AFTER {events} ON {table} FOR EACH ROW EXECUTE FUNCTION record()");
         shop.pool.execute(AssertSqlSafe(trigger)).await.unwrap();
     }
 
@@ -250,9 +252,7 @@ async fn inbox_handler_and_saga_step_cost_one_commit() {
         transaction.commit().await.unwrap();
         wait_until("the messages are handled", || handled(listener) == MESSAGES.unsigned_abs()).await;
         let commits = shop.number("SELECT COUNT(*) FROM commits").await;
-        println!("{listener}: {commits} commits for {MESSAGES} messages");
-        // The others claim several messages each.
-        assert!((MESSAGES..MESSAGES * 7 / 4).contains(&commits), "{listener}: {commits} commits");
+        assert_eq!(commits, MESSAGES, "{listener}");
     }
     shop.stop().await;
 }
