@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use corriere_core::client::{Access, Output, OwnedSession, RunTransaction, SessionOwner};
+use corriere_core::client::{Access, LossWatch, Output, OwnedSession, RunTransaction, SessionOwner};
 use corriere_core::provider::{CauseKind, ConsumerProblem};
 use corriere_core::{Delivery, Error, MessageId, Session};
 use corriere_templates::telemetry::SendObservation;
@@ -239,7 +239,13 @@ impl Window {
 
     /// Returns what the provider reports about the health of the worker's consumer.
     pub(super) fn problem(&self) -> Option<ConsumerProblem> {
-        self.machine.try_lock_for(STATUS_TIMEOUT).and_then(|_machine| self.session.problem())
+        let mut machine = self.machine.try_lock_for(STATUS_TIMEOUT)?;
+        // A worker that waits for something else, such as the commit of an inbox, has not noticed this yet.
+        let watch = machine.newest().map(|job| LossWatch::new(&job.delivery, job.last_delivery()));
+        if watch.is_some_and(|watch| watch.is_disconnected()) {
+            return Some(ConsumerProblem::Down("the connection to the broker was lost".into()));
+        }
+        self.session.problem()
     }
 
     /// Requeues the earlier messages of a worker that has ended. The current one is left for [`Self::take_abandoned`].
