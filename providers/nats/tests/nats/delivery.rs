@@ -280,7 +280,7 @@ async fn handler_is_told_that_its_message_has_moved_on_while_its_process_stood_s
     send(&session, "q", &Message::from_text("1")).await.unwrap();
     let (frozen, has_frozen) = tokio::sync::oneshot::channel();
     let (thaw, thawed) = std::sync::mpsc::channel();
-    let process = async move {
+    let process = move || async move {
         let handler = async |shutdown: corriere::listener::Shutdown| {
             CALLS.fetch_add(1, Ordering::Relaxed);
             shutdown.requested().await;
@@ -295,7 +295,7 @@ async fn handler_is_told_that_its_message_has_moved_on_while_its_process_stood_s
         app.stop().await;
     };
     let process = spawn_blocking(|| {
-        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(process);
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(process());
     });
     has_frozen.await.unwrap();
     let consumer = consume(&session, "q").await.unwrap();
