@@ -60,6 +60,8 @@ pub(super) struct Relay {
 #[derive(Default)]
 struct PublisherState {
     broker: Option<(Connection, Session)>,
+    /// Whether the relay must connect even without rows, because the function `send` may be refusing them until then.
+    must_learn_capabilities: bool,
     /// The suspended destinations, with the time at which each was suspended.
     suspended: Vec<(String, Instant)>,
 }
@@ -88,6 +90,7 @@ impl Relay {
         let (mut state, mut is_failing) = (PublisherState::default(), false);
         self.stop.run_until_cancelled(self.route.opened.cancelled()).await;
         if !self.route.is_direct() && self.broker.as_ref().is_some_and(|broker| !broker.is_embedded()) {
+            state.must_learn_capabilities = self.send_target.is_some();
             // A provider may learn its broker's size limit by connecting, and sends are checked against that limit.
             _ = self.stop.run_until_cancelled(timeout(RESPONSE_TIMEOUT, self.session(&mut state))).await;
         }
@@ -152,7 +155,7 @@ impl Relay {
         &self,
         state: &mut PublisherState,
     ) -> Result<Option<Session>, Box<dyn StdError + Send + Sync>> {
-        if !self.failover.repeating(|| self.tables.has_due_rows()).await? {
+        if !state.must_learn_capabilities && !self.failover.repeating(|| self.tables.has_due_rows()).await? {
             return Ok(None);
         }
         Ok(Some(self.session(state).await?))
@@ -169,6 +172,7 @@ impl Relay {
         let session = connection.create_session(AcknowledgeMode::Auto).await?;
         if let Some(target) = &self.send_target {
             target.update(&self.tables, connection.capabilities()).await?;
+            state.must_learn_capabilities = false;
         }
         state.broker = Some((connection, session.clone()));
         Ok(session)

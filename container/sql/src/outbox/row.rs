@@ -36,11 +36,16 @@ impl NewRow {
     /// Encodes a message that has been through [`prepare`]. Messages without a group are published in order if they have
     /// the same destination and `sender`.
     pub(super) fn of(message: &Message, sender: Option<&str>) -> Self {
+        Self::unmarked(&with_answer_mark(message), sender)
+    }
+
+    /// Like [`Self::of`], for a message that no relay will read.
+    pub(super) fn unmarked(message: &Message, sender: Option<&str>) -> Self {
         Self {
             key: row_key(message),
             destination: keys::bounded(keys::destination(message)),
             group: keys::group_key(message, sender),
-            stored: Stored::of(&with_answer_mark(message)),
+            stored: Stored::of(message),
         }
     }
 

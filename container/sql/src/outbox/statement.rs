@@ -145,7 +145,9 @@ impl SendStatement {
 
     pub(super) fn push(&mut self, mut message: Message) -> Result<(), TemplateError> {
         self.recipient.admit(&mut message)?;
-        let NewRow { key, destination, group, stored } = NewRow::of(&message, None);
+        let is_held = !self.recipient.has_queues_for(&message);
+        let NewRow { key, destination, group, stored } =
+            if is_held { NewRow::of(&message, None) } else { NewRow::unmarked(&message, None) };
         if self.text.len() + self.bytes.len() + stored.size() > MAX_STATEMENT_BYTES {
             return Err(outbox_error(format!(
                 "the statement would exceed {MAX_STATEMENT_BYTES} bytes; use several"
@@ -158,10 +160,10 @@ impl SendStatement {
             headers_size: stored.headers.len(),
             body_size: stored.body.len(),
             outbox_group: group,
-            is_held: !self.recipient.has_queues_for(&message),
+            is_held,
             ..Entry::default()
         };
-        if !entry.is_held {
+        if !is_held {
             Queues::describe(&message, &mut entry).map_err(corriere_core::Error::from)?;
         }
         let entry = serde_json::to_string(&entry).map_err(outbox_error)?;

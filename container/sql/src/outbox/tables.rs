@@ -308,7 +308,7 @@ pub(super) fn max_lease_millis(lease: Duration) -> i64 {
 }
 
 /// Converts a duration to milliseconds, limited so that adding it to a timestamp cannot overflow.
-pub(super) fn millis(duration: Duration) -> i64 {
+pub(crate) fn millis(duration: Duration) -> i64 {
     duration.as_millis().min(1 << 60) as i64
 }
 

@@ -7,9 +7,9 @@ use corriere_core::Timestamp;
 use sqlx::Row;
 use sqlx::any::AnyRow;
 
-use super::tables::millis;
 use super::{EventKind, Instance, SagaStore, Status};
 use crate::outbox::keys::text;
+use crate::outbox::tables::millis;
 
 const MAX_LISTED_INSTANCES: usize = 500;
 /// Counting by state reads each row, which takes seconds for a million. An index on the state would slow every step

@@ -10,6 +10,7 @@ use super::record::{Record, Status};
 use crate::outbox::begin::{BeginStatement, begin};
 use crate::outbox::keys::{blob, text};
 use crate::outbox::row::stored;
+use crate::outbox::tables::millis;
 use crate::outbox::{Driver, Route};
 
 pub(crate) const SCHEMA: Schema<'_> = Schema {
@@ -243,9 +244,4 @@ pub(super) async fn reschedule(
     let update = "UPDATE corriere_saga_held SET due_at = ? WHERE saga = ? AND instance_key = ? AND name = ?";
     let update = sqlx::query(namespace.sql(update)).bind(column(due_at));
     update.bind(saga).bind(key).bind(name).execute(connection).await.map(drop)
-}
-
-/// Converts a duration to milliseconds, limited so that subtracting it from a timestamp cannot overflow.
-pub(super) fn millis(duration: Duration) -> i64 {
-    duration.as_millis().min(1 << 60) as i64
 }
