@@ -41,8 +41,8 @@ impl Owner {
                 }
             }
         }
-        let is_named_after_source =
-            !destination.is_topic() && queues.iter().all(|queue| queue.name().contains(destination.name()));
+        let is_named_after_source = !destination.is_topic()
+            && queues.iter().all(|queue| is_named_after(queue.name(), destination.name()));
         Ok(Self {
             id: container.listener().id,
             factory: factory.clone().without_client_id(),
@@ -100,5 +100,28 @@ impl Owner {
 
     fn origin_of(&self, letter: &Message) -> Destination {
         letter.original_destination().unwrap_or_else(|| self.destination.clone())
+    }
+}
+
+/// Returns whether `queue` is `source` with one word before or after it, such as `DLQ.orders` or `orders-failed`.
+fn is_named_after(queue: &str, source: &str) -> bool {
+    const SEPARATORS: [char; 3] = ['.', '-', '_'];
+    let before = queue.strip_suffix(source).and_then(|rest| rest.strip_suffix(SEPARATORS));
+    let after = queue.strip_prefix(source).and_then(|rest| rest.strip_prefix(SEPARATORS));
+    before.or(after).is_some_and(|word| !word.contains(SEPARATORS))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queue_is_named_after_its_source_only_with_one_further_word() {
+        for queue in ["DLQ.order", "order-failed"] {
+            assert!(is_named_after(queue, "order"), "{queue}");
+        }
+        for queue in ["orders.dlq", "DLQ.reorder", "order.created.dlq"] {
+            assert!(!is_named_after(queue, "order"), "{queue}");
+        }
     }
 }

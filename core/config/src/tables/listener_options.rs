@@ -59,7 +59,7 @@ pub struct ListenerOptions {
     #[key(equivalent = "`RejectAndDontRequeueRecoverer`")]
     pub use_dead_letter_exchange: Option<Setting<bool>>,
     /// Whether nobody else's letters are in the dead-letter queue, so that it may be read although RabbitMQ limits its
-    /// deliveries. If unset, this is assumed if its name contains that of the listener's queue.
+    /// deliveries. If unset, this is assumed if its name adds one word to that of the listener's queue.
     pub owns_dead_letter_queue: Option<bool>,
     /// The Kafka consumer group or the NATS consumer of a queue or a named subscription. It can contain `{destination}`
     /// and `{listener}`. Other brokers refuse it.
