@@ -111,6 +111,7 @@ const APICURIO_VERSION: &str = "2.3.1.Final";
 const COPY_ARTIFACT_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy";
 
 const ARTEMIS_TEST: &str = "artemis_conforms";
+const SHORT_SERVICE_TESTS: &str = "service_suite::short::";
 /// The seeds and the further deployments of the service suite, which only `soak` has time for.
 pub(crate) const LONG_SERVICE_TESTS: &str = "service_suite::long::";
 
@@ -128,7 +129,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     // The chaos tests and the mixed soak are short here. `cargo xtask soak` runs them for longer.
     for tier in Tier::ALL {
         let mut ignored = tier.cargo_test(workspace).args(["--", "--ignored"]);
-        for name in SLOW_TESTS.iter().chain([&ARTEMIS_TEST, &LONG_SERVICE_TESTS]) {
+        for name in SLOW_TESTS.iter().chain([&ARTEMIS_TEST, &LONG_SERVICE_TESTS, &SHORT_SERVICE_TESTS]) {
             ignored = ignored.args(["--skip", name]);
         }
         if shell.var_os(ORDERS_VARIABLE).is_none() {
@@ -139,7 +140,9 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         }
         run_tests(ignored.env(CHAOS_SECONDS_VAR, "10").env_remove(RABBITMQ4_VARIABLE))?;
     }
-    Ok(())
+    // Each of these starts many processes, which must not starve other tests or lose their leases to them.
+    let service_suite = Tier::Extended.cargo_test(workspace).env_remove(RABBITMQ4_VARIABLE);
+    run_tests(service_suite.args(["--", "--ignored", "--test-threads=2", SHORT_SERVICE_TESTS]))
 }
 
 /// Installs the servers and clients that the ignored tests start, if they are missing.

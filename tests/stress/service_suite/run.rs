@@ -13,7 +13,7 @@ use super::history::{self, Event, Health, History, Outcome, Reader, Record};
 use super::network::{Network, ports_in};
 use super::process::Process;
 use super::scenario::{Scenario, Step, Work};
-use super::service::{self, OUTAGE_FILE, RELEASE_FILE};
+use super::service::{self, HEALTH_FILE, OUTAGE_FILE, RELEASE_FILE};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -115,7 +115,7 @@ impl Run {
             Step::Start => {
                 self.start_instance();
                 let has_started =
-                    |run: &mut Self| run.ids().iter().all(|id| run.history.health.contains_key(id));
+                    |run: &mut Self| run.ids().last().is_some_and(|id| run.history.health.contains_key(id));
                 self.wait_for("the instance to start", has_started).await?;
             }
             Step::Stop => self.stop_victim().await?,
@@ -252,13 +252,19 @@ impl Run {
             false
         };
         if !self.poll(has_reached_all).await {
-            return Err(self.give_up("each instance to handle a new job", idle(self)));
+            let idle = idle(self);
+            // The checker needs their present health.
+            self.poll_health(&idle, |_, _| true).await;
+            return Err(self.give_up("each instance to handle a new job", idle));
         }
         self.wait_until_ready().await
     }
 
     async fn wait_until_ready(&mut self) -> Result<(), Stalled> {
-        self.wait_for("readiness", |run| run.ids().iter().all(|id| run.history.health_of(*id).is_ready)).await
+        if self.poll_health(&self.ids(), |history, id| history.health_of(id).is_ready).await {
+            return Ok(());
+        }
+        Err(self.give_up("readiness", Vec::new()))
     }
 
     /// Waits until instances that cannot reach the broker say so.
@@ -268,10 +274,21 @@ impl Run {
             // A listener whose workers are all busy is not trying to receive.
             !is_ready && (!is_listener_up || history.is_busy(id))
         };
-        if self.poll(|run| ids.iter().all(|id| says_so(&run.history, *id))).await {
+        if self.poll_health(ids, says_so).await {
             return Ok(());
         }
         Err(self.give_up("health to show the silence", ids.to_vec()))
+    }
+
+    /// Returns whether new health reports of these instances met `condition` in time.
+    async fn poll_health(&mut self, ids: &[u32], condition: impl Fn(&History, u32) -> bool) -> bool {
+        self.reader.read_into(&mut self.history);
+        self.history.health.clear();
+        fs::write(self.directory.join(HEALTH_FILE), "").unwrap();
+        let holds = |history: &History, id: u32| history.health.contains_key(&id) && condition(history, id);
+        let is_met = self.poll(|run| ids.iter().all(|id| holds(&run.history, *id))).await;
+        fs::remove_file(self.directory.join(HEALTH_FILE)).unwrap();
+        is_met
     }
 
     async fn wait_for(

@@ -62,11 +62,11 @@ impl Scenario {
     /// because a busy machine can silence an instance too.
     pub(super) fn lease_millis(&self) -> u64 {
         let needs_takeover = |step: &Step| match step {
-            Step::Kill | Step::Freeze | Step::Silence | Step::ServerFault(_) => true,
+            Step::Kill | Step::Freeze | Step::Silence => true,
             Step::Send(work) => matches!(work.act, Act::Crash(_)),
             _ => false,
         };
-        if self.steps.iter().any(needs_takeover) { 6_000 } else { 30_000 }
+        if self.steps.iter().any(needs_takeover) { 8_000 } else { 30_000 }
     }
 }
 

@@ -23,6 +23,8 @@ use super::scenario::{Act, Handler, Job, POSTPONEMENT_MILLIS, Policy, Scenario};
 pub(super) const OUTAGE_FILE: &str = "outage";
 /// When this file exists, the calls of [`Act::Hold`] end.
 pub(super) const RELEASE_FILE: &str = "release";
+/// While this file exists, the instances report their health. Each check opens a connection, which is expensive.
+pub(super) const HEALTH_FILE: &str = "report-health";
 pub(super) const EFFECTS_TABLE: &str = "CREATE TABLE effects (id serial, job bigint)";
 
 /// Starts an instance. `connections` configures its connection factory and its data source.
@@ -168,17 +170,17 @@ fn record(record: &Record) {
 }
 
 async fn report_health(checks: observability::Health, component: String) {
-    let mut reported = None;
     loop {
         let report = checks.readiness().await;
         let is_listener_up =
             report.components.get(&component).is_some_and(|it| it.status == HealthStatus::Up);
         let health = Health { is_ready: !report.is_down(), is_listener_up };
-        if reported.replace(health) != Some(health) {
-            tracing::info!("{report:?}");
-            record(&Record::Health { instance: process::id(), health });
+        tracing::info!("{report:?}");
+        record(&Record::Health { instance: process::id(), health });
+        sleep(Duration::from_secs(1)).await;
+        while !Path::new(HEALTH_FILE).exists() {
+            sleep(Duration::from_millis(200)).await;
         }
-        sleep(Duration::from_secs(2)).await;
     }
 }
 
