@@ -20,7 +20,7 @@ use super::settler::Settler;
 use super::shared::Shared;
 use super::window::{Call, Gathered, Job, SentReply, Window, deliveries_of};
 use super::{reply, span};
-use crate::listener::{HANDLED_MESSAGE, Invocation, ListenerError, ListenerThread, Outcome, Shutdown};
+use crate::listener::{Invocation, ListenerError, ListenerThread, Outcome, Shutdown};
 use crate::middleware::Next;
 use crate::settlement::{Arrival, Ending};
 
@@ -109,10 +109,8 @@ pub(super) async fn handle(
     }
     let inputs = shared.settings.send_chain.inputs(invocation.deliveries());
     let outcome = {
-        let handled = invocation.delivery().clone();
         // Pinning the future keeps each wrapper from storing and copying it.
         let called = pin!(Next::new(&chain.layers, &shared.listener).run(&mut invocation));
-        let called = pin!(HANDLED_MESSAGE.scope(handled, called));
         let called = pin!(async {
             if inputs.is_empty() && span.is_none() {
                 called.await

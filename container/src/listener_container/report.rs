@@ -27,19 +27,20 @@ pub(super) fn report(shared: &Shared, mut job: Job, report: &Report) {
             span::record(&job.span, *outcome, None, false);
             let handled = shared.counters.handled.load(Ordering::Relaxed);
             shared.recorder.on_handled(job.deliveries(), job.started_at, handled);
-            measure(shared, &job, *outcome);
             if shared.settings.observer.is_some() {
                 return notify_each(shared, &job, *outcome, None);
             }
             // Nothing would read the reports, which cost a copy of each message's ids.
+            #[cfg(feature = "metrics")]
+            for _ in job.deliveries() {
+                shared.metrics.record(*outcome, SecondsSince(job.started_at));
+            }
             shared.counters.handled.fetch_add(job.deliveries().len() as u64, Ordering::Relaxed);
         }
         Report::Requeued(failure) => report_requeued(shared, &job, failure.as_deref()),
         Report::Failed(failure) => {
             span::record(&job.span, failure.outcome, Some(&failure.text), failure.panicked);
-            let fate =
-                shared.recorder.on_failed(&job.delivery, job.started_at, failure.outcome, &failure.text);
-            measure(shared, &job, fate);
+            shared.recorder.on_failed(&job.delivery, job.started_at, failure.outcome, &failure.text);
             if failure.outcome == DeliveryOutcome::Discarded
                 && let Some(destination) = &job.delivery.headers().destination
             {
@@ -49,17 +50,6 @@ pub(super) fn report(shared: &Shared, mut job: Job, report: &Report) {
         }
     }
 }
-
-#[cfg(feature = "metrics")]
-#[inline]
-fn measure(shared: &Shared, job: &Job, outcome: DeliveryOutcome) {
-    for _ in job.deliveries() {
-        shared.metrics.record(outcome, SecondsSince(job.started_at));
-    }
-}
-
-#[cfg(not(feature = "metrics"))]
-fn measure(_: &Shared, _: &Job, _: DeliveryOutcome) {}
 
 /// Ends the span of the reply, and releases what the invocation holds.
 fn end_call(call: Call, report: &Report) {
@@ -190,6 +180,8 @@ pub(super) fn blocks_worker(shared: &Shared, delivery: &Delivery, cause: CauseKi
 
 /// Records a delivery's outcome in the container's counters and reports it to the observer.
 pub(super) fn notify(shared: &Shared, report: &DeliveryReport) {
+    #[cfg(feature = "metrics")]
+    shared.metrics.record(report.outcome, report.elapsed);
     let counts = &shared.counters;
     Counters::increment(if report.failure.is_none() { &counts.handled } else { &counts.failed });
     if report.panicked {
