@@ -51,7 +51,7 @@ impl Queues {
         for _ in 0..MIGRATION_RETRIES {
             match self.0.migrate().await {
                 Err(error @ ProviderError::Unreachable { .. }) => {
-                    tracing::warn!(%error, "cannot prepare the queues; retrying")
+                    tracing::warn!(%error, "cannot prepare the queues; retrying");
                 }
                 result => return result,
             }
