@@ -91,6 +91,10 @@ impl RunningCall<'_> {
         // On a connection that still works, the consumer would keep prefetched messages from the new worker.
         settler.window.flush().await;
         settler.window.session.close_consumer(first);
+        // A handler that cannot be cancelled must not add a worker with each lost connection either.
+        while !shared.pool().may_replace() {
+            tokio::time::sleep(GRACE_PERIOD).await;
+        }
         shared.replace(settler.worker);
         pending().await
     }
