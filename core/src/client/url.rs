@@ -354,7 +354,7 @@ impl FactoryUrl {
         check_secrets(url)?;
         let Translation { url, ignored } = Translation::of(url)?;
         let url = url.as_str();
-        let (address, query) = split_options(url);
+        let (address, _) = split_options(url);
         let no_scheme = || UrlError::NoScheme { url: address.to_owned() };
         let (scheme, target) = address.split_once(':').ok_or_else(no_scheme)?;
         if scheme.is_empty() || !scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'+') {
