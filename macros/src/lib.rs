@@ -208,12 +208,12 @@ pub fn main(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// Turns an async function that takes a `TestApp` into a test with its own broker and manual clock.
 /// Requires the `testing` feature.
 ///
-/// `#[corriere::test(faults)]` records the sends, acknowledgements and commits of the application's listeners. It then
-/// runs the test again for each of them, with a lost connection just before it and just after it. The first failure is
-/// reported with the calls that led to it. Such a test must create all of its state itself, because it runs many times.
+/// `#[corriere::test(faults)]` runs the test again for each fault that its application can have: a lost connection or a crash
+/// at each send, acknowledgement and commit, a crash inside a handler, a delayed retry, and a repeated request. The first
+/// failure is reported with the calls that led to it. Such a test must create all of its state itself.
 ///
-/// There are at most 100 runs with a fault. The environment variable `CORRIERE_FAULT` lifts that limit if it is `all`, and
-/// selects one run if it names a case, such as `on_email:before-ack-1`.
+/// There are at most 100 runs with each kind of fault. The environment variable `CORRIERE_FAULT` lifts that limit if it is
+/// `all`, and selects one run if it names a case, such as `on_email:crash-after-ack-1`.
 ///
 #[cfg_attr(not(doctest), doc = include_str!("examples/test.md"))]
 #[proc_macro_attribute]
