@@ -69,7 +69,7 @@ impl Job {
             Outcome::Failed(error) if invocation.is_interrupted_by(error) => run.succeed(NEVER).await,
             // A postponed occurrence returns without a flag, and must not be taken for a dead letter.
             Outcome::Failed(error) if matches!(error.disposition(), Disposition::Postpone { .. }) => {
-                run.succeed(NEVER).await
+                run.succeed(NEVER).await;
             }
             Outcome::Failed(_) => run.fail(occurrence),
         }

@@ -96,7 +96,7 @@ impl RunningCall<'_> {
             tokio::time::sleep(GRACE_PERIOD).await;
         }
         shared.replace(settler.worker);
-        pending().await
+        pending::<()>().await;
     }
 
     fn must_cancel(&self, deliveries: &[Delivery]) -> bool {

@@ -131,6 +131,10 @@ impl Provider for RuledProvider {
         None
     }
 
+    fn alarm(&self) -> Option<String> {
+        self.route.alarm()
+    }
+
     fn backlog(&self, destination: &Destination, subscription: Option<&str>) -> Option<u64> {
         Provider::backlog(&self.broker, destination, subscription)
     }

@@ -158,7 +158,7 @@ impl Schema<'_> {
         match namespace.dialect() {
             Dialect::Postgres => _ = connection.execute(self.postgres_upgrade(namespace)).await?,
             Dialect::MySql => {
-                self.apply_each(connection, namespace, "DO GET_LOCK('corriere_schema', 3600)").await?
+                self.apply_each(connection, namespace, "DO GET_LOCK('corriere_schema', 3600)").await?;
             }
             Dialect::Sqlite => self.apply_each(connection, namespace, "BEGIN IMMEDIATE").await?,
         }

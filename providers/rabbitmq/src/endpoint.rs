@@ -121,7 +121,7 @@ impl Endpoint {
         if !self.ignored_options.is_empty() {
             let options = self.ignored_options.join(", ");
             WARNING.call_once(|| {
-                tracing::warn!(url = self.url, options, "ignoring URL options that tune other clients")
+                tracing::warn!(url = self.url, options, "ignoring URL options that tune other clients");
             });
         }
         let options = ConnectOptions { password: options.current_password().await?, ..options.clone() };

@@ -171,7 +171,7 @@ impl Task {
             let is_rejected = matches!(confirm, Some(Ok(Confirmation::Nack(None))));
             match delays.next() {
                 Some(delay) if is_rejected && Instant::now() + 2 * delay <= deadline => {
-                    tokio::time::sleep(delay).await
+                    tokio::time::sleep(delay).await;
                 }
                 _ => return confirm,
             }
