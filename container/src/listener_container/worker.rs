@@ -231,8 +231,11 @@ impl ReceiveLoop<'_> {
         self.window.flush().await;
         // Release prefetched queue messages to other consumers, unless the listener is only throttled or that
         // would reorder them. A topic subscription must stay open.
-        let keeps_messages =
-            pause.is_some_and(|pause| pause.fault.is_none() || self.worker.would_reorder(self.window));
+        let keeps_messages = match pause {
+            Some(pause) => pause.fault.is_none() || self.worker.would_reorder(self.window),
+            // An operator's pause has no end, so only the order of a group is worth withholding messages for.
+            None => self.worker.would_reorder(self.window) && self.worker.has_groups(self.window),
+        };
         let is_closed = self.consumer.as_ref().is_some_and(|open| open.consumer.is_closed());
         if (!keeps_messages || is_closed) && settings.can_release_prefetch() {
             close_consumer(&mut self.consumer, self.window).await;
@@ -506,13 +509,16 @@ impl Worker {
 
     /// Returns whether closing the consumer could break an order that the listener has been promised.
     fn would_reorder(&self, window: &Window) -> bool {
-        let Shared { settings, has_groups, .. } = &*self.shared;
+        let settings = &self.shared.settings;
         if !report::redelivers_in_consumer(&self.shared, window.session.session()) {
             return false;
         }
-        has_groups.load(Ordering::Relaxed)
+        self.has_groups(window)
             || (settings.is_sequential() && settings.redelivery_policy().orders_ungrouped())
-            || window.session.has_prefetched_group()
+    }
+
+    fn has_groups(&self, window: &Window) -> bool {
+        self.shared.has_groups.load(Ordering::Relaxed) || window.session.has_prefetched_group()
     }
 
     /// Waits until this busy worker should return its prefetched messages to the broker, for example because
