@@ -225,7 +225,7 @@ impl History {
 
     /// Returns a number that grows as long as the run is only slow.
     pub(super) fn progress(&self) -> usize {
-        self.jobs.len() + self.succeeded.len() + self.outputs.len() + self.incidents.len()
+        self.jobs.len() + self.calls.len() + self.outputs.len() + self.incidents.len()
     }
 
     pub(super) fn was_killed(&self, instance: u32) -> bool {
