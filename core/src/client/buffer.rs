@@ -181,8 +181,7 @@ impl DeliverySink for Sink {
                 }
             }
             Event::HealthChanged { subscription, problem } => {
-                let buffers = self.buffers.read();
-                if let Some(buffer) = buffers.get(&subscription) {
+                if let Some(buffer) = self.open_or_closed_buffer(subscription) {
                     buffer.state.lock().problem = problem;
                     buffer.wake_all();
                 }
@@ -338,9 +337,8 @@ impl Buffer {
     }
 
     pub(super) fn problem(&self) -> Option<ConsumerProblem> {
-        let state = self.state.lock();
-        // A failed consumer keeps its problem, because a worker may be too busy to learn of the failure.
-        if matches!(state.close_reason, Some(CloseReason::Closed)) { None } else { state.problem.clone() }
+        // A closed or failed consumer keeps its problem, because its worker may still be busy with one of its messages.
+        self.state.lock().problem.clone()
     }
 
     pub(super) fn is_suspended(&self) -> bool {
