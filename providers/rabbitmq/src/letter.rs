@@ -1,12 +1,14 @@
 //! Writes dead letters with all AMQP properties of their originals, and reads those that RabbitMQ has moved itself.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, NativeRecord, Properties, Value, dead_letter};
 use lapin::BasicProperties;
 use lapin::protocol::basic::{gen_properties, parse_properties};
-use lapin::types::ShortString;
+use lapin::types::generation::gen_value;
+use lapin::types::{AMQPValue, ShortString};
 
 use crate::message::{
     self, ACQUIRED_COUNT, CONTENT_ENCODING, DELIVERY_COUNT, EXPIRATION, HIDDEN_HEADERS, Outgoing, PERSISTENT,
@@ -15,6 +17,8 @@ use crate::message::{
 
 /// The header of a letter's native record that holds its encoded AMQP properties.
 const RAW_PROPERTIES: &str = "amqp_properties";
+/// What RabbitMQ's default frame of 128 KiB leaves beside the other properties.
+const MAX_HEADER_BYTES: usize = 125 * 1024;
 
 /// Encodes a dead letter. Starts from the `original` AMQP properties, so that it retains what JMS cannot represent.
 pub(crate) fn encode(
@@ -32,6 +36,7 @@ pub(crate) fn encode(
     for (name, value) in message::header_properties(letter) {
         table.entry(ShortString::truncated(name)).or_insert_with(|| message::encode_value(value));
     }
+    fit_into_frame(&mut table, destination);
     // An operator can have edited these.
     let [content_type, content_encoding] = [Properties::CONTENT_TYPE, CONTENT_ENCODING]
         .map(|name| message::property(letter, name).map(ShortString::truncated));
@@ -57,6 +62,25 @@ pub(crate) fn encode(
         is_dead_letter: true,
         direct_reply: None,
     })
+}
+
+/// Omits the largest headers if the failure's description has made them too many for a frame. Such a letter would end the
+/// connection at every attempt, until its original and all that were prefetched with it reach their delivery limit.
+fn fit_into_frame(headers: &mut BTreeMap<ShortString, AMQPValue>, queue: &Destination) {
+    let mut sizes = Vec::new();
+    for (name, value) in &*headers {
+        let value_bytes = gen_value(value)(Vec::<u8>::new().into()).map_or(0, |encoded| encoded.write.len());
+        sizes.push((1 + name.as_str().len() + value_bytes, name.clone()));
+    }
+    sizes.sort_unstable();
+    let mut total: usize = sizes.iter().map(|(bytes, _)| bytes).sum();
+    while total > MAX_HEADER_BYTES
+        && let Some((bytes, name)) = sizes.pop()
+    {
+        tracing::warn!(%queue, header = name.as_str(), bytes, "omitting a header that does not fit into a dead letter");
+        headers.remove(&name);
+        total -= bytes;
+    }
 }
 
 fn copy<T: Clone>(
@@ -105,4 +129,25 @@ pub(crate) fn attach_properties(letter: &mut Message, properties: &BasicProperti
 pub(crate) fn attached_properties(letter: &Message) -> Option<BasicProperties> {
     let encoded = letter.native_record()?.header(RAW_PROPERTIES)?;
     Some(parse_properties(encoded).ok()?.1)
+}
+
+#[cfg(test)]
+mod tests {
+    use lapin::types::FieldTable;
+
+    use super::*;
+
+    #[test]
+    fn letter_omits_only_the_header_that_would_overflow_its_frame() {
+        let (queue, mut table) = (Destination::queue("DLQ.orders").unwrap(), FieldTable::default());
+        table.insert("trace".into(), AMQPValue::LongString("a".repeat(130_500).into()));
+        table.insert("tenant".into(), AMQPValue::LongString("acme".into()));
+        let original = BasicProperties::default().with_headers(table);
+        let mut letter = message::decode(queue.clone(), &original, Vec::new());
+        letter.properties_mut_unchecked().set_unchecked(dead_letter::CAUSE, "b".repeat(1_000).into());
+
+        let properties = encode(&queue, &letter, &original).unwrap().properties;
+        let is_kept = |name| message::header(&properties, name).is_some();
+        assert_eq!(["trace", "tenant", dead_letter::CAUSE].map(is_kept), [false, true, true]);
+    }
 }
