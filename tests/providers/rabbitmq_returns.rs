@@ -127,6 +127,26 @@ async fn prefetch_grows_in_order_and_pauses_return_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn messages_pass_postponed_ones_in_a_classic_queue_with_a_single_active_consumer() {
+    let peer = Peer::rabbitmq();
+    let (queue, mut arguments) = (peer.queue("single"), FieldTable::default());
+    arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+    let channel = raw_channel(&peer).await;
+    channel.queue_declare(queue.name().into(), QueueDeclareOptions::durable(), arguments).await.unwrap();
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    for number in 0..10 {
+        send_text(&session, &queue, &number.to_string()).await;
+    }
+    let listener = ListenerDef::new("jobs", async |number: u32| {
+        if number < 3 { Err(ListenerError::postpone(Duration::from_secs(1), "not ready")) } else { Ok(()) }
+    });
+    let app = start(&peer, &queue, listener.set("concurrency", "4-4")).await;
+    wait_until("the others have passed", || app.containers()[0].status().handled == 7).await;
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn slow_listener_holds_about_one_message_for_each_worker() {
     let peer = Peer::rabbitmq();
     for (concurrency, workers) in [("1", 1), ("4-4", 4), ("1-4", 4)] {

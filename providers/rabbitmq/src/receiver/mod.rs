@@ -267,6 +267,10 @@ impl RabbitReceiver {
         if self.reader.may_wait_behind_retired() && window.has_demand() && !window.has_runnable_messages() {
             self.reader.cancel_retired().await?;
         }
+        let has_only_retries = !window.is_empty() && !window.has_runnable_messages();
+        if has_only_retries && window.has_demand() && self.reader.has_unproven_consumers() {
+            return self.end_window_if_starved(window).await;
+        }
         if prefetch > self.reader.prefetch()
             && window.has_demand()
             && self.next_growth_check <= Instant::now()
@@ -274,6 +278,20 @@ impl RabbitReceiver {
             // Only a full window grows, but one whose messages are acknowledged as they arrive never looks full.
             self.await_transit(window, GROWTH_CHECK_INTERVAL).await?;
             self.next_growth_check = Instant::now() + GROWTH_CHECK_INTERVAL;
+        }
+        Ok(())
+    }
+
+    /// Ends a window that has room, but gets none of the waiting messages. A classic queue with a single active consumer
+    /// serves only the window's first one, and unlike a quorum queue does not say so.
+    async fn end_window_if_starved(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
+        let deadline = Instant::now() + TRANSIT_TIMEOUT;
+        if let Some(delivery) = self.reader.next_in_transit(deadline).await? {
+            self.accept(delivery, window);
+        } else if deadline <= Instant::now() {
+            for delivery in self.reader.cancel_window().await? {
+                self.accept(delivery, window);
+            }
         }
         Ok(())
     }

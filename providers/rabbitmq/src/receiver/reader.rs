@@ -61,6 +61,8 @@ pub(super) struct QueueReader {
     /// The consumers on the pull channel that have received their message, by its delivery tag.
     served: HashMap<u64, Consumer>,
     is_single_active: bool,
+    /// Whether a window's later consumer has had a message, which rules out a single active one.
+    serves_all_consumers: bool,
 }
 
 /// The consumers of the window channel.
@@ -86,6 +88,7 @@ impl QueueReader {
             waiting: None,
             served: HashMap::new(),
             is_single_active: false,
+            serves_all_consumers: false,
         }
     }
 
@@ -112,11 +115,15 @@ impl QueueReader {
     /// Waits for the next delivery to a consumer. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<(Tag, Delivery)> {
         let (is_pulled, delivery) = poll_fn(|context| {
-            let waiting = self.waiting.iter_mut().map(|consumer| (true, consumer));
-            for (is_pulled, consumer) in waiting.chain(self.window.consumers.iter_mut().map(|it| (false, it)))
+            if let Some(consumer) = &mut self.waiting
+                && let Poll::Ready(delivery) = consumer.poll_next_unpin(context)
             {
+                return Poll::Ready((true, delivery));
+            }
+            for (index, consumer) in self.window.consumers.iter_mut().enumerate() {
                 if let Poll::Ready(delivery) = consumer.poll_next_unpin(context) {
-                    return Poll::Ready((is_pulled, delivery));
+                    self.serves_all_consumers |= index > 0;
+                    return Poll::Ready((false, delivery));
                 }
             }
             Poll::Pending
@@ -156,6 +163,11 @@ impl QueueReader {
     /// Returns `true` if a retired consumer may be the queue's single active one, because its successor has got nothing.
     pub(super) fn may_wait_behind_retired(&self) -> bool {
         !self.retired.is_empty() && self.window_channel.last_tag() == self.retired_until
+    }
+
+    /// Returns `true` if the window counts on consumers that the queue may never serve.
+    pub(super) fn has_unproven_consumers(&self) -> bool {
+        self.window.consumers.len() > 1 && !self.serves_all_consumers
     }
 
     pub(super) async fn cancel_retired(&mut self) -> Result<()> {
