@@ -159,8 +159,15 @@ fn commit_error(error: InboxError) -> ListenerError {
     let is_outage = match &error {
         // The next delivery of a duplicate is skipped.
         InboxError::LeaseLost | InboxError::Duplicate => true,
-        InboxError::Database(error) => is_read_only(error) || is_shutdown(error),
+        InboxError::Database(error) => {
+            is_read_only(error) || is_shutdown(error) || is_serialization_failure(error)
+        }
         _ => false,
     };
     if is_outage { ListenerError::new(WAIT_FOR_DATABASE, error).into_outage() } else { error.into() }
+}
+
+/// At the isolation level `SERIALIZABLE`, the inbox's own reads and writes make unrelated messages conflict.
+fn is_serialization_failure(error: &sqlx::Error) -> bool {
+    error.as_database_error().is_some_and(|error| error.code().as_deref() == Some("40001"))
 }
