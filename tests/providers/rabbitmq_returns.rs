@@ -147,6 +147,29 @@ async fn messages_pass_postponed_ones_in_a_classic_queue_with_a_single_active_co
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn auto_delete_queue_survives_resizing() {
+    let peer = Peer::rabbitmq();
+    let (channel, session) = (raw_channel(&peer).await, peer.session(AcknowledgeMode::Auto).await);
+    for concurrency in ["1", "1-4"] {
+        let queue = peer.queue(concurrency);
+        let options = QueueDeclareOptions { auto_delete: true, ..QueueDeclareOptions::durable() };
+        channel.queue_declare(queue.name().into(), options, FieldTable::default()).await.unwrap();
+        for number in 0..45 {
+            send_text(&session, &queue, &number.to_string()).await;
+        }
+        let listener = ListenerDef::new("jobs", async |number: u32| {
+            if (30..33).contains(&number) {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        });
+        let app = start(&peer, &queue, listener.set("concurrency", concurrency)).await;
+        wait_until("every message is handled", || app.containers()[0].status().handled == 45).await;
+        or_timeout(app.stop()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn slow_listener_holds_about_one_message_for_each_worker() {
     let peer = Peer::rabbitmq();
     for (concurrency, workers) in [("1", 1), ("4-4", 4), ("1-4", 4)] {

@@ -129,6 +129,9 @@ impl Receiver for RabbitReceiver {
             self.reader.stop_waiting().await.map_err(|error| self.connector.report(&error))?;
         }
         let tags = messages.into_iter().filter_map(|incoming| incoming.tag.tag).collect();
+        if self.keeps_consuming(window) {
+            return self.shrink(tags, window).await.map_err(|error| self.connector.report(&error));
+        }
         self.reader.release(tags).await.map_err(|error| self.connector.report(&error))
     }
 
@@ -258,6 +261,22 @@ impl RabbitReceiver {
         is_listener && window.has_consumers() && !self.subscription.is_exclusive && self.reader.prefetch() > 0
     }
 
+    /// Returns whether a window needs a successor before it ends, in case the queue is an auto-delete one. Only a quorum
+    /// queue, which never is, counts the returns that keep a listener from prefetching.
+    fn keeps_consuming(&self, window: &Window<Unacked>) -> bool {
+        self.is_resizable(window) && window.prefetch() > 0 && self.returns.intake == Intake::Prefetching
+    }
+
+    /// Gives a running listener a smaller window, and requeues `surplus`.
+    async fn shrink(&mut self, surplus: Vec<Tag>, window: &mut Window<Unacked>) -> lapin::Result<()> {
+        // A cancel would return the messages in transit.
+        self.await_transit(window, TRANSIT_TIMEOUT).await?;
+        for delivery in self.reader.replace_window(window_size(window)).await? {
+            self.accept(delivery, window);
+        }
+        self.reader.requeue(&surplus).await
+    }
+
     /// Takes nothing more for a listener that has paused, and prepares the growth of one that has become faster.
     async fn follow_listener(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
         let prefetch = prefetch(window);
@@ -269,7 +288,7 @@ impl RabbitReceiver {
         }
         let has_only_retries = !window.is_empty() && !window.has_runnable_messages();
         if has_only_retries && window.has_demand() && self.reader.has_unproven_consumers() {
-            return self.end_window_if_starved(window).await;
+            return self.replace_window_if_starved(window).await;
         }
         if prefetch > self.reader.prefetch()
             && window.has_demand()
@@ -282,14 +301,14 @@ impl RabbitReceiver {
         Ok(())
     }
 
-    /// Ends a window that has room, but gets none of the waiting messages. A classic queue with a single active consumer
+    /// Replaces a window that has room, but gets none of the waiting messages. A classic queue with a single active consumer
     /// serves only the window's first one, and unlike a quorum queue does not say so.
-    async fn end_window_if_starved(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
+    async fn replace_window_if_starved(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
         let deadline = Instant::now() + TRANSIT_TIMEOUT;
         if let Some(delivery) = self.reader.next_in_transit(deadline).await? {
             self.accept(delivery, window);
         } else if deadline <= Instant::now() {
-            for delivery in self.reader.cancel_window().await? {
+            for delivery in self.reader.replace_window(window_size(window)).await? {
                 self.accept(delivery, window);
             }
         }
@@ -319,7 +338,9 @@ impl RabbitReceiver {
     /// costs them a return, so it happens only once to a message.
     fn is_hoarding(&self, window: &Window<Unacked>) -> bool {
         // RabbitMQ 3 can requeue at the back, which would change the order of a queue's only worker.
-        let may_reorder = !self.subscription.is_ordered || self.queue_consumers.load(Ordering::Relaxed) > 1;
+        let has_rivals =
+            self.queue_consumers.load(Ordering::Relaxed) as usize > self.reader.consumers().max(1);
+        let may_reorder = !self.subscription.is_ordered || has_rivals;
         self.is_advancing
             && window.is_reserved()
             && !self.subscription.is_exclusive
@@ -339,13 +360,20 @@ impl RabbitReceiver {
         self.receive_buffered(window)?;
         self.warn_at = None;
         self.is_advancing = window.prefetch() > 0;
+        if self.reader.consumers() > 1 {
+            // The measurement may include consumers that end now, which would then pass for another process's.
+            self.queue_consumers.store(0, Ordering::Relaxed);
+        }
+        let keeps_consuming = self.keeps_consuming(window);
         let is_oversized = usize::from(self.reader.prefetch()) > OVERSIZE_FACTOR * window.prefetch();
         let may_refill = !is_oversized && self.returns.intake == Intake::Prefetching;
-        if !may_refill && self.reader.is_full() && self.is_resizable(window) {
+        // Settling a pulled message makes no room in the window.
+        let tags: Vec<_> = tags.into_iter().filter_map(|unacked| unacked.tag).collect();
+        let makes_room = tags.iter().any(|tag| !tag.is_pulled);
+        if makes_room && !may_refill && self.reader.is_full() && self.is_resizable(window) {
             self.reader.retire_window();
         }
-        let tags: Vec<_> = tags.into_iter().filter_map(|unacked| unacked.tag).collect();
-        self.reader.settle(&tags, verdict, prefetch(window)).await
+        self.reader.settle(&tags, verdict, prefetch(window), keeps_consuming).await
     }
 
     /// Reports an exclusive consumer that cannot receive until it settles a message. This is not an error, because
@@ -392,9 +420,7 @@ impl RabbitReceiver {
             self.reader.retire_window();
         }
         if self.reader.prefetch() == 0 && prefetch > 0 {
-            // Workers that are busy with earlier messages enlarge the window when they are free.
-            let size = if window.has_competing_consumers() { room(window).min(prefetch) } else { prefetch };
-            return self.reader.add_consumer(size).await.map(|()| Supply::More);
+            return self.reader.add_consumer(window_size(window)).await.map(|()| Supply::More);
         }
         let mut supply = Supply::More;
         match self.reader.get().await? {
@@ -515,6 +541,12 @@ fn decode(subscription: &Subscription, delivery: &mut Delivery) -> Message {
 /// Returns the prefetch count to request from RabbitMQ.
 fn prefetch(window: &Window<Unacked>) -> u16 {
     window.prefetch().try_into().unwrap_or(u16::MAX)
+}
+
+/// Returns the size of a new window. Workers that are busy with earlier messages enlarge it when they are free.
+fn window_size(window: &Window<Unacked>) -> u16 {
+    let prefetch = prefetch(window).max(1);
+    if window.has_competing_consumers() { room(window).min(prefetch) } else { prefetch }
 }
 
 /// Returns how many messages the workers can take now. It is at least 1, because a prefetch count of 0 has no limit.

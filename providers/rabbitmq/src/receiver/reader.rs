@@ -8,6 +8,8 @@
 //! - The *pull* channel fetches single messages with `basic.get`, for pull consumers and when the window is full
 //!   of uncommitted or delayed messages. If the queue is empty, a consumer with a prefetch count of 1 waits for
 //!   the next message. That consumer is cancelled just before its message is settled.
+//!
+//! RabbitMQ deletes an auto-delete queue with its last consumer, so a listener's next window starts before the old one ends.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -36,7 +38,7 @@ const MAX_SERVED_CONSUMERS: usize = 1_000;
 /// The identity of an unacknowledged delivery.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tag {
-    is_pulled: bool,
+    pub(super) is_pulled: bool,
     delivery_tag: u64,
 }
 
@@ -160,6 +162,34 @@ impl QueueReader {
         self.retired_until = self.window_channel.last_tag();
     }
 
+    /// Starts a window of `prefetch` messages, then cancels the old one, and returns the unread deliveries in order.
+    pub(super) async fn replace_window(&mut self, prefetch: u16) -> Result<Vec<(Tag, Delivery)>> {
+        let old = take(&mut self.window).consumers;
+        self.add_consumer(prefetch).await?;
+        self.cancel_retired().await?;
+        let mut unread = Vec::new();
+        for consumer in old {
+            let deliveries = self.window_channel.cancel(consumer).await?;
+            unread.extend(deliveries.into_iter().map(|delivery| tagged(false, delivery)));
+        }
+        self.window.start = self.window_channel.last_tag();
+        // The queue may have served both windows in turn.
+        while let Some(delivery) = self.next().now_or_never() {
+            unread.push(delivery?);
+        }
+        unread.sort_by_key(|(tag, _)| tag.delivery_tag);
+        self.window.unacked = unread.iter().filter(|(tag, _)| tag.delivery_tag > self.window.start).count();
+        Ok(unread)
+    }
+
+    /// Returns how many of the queue's consumers belong to this reader.
+    pub(super) fn consumers(&self) -> usize {
+        self.window.consumers.len()
+            + self.retired.len()
+            + self.served.len()
+            + usize::from(self.waiting.is_some())
+    }
+
     /// Returns `true` if a retired consumer may be the queue's single active one, because its successor has got nothing.
     pub(super) fn may_wait_behind_retired(&self) -> bool {
         !self.retired.is_empty() && self.window_channel.last_tag() == self.retired_until
@@ -235,29 +265,37 @@ impl QueueReader {
     }
 
     /// Settles `tags`. If that empties a full window whose size is not `prefetch`, ends the window instead of
-    /// letting RabbitMQ refill it.
-    pub(super) async fn settle(&mut self, tags: &[Tag], verdict: Verdict, prefetch: u16) -> Result<()> {
+    /// letting RabbitMQ refill it. If `keeps_consuming`, a window that ends gets a successor first.
+    pub(super) async fn settle(
+        &mut self,
+        tags: &[Tag],
+        verdict: Verdict,
+        prefetch: u16,
+        keeps_consuming: bool,
+    ) -> Result<()> {
         let (pulled, prefetched) = split(tags);
         self.cancel_served(&pulled).await?;
         self.pull_channel.settle(pulled, verdict).await?;
         if prefetched.is_empty() {
             return Ok(());
         }
-        if prefetched.iter().any(|tag| *tag <= self.retired_until) {
-            self.cancel_retired().await?;
-        }
         // A waiting consumer would compete with the window, and their deliveries could be out of order.
         self.stop_waiting().await?;
         // A window with room can have messages in transit, which a cancel would requeue ahead of the unread ones.
         let is_obsolete = prefetch != self.window.prefetch && self.is_full();
         if is_obsolete && prefetched.len() == self.window_channel.unacked() {
-            for consumer in take(&mut self.window).consumers {
-                cancel_and_requeue_unread(&mut self.window_channel, consumer).await?;
-            }
+            self.retire_window();
         } else {
             let freed = prefetched.iter().filter(|tag| **tag > self.window.start).count();
             // The count is 0 if the window has been cancelled and not replaced.
             self.window.unacked = self.window.unacked.saturating_sub(freed);
+        }
+        if keeps_consuming && self.window.consumers.is_empty() {
+            let held = self.window_channel.unacked().saturating_sub(prefetched.len());
+            self.add_consumer(prefetch.saturating_sub(held.try_into().unwrap_or(u16::MAX)).max(1)).await?;
+        }
+        if prefetched.iter().any(|tag| *tag <= self.retired_until) {
+            self.cancel_retired().await?;
         }
         self.window_channel.settle(prefetched, verdict).await
     }
@@ -283,6 +321,11 @@ impl QueueReader {
             tags.extend(self.next_in_transit(deadline).await?.map(|(tag, _)| tag));
             self.stop_waiting().await?;
         }
+        self.requeue(&tags).await
+    }
+
+    /// Requeues `tags` in the given order. Their window must have ended.
+    pub(super) async fn requeue(&mut self, tags: &[Tag]) -> Result<()> {
         for run in tags.chunk_by(|one, other| one.is_pulled == other.is_pulled) {
             let (pulled, prefetched) = split(run);
             self.cancel_served(&pulled).await?;
