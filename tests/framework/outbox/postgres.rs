@@ -111,7 +111,10 @@ async fn queues_take_part_in_transactions() {
     let error = elsewhere().start().await.unwrap_err().to_string();
     assert!(error.contains("previous_broker = \"postgres:corriere_queues\""), "{error}");
     let deliberate = elsewhere().set("data_sources.database.previous_broker", "postgres:corriere_queues");
-    deliberate.start().await.unwrap().stop().await;
+    let error = deliberate.start().await.unwrap_err().to_string();
+    assert!(error.contains("accepts no connection"), "{error}");
+    // The failed move has left the record alone.
+    with_database_url(&url).start().await.unwrap().stop().await;
 }
 
 async fn lose_the_first_session(

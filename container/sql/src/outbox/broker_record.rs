@@ -7,6 +7,7 @@
 use std::error::Error as StdError;
 use std::time::Duration;
 
+use corriere_core::ConnectionFactory;
 use corriere_database::DataSource;
 use parking_lot::Mutex;
 use sqlx::{AnyPool, Row};
@@ -21,6 +22,8 @@ pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time without a renewal after which an embedded broker counts as gone.
 const MAX_SILENCE: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the new broker of a move has to accept a connection. A `failover:` URL would wait for ever.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The broker of a data source.
 #[derive(Debug)]
@@ -62,9 +65,10 @@ impl BrokerRecord {
     /// Records the broker `own`. Waits for up to 6 s to see whether another embedded broker is still running.
     ///
     /// # Errors
-    /// Fails if the database feeds another broker, or is unavailable.
+    /// Fails if the database feeds another broker or is unavailable, or if the new broker of a move accepts no connection.
     pub(super) async fn register(
         own: BrokerName,
+        factory: &ConnectionFactory,
         source: DataSource,
         pool: AnyPool,
     ) -> Result<Self, Box<dyn StdError + Send + Sync>> {
@@ -76,7 +80,11 @@ impl BrokerRecord {
             let has_renewed = *first_renewal.get_or_insert(entry.renewed_at) != entry.renewed_at;
             // The recorded time is in the future if the database's clock has been set back.
             let is_gone = entry.is_vacant() || (!has_renewed && start.elapsed() > MAX_SILENCE);
-            if is_gone || record.is_own(&entry.name) || record.own.previous.as_ref() == Some(&entry.name) {
+            let is_free = is_gone || record.is_own(&entry.name);
+            if is_free || record.own.previous.as_ref() == Some(&entry.name) {
+                if !is_free {
+                    record.check_connection(factory, &entry.name).await?;
+                }
                 if record.replace(&entry.name).await.map_err(record.source.error("write to"))? {
                     return Ok(record);
                 }
@@ -85,6 +93,23 @@ impl BrokerRecord {
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Fails unless the new broker accepts a connection, because a move stops the relays of the `recorded` one.
+    async fn check_connection(&self, factory: &ConnectionFactory, recorded: &str) -> Result<(), String> {
+        let factory = factory.clone().without_client_id();
+        let reason = match timeout(CONNECT_TIMEOUT, factory.create_connection()).await {
+            Ok(Ok(connection)) => {
+                _ = timeout(CONNECT_TIMEOUT, connection.close()).await;
+                return Ok(());
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("timed out after {CONNECT_TIMEOUT:?}"),
+        };
+        Err(format!(
+            "database `{}` stays with the broker `{recorded}`, because the new broker `{}` accepts no connection: {reason}",
+            self.source, self.own.name
+        ))
     }
 
     pub(super) fn is_embedded(&self) -> bool {

@@ -22,8 +22,8 @@ pub(super) async fn tables(
     }
     match migrate(source).await {
         Err(error) if is_denied(&error) => Err(format!(
-            "{error}; grant `CREATE`, set the data source's `schema` to one that the user owns, or run the script of \
-             `corriere::postgres::migrations`"
+            "{error}; if the schema is installed, grant the user access to it and its tables; otherwise grant `CREATE`, \
+             set the data source's `schema` to one that the user owns, or run the script of `corriere::postgres::migrations`"
         )
         .into()),
         result => Ok(result?),

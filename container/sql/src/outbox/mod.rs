@@ -122,7 +122,9 @@ impl Outbox {
             queues.migrate().await?;
         }
         let broker = match target.name {
-            Some(name) => Some(BrokerRecord::register(name, source.clone(), writers.clone()).await?),
+            Some(name) => {
+                Some(BrokerRecord::register(name, &target.factory, source.clone(), writers.clone()).await?)
+            }
             None => None,
         };
         let name = broker.as_ref().map_or_else(|| target.factory.url().to_owned(), BrokerRecord::expected);
