@@ -150,8 +150,8 @@ async fn messages_pass_postponed_ones_in_a_classic_queue_with_a_single_active_co
 async fn auto_delete_queue_survives_resizing() {
     let peer = Peer::rabbitmq();
     let (channel, session) = (raw_channel(&peer).await, peer.session(AcknowledgeMode::Auto).await);
-    for concurrency in ["1", "1-4"] {
-        let queue = peer.queue(concurrency);
+    for (concurrency, key, value) in [("1", "ack", "auto"), ("1-4", "prefetch", "50")] {
+        let queue = peer.queue(key);
         let options = QueueDeclareOptions { auto_delete: true, ..QueueDeclareOptions::durable() };
         channel.queue_declare(queue.name().into(), options, FieldTable::default()).await.unwrap();
         for number in 0..45 {
@@ -162,7 +162,7 @@ async fn auto_delete_queue_survives_resizing() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         });
-        let app = start(&peer, &queue, listener.set("concurrency", concurrency)).await;
+        let app = start(&peer, &queue, listener.set("concurrency", concurrency).set(key, value)).await;
         wait_until("every message is handled", || app.containers()[0].status().handled == 45).await;
         or_timeout(app.stop()).await;
     }

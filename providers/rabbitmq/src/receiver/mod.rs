@@ -264,10 +264,13 @@ impl RabbitReceiver {
     /// Returns whether a window needs a successor before it ends, in case the queue is an auto-delete one. Only a quorum
     /// queue, which never is, counts the returns that keep a listener from prefetching.
     fn keeps_consuming(&self, window: &Window<Unacked>) -> bool {
-        self.is_resizable(window) && window.prefetch() > 0 && self.returns.intake == Intake::Prefetching
+        // Busy workers that hand back their prefetched messages look like a pause.
+        let has_waiting = window.has_spare_messages() || window.failed_and_waiting().next().is_some();
+        let has_work = window.prefetch() > 0 || (window.is_reserved() && has_waiting);
+        self.is_resizable(window) && has_work && self.returns.intake == Intake::Prefetching
     }
 
-    /// Gives a running listener a smaller window, and requeues `surplus`.
+    /// Gives a listener a smaller window, and requeues `surplus`.
     async fn shrink(&mut self, surplus: Vec<Tag>, window: &mut Window<Unacked>) -> lapin::Result<()> {
         // A cancel would return the messages in transit.
         self.await_transit(window, TRANSIT_TIMEOUT).await?;
@@ -277,11 +280,16 @@ impl RabbitReceiver {
         self.reader.requeue(&surplus).await
     }
 
-    /// Takes nothing more for a listener that has paused, and prepares the growth of one that has become faster.
+    /// Ends or shrinks the window of a listener that has paused, and prepares the growth of one that has become faster.
     async fn follow_listener(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
         let prefetch = prefetch(window);
         if prefetch == 0 && !self.reader.is_full() {
-            return self.end_window(window).await;
+            if !self.keeps_consuming(window) {
+                self.end_window(window).await?;
+            } else if self.reader.prefetch() > 1 {
+                self.shrink(Vec::new(), window).await?;
+            }
+            return Ok(());
         }
         if self.reader.may_wait_behind_retired() && window.has_demand() && !window.has_runnable_messages() {
             self.reader.cancel_retired().await?;
