@@ -241,7 +241,7 @@ async fn messages_pass_a_postponed_one_unless_the_listener_insists_on_its_order(
             ready(Err::<(), _>(ListenerError::postpone(Duration::from_secs(delay), "not ready")))
         });
         let container = start_listener(peer, &from, "", listener, |settings| {
-            settings.options.redelivery.non_blocking = non_blocking
+            settings.options.redelivery.non_blocking = non_blocking;
         });
         or_timeout(container.ready()).await;
         send(peer, &to, &["update", "order"].map(String::from), false).await;
@@ -337,7 +337,7 @@ async fn slow_backlog_occupies_every_worker_of_a_large_pool(peer: &Peer) {
     let listener = ListenerDef::new("calls", async |shutdown: Shutdown| shutdown.requested().await);
     let start = Instant::now();
     let container = start_listener(peer, &queue, "", listener, |settings| {
-        settings.concurrency = "1-500".parse().unwrap()
+        settings.concurrency = "1-500".parse().unwrap();
     });
     wait_until("all workers are busy", || container.status().busy == 500).await;
     println!("{:?} took {:?}", peer.kind, start.elapsed());

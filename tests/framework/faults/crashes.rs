@@ -102,6 +102,7 @@ async fn card_is_charged_twice_around_an_await(app: TestApp) {
 }
 
 #[jms_listener(queue = "orders")]
+#[expect(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
 fn pay_on_a_thread(id: i64, is_paid: Bean<AtomicBool>, charges: Bean<Effects>) {
     if !is_paid.load(Ordering::Relaxed) {
         outside_call("charge", || charges.add(id));

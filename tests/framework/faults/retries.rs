@@ -44,7 +44,7 @@ pub(super) async fn insert_that_tolerates_its_row_succeeds(app: TestApp) {
 
 fn overwrite() -> ListenerDef {
     ListenerDef::new("apply", async |version: i64, latest: Bean<AtomicI64>| {
-        latest.store(version, Ordering::Relaxed)
+        latest.store(version, Ordering::Relaxed);
     })
 }
 

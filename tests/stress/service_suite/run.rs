@@ -147,13 +147,13 @@ impl Run {
                 self.record(&Record::Event { event: Event::ServerFault, instance: None });
             }
             Step::AwaitCall => {
-                self.wait_for("a call", |run| run.choose_busy_victim() || run.is_drained()).await?
+                self.wait_for("a call", |run| run.choose_busy_victim() || run.is_drained()).await?;
             }
             Step::AwaitFailures(count) => {
-                self.wait_for("the failures", |run| run.failures() >= count).await?
+                self.wait_for("the failures", |run| run.failures() >= count).await?;
             }
             Step::AwaitCancellation => {
-                self.wait_for("the lost call to end", |run| !run.has_grouped_call()).await?
+                self.wait_for("the lost call to end", |run| !run.has_grouped_call()).await?;
             }
             Step::Drain => self.drain().await?,
             Step::Probe => self.probe().await?,

@@ -51,10 +51,10 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
     match scenario.policy {
         Policy::Default => {}
         Policy::Delay(_) => {
-            lines.push(format!("redelivery = {{ initial_delay = {delay}, delay = {delay} }}"))
+            lines.push(format!("redelivery = {{ initial_delay = {delay}, delay = {delay} }}"));
         }
         Policy::Patient => {
-            lines.push(format!("redelivery = {{ initial_delay = {delay}, maximum_delay = '2s' }}"))
+            lines.push(format!("redelivery = {{ initial_delay = {delay}, maximum_delay = '2s' }}"));
         }
     }
     lines.extend_from_slice(&scenario.settings);

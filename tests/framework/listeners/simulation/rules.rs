@@ -85,7 +85,7 @@ impl Judge<'_> {
             Event::Accepted(output) => self.on_accepted(*output)?,
             Event::Removed { message, fate } => self.on_removed(*message, *fate)?,
             Event::Returned { message, is_counted, kind } => {
-                self.on_returned(*message, *is_counted, *kind)?
+                self.on_returned(*message, *is_counted, *kind)?;
             }
             Event::Overtaken { calls } => {
                 let is_justified = calls.iter().all(|call| self.calls[*call].is_disturbed);
