@@ -172,7 +172,7 @@ pub(crate) async fn assert_state(directory: &Path) {
     assert_eq!(running.drain(&queue("orders")).await, [first("order-1"), first("order-2")]);
 
     send_keyed(&client, "a", "latest").await;
-    assert_eq!(running.drain(&queue("reindex")).await, [first("kept"), first("latest")]);
+    assert_eq!(running.drain(&queue("reindex")).await, [first("latest"), first("kept")]);
 
     for color in ["grey", "red"] {
         send(&client, topic("events"), color, Some(("color", Value::from(color)))).await;
