@@ -60,6 +60,11 @@ async fn find_or_create(
 ) -> Result<String, Failure> {
     let endpoint = &connection.endpoint;
     let subject = endpoint.subjects.of(destination);
+    // Decided first, because a stream that another task creates after the search would look like a deleted one.
+    let may_create = match purpose {
+        Purpose::Messages => connection.context.check_creation(destination),
+        Purpose::DeadLetters => connection.context.check_own_creation(destination),
+    };
     let streams = find(connection, &subject).await?;
     let reason = match (streams.as_slice(), endpoint.subjects.new_stream(destination)) {
         ([stream], _) if is_too_narrow(connection, stream, destination).await? => {
@@ -73,10 +78,7 @@ async fn find_or_create(
              topics or for replies, set `nats.topicPrefix=` to the empty string"
         ),
         ([], Some((name, stored))) => {
-            match purpose {
-                Purpose::Messages => connection.context.check_creation(destination)?,
-                Purpose::DeadLetters => connection.context.check_own_creation(destination)?,
-            }
+            may_create?;
             if let Err(failure) = check_unclaimed(connection, destination).await {
                 // The subscriber may be a stream that another process has just created.
                 return find(connection, &subject).await?.pop().ok_or(failure);
