@@ -291,8 +291,13 @@ impl RabbitReceiver {
             }
             return Ok(());
         }
-        if self.reader.may_wait_behind_retired() && window.has_demand() && !window.has_runnable_messages() {
-            self.reader.cancel_retired().await?;
+        if window.has_demand() && !window.has_runnable_messages() {
+            if self.reader.may_wait_behind_retired() {
+                self.reader.cancel_retired().await?;
+            }
+            if let Some(delivery) = self.reader.wake_successor().await? {
+                self.accept(delivery, window);
+            }
         }
         let has_only_retries = !window.is_empty() && !window.has_runnable_messages();
         if has_only_retries && window.has_demand() && self.reader.has_unproven_consumers() {

@@ -32,6 +32,8 @@ use crate::error::{RESOURCE_LOCKED, reply};
 /// How long to wait for the messages that are in transit.
 pub(super) const TRANSIT_TIMEOUT: Duration = Duration::from_secs(5);
 const TRANSIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a new window may get none of the waiting messages before the queue is woken.
+const SUCCESSION_TIMEOUT: Duration = Duration::from_millis(500);
 /// The most consumers that are kept only because their message waits for a retry. Each is a burden on the queue.
 const MAX_SERVED_CONSUMERS: usize = 1_000;
 
@@ -57,6 +59,8 @@ pub(super) struct QueueReader {
     retired: Vec<Consumer>,
     /// The last delivery tag that they have had.
     retired_until: u64,
+    /// The last delivery tag before the window was left as the only one, until [`Self::wake_successor`] has checked it.
+    succeeded_at: Option<u64>,
     pull_channel: QueueChannel,
     /// The consumer on the pull channel that waits for one message.
     waiting: Option<Consumer>,
@@ -86,6 +90,7 @@ impl QueueReader {
             window: Window::default(),
             retired: Vec::new(),
             retired_until: 0,
+            succeeded_at: None,
             pull_channel: QueueChannel::new(Arc::clone(connection), queue.clone(), is_exclusive),
             waiting: None,
             served: HashMap::new(),
@@ -173,6 +178,7 @@ impl QueueReader {
             unread.extend(deliveries.into_iter().map(|delivery| tagged(false, delivery)));
         }
         self.window.start = self.window_channel.last_tag();
+        self.succeeded_at = Some(self.window.start);
         // The queue may have served both windows in turn.
         while let Some(delivery) = self.next().now_or_never() {
             unread.push(delivery?);
@@ -203,8 +209,25 @@ impl QueueReader {
     pub(super) async fn cancel_retired(&mut self) -> Result<()> {
         for consumer in take(&mut self.retired) {
             cancel_and_requeue_unread(&mut self.window_channel, consumer).await?;
+            self.succeeded_at = Some(self.window_channel.last_tag());
         }
         Ok(())
+    }
+
+    /// Makes sure that the queue serves a window whose predecessor has ended, and returns a delivery that has shown it.
+    ///
+    /// On RabbitMQ 3, a classic queue sends its next single active consumer nothing until a further consumer appears.
+    pub(super) async fn wake_successor(&mut self) -> Result<Option<(Tag, Delivery)>> {
+        if self.succeeded_at.take() != Some(self.window_channel.last_tag()) || self.waiting.is_some() {
+            return Ok(None);
+        }
+        let deadline = Instant::now() + SUCCESSION_TIMEOUT;
+        let delivery = self.next_in_transit(deadline).await?;
+        if delivery.is_none() && deadline <= Instant::now() {
+            self.wait_for_message().await?;
+            self.stop_waiting().await?;
+        }
+        Ok(delivery)
     }
 
     /// Returns `true` if both channels hold messages, whose order a close would not keep.
