@@ -74,6 +74,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     // Outages.
     "idle_listener_is_healthy_until_the_cluster_freezes_and_resumes_afterwards",
     // Networks of brokers.
+    "bridge_forwards_queue_topic_and_reply_messages_to_and_from_activemq",
     "brokers_clients_and_peers_find_each_other",
     "durable_subscriptions_create_lasting_demand_to_and_from_activemq",
     "forged_announcements_cannot_exhaust_the_broker_or_stall_a_bystander",
@@ -87,6 +88,8 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "members_without_an_intact_copy_keep_their_files_and_serve_what_they_can_read",
     "snapshot_that_does_not_fit_is_removed_and_sent_ever_more_rarely",
     // Takeovers.
+    "held_messages_are_redelivered_when_their_node_is_killed",
+    "loses_no_message_when_the_master_is_killed_or_paused_or_the_database_crashes",
     "real_cluster_keeps_its_guarantees_despite_faults",
     "rust_and_java_clients_lose_nothing_when_the_leader_is_wiped_paused_or_terminated",
     "rust_and_java_clients_lose_nothing_when_the_master_is_killed_20_times",
@@ -107,6 +110,8 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     // A real schema registry.
     "schemas_are_shared_with_confluent_through_a_real_registry",
     // Operations.
+    "drain_moves_each_message_once_although_the_command_and_both_brokers_are_killed",
+    "operator_can_retry_a_dead_letter_and_open_every_console_page",
     "scrubber_finds_damage_that_the_page_cache_hides",
     "java_client_logs_in_with_a_certificate_a_token_and_a_directory_password",
     "prometheus_scrapes_the_depth_of_a_stalled_queue",
