@@ -19,6 +19,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "random_operation_sequences_cover_every_event",
     "replay_handles_a_flip_of_every_bit_in_the_journal_tail",
     "replay_handles_a_truncation_at_every_byte_of_the_journal_tail",
+    "rollback_stays_fast_when_many_unrelated_sends_are_blocked",
     "scheduled_messages_arrive_in_delivery_time_order_from_many_index_pages",
     "transaction_of_100k_messages_is_atomic",
     // Repetitions, bounds and timeouts of tests with `faults`.
