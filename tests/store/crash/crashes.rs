@@ -79,7 +79,6 @@ fn count_operations(seed: u64, length: usize) -> u64 {
 }
 
 #[test]
-#[cfg_attr(not(feature = "extended"), ignore = "a long search; run `cargo xtask interop`")]
 fn crash_at_any_point_neither_loses_messages_nor_restores_acknowledged_messages() {
     let seed = env_u64("CORRIERE_SEED").unwrap_or(DEFAULT_SEED);
     let mut remaining = env_u64("CORRIERE_CASES").unwrap_or(900);
@@ -168,7 +167,6 @@ fn large_transactions() -> Vec<Action> {
 }
 
 #[test]
-#[cfg_attr(not(feature = "extended"), ignore = "a long search; run `cargo xtask interop`")]
 fn transactions_larger_than_memory_are_atomic_across_a_crash_at_any_point() {
     let actions = large_transactions();
     let run_with = |crashes: &[Crash]| {
