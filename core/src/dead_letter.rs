@@ -269,18 +269,30 @@ fn number<T: FromStr>(letter: &Message, name: &str) -> Option<T> {
 
 /// Masks the ids in a failure cause, so that causes that differ only in an id are grouped together.
 ///
-/// Each word that contains a digit is replaced with `#`. Status codes such as `HTTP 503` are kept, because
+/// Each word that contains a digit or `@` is replaced with `#`. Status codes such as `HTTP 503` are kept, because
 /// they distinguish temporary from permanent failures.
 fn mask_ids(cause: &str) -> String {
-    let is_separator = |character: char| !character.is_alphanumeric() && !"-_.@".contains(character);
+    const BEFORE_STATUS: [&str; 10] = [
+        "answered",
+        "code",
+        "error",
+        "http",
+        "replied",
+        "responded",
+        "response",
+        "returned",
+        "smtp",
+        "status",
+    ];
+    let is_separator = |character: char| !character.is_alphanumeric() && !"-_.@+".contains(character);
     let (mut masked, mut previous) = (String::new(), "");
     for part in cause.lines().next().unwrap_or_default().split_inclusive(is_separator) {
         let word = part.trim_end_matches(is_separator);
-        let is_status =
-            ["http", "smtp", "status", "code", "error"].iter().any(|it| it.eq_ignore_ascii_case(previous));
-        let is_id = word.contains(|it: char| it.is_ascii_digit()) && !(is_status && word.len() <= 3);
+        let is_status = word.trim_end_matches('.').len() <= 3
+            && BEFORE_STATUS.iter().any(|it| it.eq_ignore_ascii_case(previous));
+        let is_id = word.contains(|it: char| it.is_ascii_digit() || it == '@') && !is_status;
         masked.extend([if is_id { "#" } else { word }, &part[word.len()..]]);
-        previous = if word.is_empty() { previous } else { word };
+        previous = if word.is_empty() || word == "with" { previous } else { word };
     }
     masked.chars().take(MAX_GROUP_CHARS).collect()
 }
@@ -306,6 +318,9 @@ mod tests {
         for (cause, expected) in [
             ("order 503 not found\n  at line 7", "order # not found"),
             ("no cart `0b9e-aaaa-77`: give up", "no cart `#`: give up"),
+            ("cannot mail ada+shop@example.com", "cannot mail #"),
+            ("gateway returned 503", "gateway returned 503"),
+            ("it responded with 400.", "it responded with 400."),
             ("expired 1.25µs ago", "expired # ago"),
             ("transient error (451) for u7@example.org", "transient error (451) for #"),
         ] {
