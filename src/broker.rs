@@ -22,7 +22,7 @@ pub use corriere_broker::{
     DestinationStatus, DurableSubscription, InvalidSetting, MessageState, OperationCounts, PendingMessage,
     QueueCursor, QueueHandle, Resolution, StartError, WaitReason, all,
 };
-#[cfg(feature = "openwire")]
+#[cfg(feature = "broker-openwire")]
 pub use corriere_broker_host::BindError;
 #[cfg(feature = "sql")]
 pub use corriere_broker_host::SqlStoreError;

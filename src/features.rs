@@ -23,15 +23,15 @@ pub mod __private {
 /// Links the crates that only register themselves: providers their URL schemes, protocols their listen addresses, a converter its type, and the
 /// exporter of traces its layer.
 mod linked {
-    #[cfg(feature = "openwire")]
+    #[cfg(feature = "activemq")]
     use corriere_activemq as _;
-    #[cfg(feature = "amqp")]
+    #[cfg(feature = "broker-amqp")]
     use corriere_amqp as _;
-    #[cfg(feature = "http")]
+    #[cfg(feature = "broker-http")]
     use corriere_http as _;
     #[cfg(feature = "kafka")]
     use corriere_kafka as _;
-    #[cfg(feature = "mqtt")]
+    #[cfg(feature = "broker-mqtt")]
     use corriere_mqtt as _;
     #[cfg(feature = "nats")]
     use corriere_nats as _;
@@ -41,8 +41,8 @@ mod linked {
     use corriere_rabbitmq as _;
     #[cfg(feature = "schema-registry")]
     use corriere_schema_registry as _;
-    #[cfg(feature = "stomp")]
+    #[cfg(feature = "broker-stomp")]
     use corriere_stomp as _;
-    #[cfg(feature = "xmpp")]
+    #[cfg(feature = "broker-xmpp")]
     use corriere_xmpp as _;
 }

@@ -51,7 +51,7 @@
 // These files list the supported API, item by item. Whatever else the other crates make public is internal. A type
 // in the signature of a listed item must be listed too, unless that member is `#[doc(hidden)]`.
 
-#[cfg(feature = "admin")]
+#[cfg(feature = "broker-admin")]
 pub mod admin;
 pub mod application;
 #[cfg(feature = "asyncapi")]

@@ -48,7 +48,7 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install 1.95 --profile minimal --no-self-update
-      - run: cargo check --locked -p corriere --features testing,openwire,postgres,mysql,sqlite
+      - run: cargo check --locked -p corriere --features testing,activemq,postgres,mysql,sqlite
       - name: Test the file operations, and the journal on a real disk
         run: cargo test --locked --no-fail-fast -p corriere-store -p corriere-simulation -p corriere-journal --lib -- fs::tests simulated_and_real store::tests::threads
       - run: cargo run --locked --example order_pipeline -- --data data

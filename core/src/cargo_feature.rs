@@ -13,9 +13,9 @@ pub fn required(feature: &str) -> String {
 pub(crate) fn of_scheme(scheme: &str) -> Option<&'static str> {
     Some(match scheme {
         "vm" => "embedded",
-        "tcp" | "nio" => "openwire",
-        "ssl" | "nio+ssl" => "tls",
-        "discovery" => "discovery",
+        "tcp" | "nio" => "activemq",
+        "ssl" | "nio+ssl" => "activemq-tls",
+        "discovery" => "broker-discovery",
         "kafka" | "kafka+ssl" => "kafka",
         "nats" | "nats+ssl" => "nats",
         "postgres" | "postgresql" => "postgres",

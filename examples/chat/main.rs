@@ -1,8 +1,8 @@
 //! A chat room built on a topic. A durable subscription retains the messages that arrive while a user is
 //! offline, and a selector filters out the user's own messages.
 //!
-//! Start `corriere broker`. Then run `CHAT_USER=alice cargo run --example chat --features openwire` and
-//! `CHAT_USER=bob cargo run --example chat --features openwire` in two terminals. Press Ctrl-D to leave.
+//! Start `corriere broker`. Then run `CHAT_USER=alice cargo run --example chat --features activemq` and
+//! `CHAT_USER=bob cargo run --example chat --features activemq` in two terminals. Press Ctrl-D to leave.
 
 use std::{env, io};
 

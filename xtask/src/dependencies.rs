@@ -86,13 +86,13 @@ const LAYERS: &[(&str, &[&str])] = &[
 
 /// The features with which a service uses another broker or a database. They must not add a crate of our broker.
 const BROKERLESS_FEATURES: &str =
-    "kafka,nats,rabbitmq,openwire,tls,postgres,mysql,sqlite,prometheus,opentelemetry,schema-registry,console";
+    "kafka,nats,rabbitmq,activemq-tls,postgres,mysql,sqlite,prometheus,opentelemetry,schema-registry,console";
 
 /// Pairs of sets of features, of which the second must only add crates to the first.
 const ADDITIONS: &[(&str, &str)] = &[
     ("", "embedded"),
     ("embedded", "testing"),
-    ("openwire", "openwire,testing"),
+    ("activemq", "activemq,testing"),
     ("kafka", "kafka,testing"),
 ];
 

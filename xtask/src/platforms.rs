@@ -11,12 +11,12 @@ use crate::workspace::Workspace;
 pub(crate) const WINDOWS: &str = "x86_64-pc-windows-msvc";
 pub(crate) const MACOS: &str = "aarch64-apple-darwin";
 
-/// Runs Clippy on the default features, `openwire` and the test kit for `target`.
+/// Runs Clippy on the default features, `activemq` and the test kit for `target`.
 pub(crate) fn check(workspace: &Workspace, target: &str) -> Result<()> {
     let sysroot = install_standard_library(workspace, target)
         .with_context(|| format!("cannot install Rust's standard library for {target}"))?;
     let mut clippy = workspace
-        .cargo(&format!("clippy -p corriere --features testing,openwire --target {target} -- -D warnings"));
+        .cargo(&format!("clippy -p corriere --features testing,activemq --target {target} -- -D warnings"));
     if let Some(sysroot) = sysroot {
         // Unlike `RUSTFLAGS`, this variable allows spaces in the path.
         clippy = clippy.env("CARGO_ENCODED_RUSTFLAGS", format!("--sysroot={}", sysroot.display()));

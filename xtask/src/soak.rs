@@ -89,7 +89,16 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     }
     checks::check_feature_sets(
         workspace,
-        &["", "embedded", "oidc", "ldap", "admin", "bridge,metrics", "opentelemetry", "openwire,postgres"],
+        &[
+            "",
+            "embedded",
+            "broker-oidc",
+            "broker-ldap",
+            "broker-admin",
+            "broker-bridge,metrics",
+            "opentelemetry",
+            "activemq,postgres",
+        ],
     )?;
     workspace.cargo("clippy -p corriere-server --no-default-features -- -D warnings").run()?;
     platforms::check(workspace, platforms::MACOS)?;

@@ -29,14 +29,18 @@ pub(crate) fn features(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors
     let driver = cargo_feature::of_database_url(database.map_or("", |url| &url.value));
     for (feature, is_enabled, location) in [
         (driver, cfg!(feature = "sql"), database.map(|url| &url.location)),
-        ("openwire", cfg!(feature = "openwire"), listen.map(|listen| &listen.location)),
-        ("bridge", cfg!(feature = "bridge"), table.bridges.values().next().map(|bridge| &bridge.location)),
-        ("discovery", cfg!(feature = "discovery"), discovery),
-        ("security", cfg!(feature = "security"), security),
-        ("tls", cfg!(feature = "tls"), network.tls.as_ref().map(|tls| &tls.location)),
-        ("oidc", cfg!(feature = "oidc"), login.oidc.as_ref().map(|oidc| &oidc.location)),
-        ("ldap", cfg!(feature = "ldap"), login.ldap.as_ref().map(|ldap| &ldap.location)),
-        ("admin", cfg!(feature = "admin"), table.admin.as_ref().map(|admin| &admin.location)),
+        ("broker-openwire", cfg!(feature = "openwire"), listen.map(|listen| &listen.location)),
+        (
+            "broker-bridge",
+            cfg!(feature = "bridge"),
+            table.bridges.values().next().map(|bridge| &bridge.location),
+        ),
+        ("broker-discovery", cfg!(feature = "discovery"), discovery),
+        ("broker-security", cfg!(feature = "security"), security),
+        ("broker-tls", cfg!(feature = "tls"), network.tls.as_ref().map(|tls| &tls.location)),
+        ("broker-oidc", cfg!(feature = "oidc"), login.oidc.as_ref().map(|oidc| &oidc.location)),
+        ("broker-ldap", cfg!(feature = "ldap"), login.ldap.as_ref().map(|ldap| &ldap.location)),
+        ("broker-admin", cfg!(feature = "admin"), table.admin.as_ref().map(|admin| &admin.location)),
     ] {
         if !is_enabled && let Some(location) = location {
             problems.push(missing_feature(location, feature));

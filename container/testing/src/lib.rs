@@ -218,7 +218,7 @@ impl TestApp {
 
     /// Connects the application to the test broker over OpenWire on a free port of 127.0.0.1, as it would connect to
     /// a server. By default, it connects in process, like `vm://`. The manual clock and the injected faults work
-    /// in both cases. Needs the feature `openwire`.
+    /// in both cases. Needs the feature `activemq`.
     #[cfg(feature = "openwire")]
     pub fn over_tcp(mut self) -> Self {
         self.transport = Transport::Tcp;

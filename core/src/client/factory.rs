@@ -142,7 +142,7 @@ impl ConnectionFactory {
     /// [`is_same`](Self::is_same) treats the new factory as different from the original.
     ///
     /// ```
-    /// // Needs Corriere's `tls` feature.
+    /// // Needs Corriere's `activemq-tls` feature.
     /// use corriere::core::ConnectionFactory;
     ///
     /// async fn fetch_token() -> std::io::Result<String> {

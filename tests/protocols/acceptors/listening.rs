@@ -78,7 +78,9 @@ async fn invalid_listen_url_fails_startup() {
     }
     let protocols = Protocols::default();
     assert!(
-        protocols.validate("stomp+ssl://h:1", &Network::default())[0].to_string().contains("`stomp` feature")
+        protocols.validate("stomp+ssl://h:1", &Network::default())[0]
+            .to_string()
+            .contains("`broker-stomp` feature")
     );
 }
 

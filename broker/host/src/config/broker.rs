@@ -37,7 +37,7 @@ pub struct EmbeddedBrokerConfig {
     #[key(expects = "a list of addresses such as [\"tcp://127.0.0.1:61616\"]")]
     pub listen: Option<Setting<Vec<String>>>,
     /// Address of the web console, the admin API and their health and metrics endpoints. An `https://` address
-    /// uses the certificate of `broker.tls`. Requires the `admin` feature.
+    /// uses the certificate of `broker.tls`. Requires the `broker-admin` feature.
     #[key(default = "off", equivalent = "`jetty.xml`")]
     #[key(expects = "an address such as \"127.0.0.1:8161\", or \"off\"")]
     pub admin: Option<Setting<String>>,
@@ -115,15 +115,15 @@ pub struct EmbeddedBrokerConfig {
     #[key(equivalent = "`virtualTopic`")]
     pub virtual_topics: Named<VirtualTopicConfig>,
     /// Bridges that forward messages to or from other brokers. Each table has the name of the other broker.
-    /// Requires the `bridge` feature.
+    /// Requires the `broker-bridge` feature.
     #[key(equivalent = "`networkConnectors`")]
     pub bridges: Named<BridgeConfig>,
     /// The multicast group to which the broker announces the first OpenWire address in `listen`. Requires the
-    /// `discovery` feature.
+    /// `broker-discovery` feature.
     #[key(expects = "a URL such as \"multicast://default\"", equivalent = "`discoveryUri`")]
     pub discovery: Option<Setting<String>>,
     /// Whether `failover:` clients are told the addresses of this broker and of the brokers that its bridges are
-    /// connected to. Requires the `discovery` feature.
+    /// connected to. Requires the `broker-discovery` feature.
     #[key(default = false, equivalent = "`updateClusterClients`, `updateClusterClientsOnRemove`")]
     pub update_cluster_clients: bool,
     /// Directory for persistent messages. The broker uses a subdirectory with its own name. A relative path is

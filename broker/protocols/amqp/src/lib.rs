@@ -2,7 +2,7 @@
 //!
 //! [`Amqp`] translates between AMQP frames and the provider SPI, following the AMQP JMS mapping. The network
 //! layer supplies authentication, permissions, TLS and connection limits, and the broker makes all delivery
-//! decisions. Applications enable the `amqp` feature of `corriere` and add an `amqp://` or `ws://` URL to
+//! decisions. Applications enable the `broker-amqp` feature of `corriere` and add an `amqp://` or `ws://` URL to
 //! `broker.listen`.
 
 mod address;

@@ -125,7 +125,7 @@ fn refusal(error: Error) -> definitions::Error {
 
 inventory::submit! {
     LinkedProtocol {
-        feature: "amqp",
+        feature: "broker-amqp",
         add: |protocols| protocols.add(|broker, _, options| Amqp::new(broker, options)),
     }
 }

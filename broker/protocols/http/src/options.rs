@@ -63,7 +63,7 @@ pub(crate) const URL_OPTIONS: &[UrlOption<ListenOptions<HttpOptions>>] = &[
         #[cfg(feature = "wsn")]
         set: |options, value| flag(value).map(|flag| options.protocol.wsn = Some(flag)),
         #[cfg(not(feature = "wsn"))]
-        set: |_, _| Err("a build with `features = [\"wsn\"]` for `corriere` in Cargo.toml"),
+        set: |_, _| Err("a build with `features = [\"broker-wsn\"]` for `corriere` in Cargo.toml"),
     },
     UrlOption {
         name: "wsn.pushOrigins",
@@ -74,6 +74,6 @@ pub(crate) const URL_OPTIONS: &[UrlOption<ListenOptions<HttpOptions>>] = &[
             Ok(())
         },
         #[cfg(not(feature = "wsn"))]
-        set: |_, _| Err("a build with `features = [\"wsn\"]` for `corriere` in Cargo.toml"),
+        set: |_, _| Err("a build with `features = [\"broker-wsn\"]` for `corriere` in Cargo.toml"),
     },
 ];

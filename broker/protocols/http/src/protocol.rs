@@ -50,7 +50,7 @@ impl Http {
 
 inventory::submit! {
     LinkedProtocol {
-        feature: "http",
+        feature: "broker-http",
         add: |protocols| protocols.add(|broker, _, options| Http::new(broker, options)),
     }
 }

@@ -1,6 +1,6 @@
 //! The server side of MQTT 3.1, 3.1.1 and 5, over TCP and over WebSocket, with ActiveMQ's topic mapping.
 //!
-//! Applications enable the `mqtt` feature of `corriere` and add an `mqtt://` or `ws://` URL to `broker.listen`. The
+//! Applications enable the `broker-mqtt` feature of `corriere` and add an `mqtt://` or `ws://` URL to `broker.listen`. The
 //! protocol can also be bound directly:
 //!
 //! ```no_run

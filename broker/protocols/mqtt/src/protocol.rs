@@ -26,7 +26,7 @@ impl Mqtt {
 
 inventory::submit! {
     LinkedProtocol {
-        feature: "mqtt",
+        feature: "broker-mqtt",
         add: |protocols| protocols.add(|broker, _, options| Mqtt::new(broker, options)),
     }
 }

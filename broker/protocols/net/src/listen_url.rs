@@ -132,7 +132,7 @@ impl<P: Protocol> ListenUrl<P> {
             None if is_plain && !(P::HAS_STARTTLS && network.has_certificate()) => Ok(Encryption::None),
             _ if is_plain && !P::HAS_STARTTLS => Err(error("`needClientAuth` requires a TLS scheme")),
             #[cfg(not(feature = "tls"))]
-            _ => Err(BindError::Feature { url: self.url.clone(), feature: "tls" }),
+            _ => Err(BindError::Feature { url: self.url.clone(), feature: "broker-tls" }),
             #[cfg(feature = "tls")]
             need_client_auth => {
                 let tls =

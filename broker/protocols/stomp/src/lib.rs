@@ -1,6 +1,6 @@
 //! The server side of STOMP 1.0, 1.1 and 1.2, over TCP and over WebSocket, with ActiveMQ's extensions.
 //!
-//! Applications enable the `stomp` feature of `corriere` and add a `stomp://` or `ws://` URL to
+//! Applications enable the `broker-stomp` feature of `corriere` and add a `stomp://` or `ws://` URL to
 //! `broker.listen`. The protocol can also be bound directly:
 //!
 //! ```no_run

@@ -30,7 +30,7 @@ impl Stomp {
 
 inventory::submit! {
     LinkedProtocol {
-        feature: "stomp",
+        feature: "broker-stomp",
         add: |protocols| protocols.add(|broker, _, options| Stomp::new(broker, options)),
     }
 }

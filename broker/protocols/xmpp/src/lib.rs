@@ -1,6 +1,6 @@
 //! The server side of XMPP (RFC 6120), with chat rooms (XEP-0045) as topics. It does not federate.
 //!
-//! Applications enable the `xmpp` feature of `corriere` and add an `xmpp://` URL to `broker.listen`. The protocol can
+//! Applications enable the `broker-xmpp` feature of `corriere` and add an `xmpp://` URL to `broker.listen`. The protocol can
 //! also be bound directly:
 //!
 //! ```no_run

@@ -36,7 +36,7 @@ impl Xmpp {
 
 inventory::submit! {
     LinkedProtocol {
-        feature: "xmpp",
+        feature: "broker-xmpp",
         add: |protocols| protocols.add(|broker, _, options| Xmpp::new(broker, options)),
     }
 }

@@ -95,7 +95,7 @@ fn open(scheme: &'static str, address: &str) -> Result<Arc<dyn Provider>, Provid
 fn usable_address(scheme: &'static str, address: &str) -> Result<Address, ProviderError> {
     let address = Address::parse(scheme, address)?;
     if address.is_tls() && !cfg!(feature = "tls") {
-        return Err(address.unreachable(format_args!("TLS {}", cargo_feature::required("tls"))));
+        return Err(address.unreachable(format_args!("TLS {}", cargo_feature::required("activemq-tls"))));
     }
     Ok(address)
 }

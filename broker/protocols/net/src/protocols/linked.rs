@@ -5,13 +5,13 @@ use super::Protocols;
 /// The Cargo feature of each protocol, with the schemes that it adds. Only that protocol offers the first scheme.
 /// Listeners that offer several protocols try them in this order.
 const FEATURES: &[(&str, &[&str])] = &[
-    ("openwire", &["tcp", "nio", "ssl"]),
-    ("udp", &["udp"]),
-    ("stomp", &["stomp", "ws", "wss"]),
-    ("amqp", &["amqp", "amqps"]),
-    ("mqtt", &["mqtt", "mqtts"]),
-    ("http", &["http", "https"]),
-    ("xmpp", &["xmpp"]),
+    ("broker-openwire", &["tcp", "nio", "ssl"]),
+    ("broker-udp", &["udp"]),
+    ("broker-stomp", &["stomp", "ws", "wss"]),
+    ("broker-amqp", &["amqp", "amqps"]),
+    ("broker-mqtt", &["mqtt", "mqtts"]),
+    ("broker-http", &["http", "https"]),
+    ("broker-xmpp", &["xmpp"]),
 ];
 
 /// The registration of a protocol for [`Protocols::linked`]. The protocol's crate passes it to `inventory::submit!`.
@@ -34,7 +34,7 @@ impl Protocols {
     /// use corriere_net::{Network, Protocols};
     ///
     /// let errors = Protocols::linked().validate("mqtt://127.0.0.1:1883", &Network::default());
-    /// assert!(errors[0].to_string().contains("requires the `mqtt` feature"));
+    /// assert!(errors[0].to_string().contains("requires the `broker-mqtt` feature"));
     /// ```
     #[must_use]
     pub fn linked() -> Self {

@@ -53,7 +53,7 @@ impl OpenWire {
 }
 
 inventory::submit! {
-    LinkedProtocol { feature: "openwire", add: |protocols| protocols.add(OpenWire::for_broker) }
+    LinkedProtocol { feature: "broker-openwire", add: |protocols| protocols.add(OpenWire::for_broker) }
 }
 
 #[async_trait]

@@ -54,7 +54,7 @@ impl OpenWireUdp {
 
 inventory::submit! {
     LinkedProtocol {
-        feature: "udp",
+        feature: "broker-udp",
         add: |protocols| {
             protocols.add(|broker, url, options| OpenWireUdp::new(OpenWire::for_broker(broker, url, options)));
         },
