@@ -1,5 +1,6 @@
 //! Runs one scenario on another job queue in PostgreSQL, and prints its result as JSON. `corriere-bench job-queue` starts it.
 
+mod awa;
 mod floor;
 mod graphile;
 #[path = "../../../src/driver/order.rs"]
@@ -20,6 +21,7 @@ const WORKER_CONNECTIONS: u32 = 26;
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Peer {
+    Awa,
     Graphile,
     River,
     Floor,
@@ -37,6 +39,7 @@ async fn main() -> Result<()> {
     let Arguments { peer, scenario, url } = Arguments::parse();
     let pool = PgPoolOptions::new().max_connections(WORKER_CONNECTIONS).connect(&url).await?;
     let result = match peer {
+        Peer::Awa => measure(awa::Awa::new(&url).await?, scenario, &url).await,
         Peer::Graphile => measure(graphile::Graphile::new(pool, scenario).await?, scenario, &url).await,
         Peer::River => measure(river::River::new(pool).await?, scenario, &url).await,
         Peer::Floor => measure(floor::Floor::new(pool).await?, scenario, &url).await,

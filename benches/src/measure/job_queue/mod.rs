@@ -23,7 +23,7 @@ const IDLE_QUEUES: [&str; 9] = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
 pub(crate) struct Options {
     scenario: Scenario,
     /// Measure this queue of `benches/peers/postgres` instead of Corriere.
-    #[arg(long, value_parser = ["graphile", "river", "floor"])]
+    #[arg(long, value_parser = ["awa", "graphile", "river", "floor"])]
     peer: Option<String>,
 }
 

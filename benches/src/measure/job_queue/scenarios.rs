@@ -155,11 +155,16 @@ impl<Q: Queue> Bench<Q> {
         Ok(Counters { statements, wal_bytes })
     }
 
-    /// Waits until the database shows every job as finished, and returns their number.
-    async fn finish(&self) -> Result<u64> {
+    /// Waits until the database shows every job as finished. Returns the start of the query that has shown it, so that a
+    /// queue does not pay for a count that is slow in its tables.
+    async fn finish(&self) -> Result<Instant> {
         let (start, created) = (Instant::now(), CREATED.load(Ordering::Relaxed));
         let is_handled = || tally().handled_at.len() as u64 == created;
-        while !is_handled() || sqlx::query_scalar::<_, i64>(Q::UNFINISHED).fetch_one(&self.pool).await? > 0 {
+        loop {
+            let asked_at = Instant::now();
+            if is_handled() && sqlx::query_scalar::<_, i64>(Q::UNFINISHED).fetch_one(&self.pool).await? == 0 {
+                return Ok(asked_at);
+            }
             ensure!(
                 start.elapsed() < TIME_LIMIT,
                 "{} of {created} jobs were handled",
@@ -167,13 +172,12 @@ impl<Q: Queue> Bench<Q> {
             );
             sleep(Duration::from_millis(3)).await;
         }
-        Ok(created)
     }
 
     /// Waits for the jobs, and describes the time since `start`.
     async fn throughput(&self, start: Instant, before: Counters) -> Result<Value> {
-        let jobs = self.finish().await?;
-        let (seconds, after) = (start.elapsed().as_secs_f64(), self.counters().await?);
+        let seconds = self.finish().await?.duration_since(start).as_secs_f64();
+        let (jobs, after) = (CREATED.load(Ordering::Relaxed), self.counters().await?);
         Ok(json!({
             "messages": jobs,
             "msgs_per_s": (jobs as f64 / seconds).round(),
