@@ -356,7 +356,7 @@ async fn each_test_has_a_schema_of_its_own(app: TestApp) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
-async fn rotated_password_comes_from_the_pool_or_from_a_file() {
+async fn rotated_password_comes_from_the_pool_a_file_or_a_callback() {
     const TOKEN: &str = "db:5432/?Action=connect&Key=a%2Fb+c@d";
     let (database, file) = (Database::postgres(), tempfile::NamedTempFile::new().unwrap());
     let rotate = async |shop: Shop, password: &str| {
@@ -389,6 +389,16 @@ async fn rotated_password_comes_from_the_pool_or_from_a_file() {
     let shop = Shop::start(with_file).await;
     std::fs::write(&file, "third").unwrap();
     rotate(shop, "third").await;
+
+    let (issuer, token) = tokio::sync::watch::channel("third");
+    let fetch_token = move || std::future::ready(std::io::Result::Ok((*token.borrow()).to_owned()));
+    let factory =
+        corriere::core::ConnectionFactory::from_url(&url).unwrap().with_password_source(fetch_token);
+    let with_callback =
+        builder().set("data_sources.database.url", url.as_str()).connection_factory("default", factory);
+    let shop = Shop::start(with_callback).await;
+    issuer.send_replace("fourth");
+    rotate(shop, "fourth").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

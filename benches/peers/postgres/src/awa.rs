@@ -36,7 +36,8 @@ impl Awa {
         awa::migrations::run(&pool).await?;
         let storage = QueueStorage::new(QueueStorageConfig::default())?;
         storage.install(&pool).await?;
-        let queue = QueueConfig { max_workers: WORKERS, poll_interval: POLL_INTERVAL, ..QueueConfig::default() };
+        let queue =
+            QueueConfig { max_workers: WORKERS, poll_interval: POLL_INTERVAL, ..QueueConfig::default() };
         let client = Client::builder(pool.clone())
             .queue("default", queue)
             .queue_storage(QueueStorageConfig::default(), QUEUE_ROTATION, LEASE_ROTATION)
