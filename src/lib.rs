@@ -78,6 +78,7 @@ pub mod postgres;
 pub mod prelude;
 #[cfg(feature = "provider")]
 pub mod provider;
+pub mod service;
 #[cfg(feature = "sql")]
 pub mod sql;
 pub mod templates;

@@ -5,6 +5,8 @@ pub mod application;
 pub mod asyncapi;
 pub mod beans;
 pub mod config;
+#[doc(hidden)]
+pub mod controls;
 pub mod dead_letters;
 #[doc(hidden)]
 pub mod harness;
@@ -13,6 +15,7 @@ pub mod listener;
 pub mod listener_container;
 pub mod middleware;
 pub mod observability;
+pub mod service;
 pub mod settlement;
 
 #[doc(hidden)]

@@ -39,7 +39,7 @@ use proc_macro::TokenStream;
 /// | `use_dead_letter_exchange` | On RabbitMQ, rejects those messages to the queue's dead-letter exchange instead. Default: `false`. |
 /// | `owns_dead_letter_queue` | On RabbitMQ, says that nobody else's letters are in the dead-letter queue. Default: judged by its name. |
 /// | `consumer_group`, `start_position` | The Kafka consumer group or the NATS consumer, and where a new one starts: `"earliest"`, `"latest"` or a time. |
-/// | `rate_limit(messages, per)`, `circuit_breaker(failures, open_for)`, `idempotent(key, store)` | The built-in middleware. |
+/// | `shared_concurrency`, `rate_limit(messages, per, shared)`, `circuit_breaker(failures, open_for)`, `idempotent(key, store)` | The built-in middleware. |
 /// | `error_handler`, `middleware` | The name of an error handler bean, and a list of middleware bean names. |
 /// | Any other key of `[listener_containers.NAME]` except `reply.topic`, such as `auto_start` or `shutdown_timeout` | See the configuration reference. |
 /// | `id` | The listener's name in the configuration and logs. Default: the function name. |

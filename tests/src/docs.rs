@@ -90,6 +90,9 @@ mod jobs {}
 #[doc = include_str!("../../docs/guide/deployments.md")]
 mod deployments {}
 
+#[doc = include_str!("../../docs/guide/instances.md")]
+mod instances {}
+
 #[doc = include_str!("../../docs/guide/policies.md")]
 mod policies {}
 

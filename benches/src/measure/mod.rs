@@ -22,6 +22,7 @@ mod scaling;
 mod scheduled;
 mod server;
 mod shared;
+mod shared_limits;
 mod start;
 mod step_timer;
 mod stomp;
@@ -80,6 +81,8 @@ pub(crate) enum Workload {
     Fsync(Shape),
     /// Fill an outbox on PostgreSQL, then drain it with the relay.
     Outbox(Shape),
+    /// Run three instances under a shared rate limit, and under a shared limit on their handlers.
+    SharedLimits,
     /// Measure the queues in PostgreSQL, or another job queue.
     JobQueue(job_queue::Options),
     /// Measure the steps of a saga on PostgreSQL.
@@ -169,6 +172,7 @@ impl Workload {
                 let duration = Duration::from_secs_f64(shape.seconds);
                 Ok(summarize(disk::paced(directory, shape.rate.unwrap_or(1_000.0), duration)?, duration))
             }
+            Self::SharedLimits => shared_limits::measure().await,
             Self::Outbox(shape) => outbox::measure(&shape, directory).await,
             Self::JobQueue(options) => job_queue::measure(&options).await,
             Self::Saga(steps) => saga::measure(&steps, directory).await,

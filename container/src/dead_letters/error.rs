@@ -5,7 +5,7 @@ use std::time::Duration;
 use corriere_core::Destination;
 
 /// The reason why dead letters could not be read, retried or discarded.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub enum DeadLetterError {
     /// The application has no such listener, or has stopped.

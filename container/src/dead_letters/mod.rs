@@ -17,6 +17,7 @@ mod error;
 mod model;
 mod ordered;
 mod owner;
+mod remote;
 mod run;
 mod service;
 mod source;
@@ -42,6 +43,7 @@ pub use self::source::MAX_PAGE_BYTES;
 pub use self::table::{LetterQuery, LetterTable};
 use crate::beans::{Bean, Beans};
 use crate::listener_container::ListenerRegistry;
+use crate::service::Membership;
 
 const MAX_LISTED_LETTERS: usize = 1_000;
 
@@ -120,13 +122,14 @@ impl DeadLetters {
         page.letters.pop().ok_or_else(|| Problem::UnknownLetter(id.to_owned()).of(listener))
     }
 
-    /// Gives the selected letters to the workers of `listener` in this process, oldest first, with fresh attempts.
+    /// Gives the selected letters to the workers of `listener`, oldest first, with fresh attempts. If the listener is stopped
+    /// in this process, another [instance](crate::service::Service) does it.
     ///
     /// A letter is removed when its handler has succeeded, so a crash loses nothing, but can repeat a few letters. One
     /// that runs out of attempts, or would wait more than a minute in all for them, stays dead with its new cause.
     /// Letters that arrive meanwhile are left for the next retry.
     ///
-    /// The action is refused if the listener is paused or stopped, and ends with that error if it becomes so.
+    /// The action is refused if the listener is paused or runs nowhere, and ends with that error if it becomes so.
     pub fn retry(&self, listener: &str, selection: Selection) -> Action {
         self.action(listener, Verb::Retry(Edit::default()), selection)
     }
@@ -210,7 +213,8 @@ impl IntoFuture for Action {
             let stop = service.stopping.child_token();
             let _stop_when_dropped = stop.clone().drop_guard();
             // In a task, so that a letter whose handler is running is still removed if the caller goes away.
-            let mut task = service.tasks.spawn(run::run(Arc::clone(&service), self.order, stop.clone()));
+            let mut task =
+                service.tasks.spawn(remote::run_anywhere(Arc::clone(&service), self.order, stop.clone()));
             drop(service);
             let ended = tokio::select! {
                 ended = &mut task => ended,
@@ -254,6 +258,12 @@ impl RunningService {
             });
         }
         Self { _stop_when_dropped: service.stopping.clone().drop_guard(), service }
+    }
+
+    /// Lets this instance retry letters for the others, and them for it.
+    pub(crate) fn join(&self, membership: &Membership) {
+        self.service.instances.get_or_init(|| membership.handle());
+        membership.start(self.handle());
     }
 
     pub(crate) fn handle(&self) -> DeadLetters {

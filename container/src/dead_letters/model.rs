@@ -104,14 +104,14 @@ pub struct DeadLetter {
 }
 
 /// The dead letters that an action applies to.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 #[must_use]
 pub struct Selection {
     pub(super) filter: Filter,
     pub(super) limit: u64,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(super) enum Filter {
     All,
     Cause(String),
@@ -146,9 +146,9 @@ impl Selection {
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct Edit {
-    body: Option<Body>,
+    pub(super) body: Option<Body>,
     /// The new value of each property, or `None` to remove it.
-    properties: Vec<(String, Option<Value>)>,
+    pub(super) properties: Vec<(String, Option<Value>)>,
 }
 
 impl Edit {
@@ -194,7 +194,7 @@ impl Edit {
 }
 
 /// What an action has done, so far or in all.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub struct Progress {
     /// The letters that the listener has now handled, and that are gone.

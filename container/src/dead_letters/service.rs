@@ -33,6 +33,8 @@ const SUMMARY_AGE_FACTOR: u32 = 100;
 pub(super) struct Service {
     pub(super) listeners: ListenerRegistry,
     pub(super) table: Option<Arc<dyn LetterTable>>,
+    /// The service's instances, once the application has started.
+    pub(super) instances: std::sync::OnceLock<crate::service::Service>,
     /// The collector and the running actions.
     pub(super) tasks: TaskTracker,
     pub(super) stopping: CancellationToken,
@@ -52,6 +54,7 @@ impl Service {
         Self {
             listeners,
             table,
+            instances: std::sync::OnceLock::new(),
             tasks: TaskTracker::new(),
             stopping: CancellationToken::new(),
             connections: Mutex::default(),

@@ -34,7 +34,9 @@ impl Chain {
         if let Some(job) = &settings.job {
             layers.push(Arc::clone(job) as _);
         }
-        if let Some(limit) = options.rate_limit {
+        if let Some(limit) = options.rate_limit
+            && (!limit.shared || settings.controls.is_none())
+        {
             layers.push(Arc::new(RateLimit::new(limit.per / limit.messages.max(1), clock.clone())));
         }
         layers.extend(beans.all::<ApplicationMiddleware>().map(|bean| Arc::clone(&bean.0)));

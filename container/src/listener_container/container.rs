@@ -103,7 +103,9 @@ impl ListenerContainer {
             if can_start {
                 *shared.report.lock() = watch::Sender::new(None);
                 *shared.shutdown.lock() = Shutdown::default();
-                *state = ContainerState::Running;
+                let is_paused =
+                    shared.settings.controls.as_ref().is_some_and(|it| it.is_paused.load(Ordering::SeqCst));
+                *state = if is_paused { ContainerState::Paused } else { ContainerState::Running };
             }
             can_start
         });
@@ -122,6 +124,12 @@ impl ListenerContainer {
             send_to = settings.send_to.as_ref().map(tracing::field::display),
             "listener started"
         );
+        if shared.state() == ContainerState::Paused {
+            tracing::warn!(
+                listener = listener.id,
+                "the listener is paused for the whole service until it is resumed"
+            );
+        }
         shared.connection_failures.store(0, Ordering::Relaxed);
         shared.runtime().spawn(watchdog::watch(Arc::clone(shared)));
         shared.fill();
@@ -323,6 +331,16 @@ impl ListenerContainer {
                 .and_then(|pause| pause.fault)
                 .map(str::to_owned),
         }
+    }
+
+    /// Cancels the handler of a message, and dead-letters it. Returns whether it was running, or why it cannot be cancelled.
+    pub(crate) fn cancel(&self, message_id: &str) -> Result<bool, &'static str> {
+        let windows = self.shared().pool().windows();
+        let mut was_running = false;
+        for (_, window) in windows {
+            was_running |= window.cancel(message_id)?;
+        }
+        Ok(was_running)
     }
 
     pub(super) fn shared(&self) -> &Arc<Shared> {

@@ -18,8 +18,9 @@ use super::failure::Refusal;
 use super::loss::RunningCall;
 use super::settler::Settler;
 use super::shared::Shared;
-use super::window::{Call, Gathered, Job, SentReply, Window, deliveries_of};
-use super::{reply, span};
+use super::window::{Call, Gathered, HandlerProgress, Job, SentReply, Window, deliveries_of};
+use super::{ContainerState, reply, span};
+use crate::controls::{Controls, Permit};
 use crate::listener::{Invocation, ListenerError, ListenerThread, Outcome, Shutdown};
 use crate::middleware::Next;
 use crate::settlement::{Arrival, Ending};
@@ -59,6 +60,7 @@ pub(super) fn admit(shared: &Shared, window: &Window, delivery: &Delivery, batch
         delivery: delivery.clone(),
         batch: batch.clone(),
         started_at: admitted.started_at,
+        progress: HandlerProgress::Started,
         span: admitted.span.clone(),
         thread: admitted.thread.clone(),
         call: None,
@@ -108,7 +110,13 @@ pub(super) async fn handle(
         }
     }
     let inputs = shared.settings.send_chain.inputs(invocation.deliveries());
-    let outcome = {
+    let admission = match &shared.settings.controls {
+        Some(controls) if controls.has_limits() => {
+            Box::pin(wait_for_limits(shared, &settler.window, controls, &invocation)).await
+        }
+        _ => Ok(None),
+    };
+    let outcome = if let Ok(permit) = &admission {
         // Pinning the future keeps each wrapper from storing and copying it.
         let called = pin!(Next::new(&chain.layers, &shared.listener).run(&mut invocation));
         let called = pin!(async {
@@ -119,7 +127,13 @@ pub(super) async fn handle(
             }
         });
         let started_at = admitted.started_at;
-        RunningCall { shared, chain, settler, watch: &watch, can_return, started_at }.run(called).await
+        RunningCall { shared, chain, settler, watch: &watch, permit: permit.as_ref(), can_return, started_at }
+            .run(called)
+            .await
+    } else {
+        Outcome::Failed(
+            ListenerError::redeliver("the wait for a shared limit was interrupted").into_interruption(),
+        )
     };
     if admitted.is_redelivered && !watch.is_lost() {
         shared.losses.remove(invocation.delivery());
@@ -142,6 +156,25 @@ pub(super) async fn handle(
         settler.window.wait_until(|machine| !machine.has_current()).await;
     }
     should_yield
+}
+
+/// Waits until the shared limits let the handler start. Fails if the listener is paused or stopped, or loses the message.
+async fn wait_for_limits(
+    shared: &Shared,
+    window: &Window,
+    controls: &Controls,
+    invocation: &Invocation,
+) -> Result<Option<Permit>, ()> {
+    window.set_progress(HandlerProgress::Waiting);
+    let (shutdown, mut state) = (invocation.shutdown(), shared.state.subscribe());
+    let admission = tokio::select! {
+        biased;
+        _ = state.wait_for(|state| *state != ContainerState::Running) => Err(()),
+        () = shutdown.requested() => Err(()),
+        permit = controls.admit(invocation.deliveries().len()) => Ok(permit),
+    };
+    window.set_progress(HandlerProgress::Started);
+    admission
 }
 
 /// Passes on the result of a call that a later step may need.

@@ -20,6 +20,7 @@ use corriere_core::client::LossWatch;
 use super::chain::Chain;
 use super::settler::Settler;
 use super::shared::Shared;
+use crate::controls::Permit;
 use crate::listener::{ListenerError, Outcome};
 
 /// How long the handler of a lost message has to stop by itself, in real time.
@@ -31,6 +32,7 @@ pub(super) struct RunningCall<'a> {
     pub(super) chain: &'a Chain,
     pub(super) settler: &'a Settler<'a>,
     pub(super) watch: &'a LossWatch,
+    pub(super) permit: Option<&'a Permit>,
     /// Whether the broker delivers the message again after a loss.
     pub(super) can_return: bool,
     pub(super) started_at: Instant,
@@ -45,20 +47,35 @@ impl RunningCall<'_> {
             let polled = handler.as_mut().poll(context);
             has_suspended |= polled.is_pending();
             // Most handlers never suspend. One that has just stopped on request must still have its loss counted.
-            let must_cancel = has_suspended && supervision.as_mut().poll(context).is_ready();
-            if must_cancel && polled.is_pending() {
-                let error = ListenerError::redeliver("the broker has taken the message back");
-                return Poll::Ready(Outcome::Failed(error.into_interruption()));
+            if has_suspended
+                && let Poll::Ready(error) = supervision.as_mut().poll(context)
+                && polled.is_pending()
+            {
+                return Poll::Ready(Outcome::Failed(error));
             }
             polled
         })
         .await
     }
 
-    /// Returns when the handler must be cancelled.
-    async fn supervise(&self) {
-        self.watch.wait_until(|watch| self.is_lost() || watch.is_disconnected()).await;
-        Box::pin(self.handle_loss()).await;
+    /// Returns when the handler must be cancelled, with the reason.
+    async fn supervise(&self) -> ListenerError {
+        let message_lost = async {
+            self.watch.wait_until(|watch| self.is_lost() || watch.is_disconnected()).await;
+            Box::pin(self.handle_loss()).await;
+        };
+        let permit_lost = async {
+            match self.permit {
+                Some(permit) if !self.shared.listener.blocking => permit.revoked().await,
+                _ => pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = message_lost => ListenerError::redeliver("the broker has taken the message back").into_interruption(),
+            () = permit_lost => ListenerError::redeliver("another instance has taken the permit").into_interruption(),
+            () = self.settler.window.cancellation() => ListenerError::dead_letter("an operator cancelled the handler"),
+        }
     }
 
     fn is_lost(&self) -> bool {
@@ -106,6 +123,7 @@ impl RunningCall<'_> {
         }
         deliveries.iter().any(|delivery| delivery.group_id().is_some())
             || self.shared.settings.destination.consumer_exclusive()
+            || self.permit.is_some()
             || self.chain.layers.iter().any(|layer| layer.excludes_others())
             || !self.shared.pool().may_replace()
     }

@@ -62,7 +62,7 @@ impl ListenerRegistry {
         Ok(self.get(id)?.stop().await)
     }
 
-    /// Pauses a listener. See [`ListenerContainer::pause`].
+    /// Pauses a listener in this process. `Service::pause` reaches all instances. See [`ListenerContainer::pause`].
     ///
     /// # Errors
     /// Fails if the id is unknown or the listener is stopped.

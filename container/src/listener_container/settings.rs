@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::DeliveryObserver;
 use crate::beans::Beans;
 use crate::config::{ListenerContainerConfig, ListenerOptions};
+use crate::controls::Controls;
 use crate::job::Job;
 use crate::listener::{AckMode, Concurrency, ListenerDef};
 use crate::middleware::Middleware;
@@ -87,6 +88,9 @@ pub struct ContainerSettings {
     /// The recurring job that the listener runs. Default: none.
     #[doc(hidden)]
     pub job: Option<Arc<Job>>,
+    /// The pause and the limits that the listener shares with other instances, if there is a data source.
+    #[doc(hidden)]
+    pub controls: Option<Arc<Controls>>,
 }
 
 impl ContainerSettings {
@@ -125,6 +129,7 @@ impl ContainerSettings {
             send_chain: SendChain::default(),
             layers: Vec::new(),
             job: None,
+            controls: None,
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::DeliveryOutcome;
 
 /// The lifecycle state of a container.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub enum ContainerState {
     /// The container is receiving messages.

@@ -37,6 +37,7 @@ pub(super) struct Job {
     pub(super) delivery: Delivery,
     pub(super) batch: Gathered,
     pub(super) started_at: Instant,
+    pub(super) progress: HandlerProgress,
     pub(super) span: Span,
     /// Tracks whether a blocking handler is still running. `None` for an asynchronous handler.
     pub(super) thread: Option<Arc<ListenerThread>>,
@@ -46,6 +47,15 @@ pub(super) struct Job {
     pub(super) transaction: Option<Box<RunTransaction>>,
     /// Why the message was released for redelivery, if it was.
     pub(super) cause: CauseKind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum HandlerProgress {
+    /// The handler waits for a shared limit, so it is neither running nor stalled.
+    Waiting,
+    Started,
+    /// An operator has asked for its end.
+    Cancelled,
 }
 
 impl Job {
@@ -103,6 +113,7 @@ pub(super) struct Window {
     machine: Mutex<WorkerMachine>,
     /// Notified when a step has ended.
     changed: Notify,
+    cancelled: Notify,
     // Copies of the machine's answers, which `publish` updates once the outcomes have been reported.
     has_current: AtomicBool,
     has_earlier: AtomicBool,
@@ -130,6 +141,7 @@ impl Window {
                 machine: Mutex::new(Machine::new(setup(&session))),
                 session,
                 changed: Notify::new(),
+                cancelled: Notify::new(),
                 has_current: AtomicBool::new(false),
                 has_earlier: AtomicBool::new(false),
                 is_broken: AtomicBool::new(false),
@@ -207,6 +219,45 @@ impl Window {
         self.wait_until(|machine| !machine.has_earlier()).await;
     }
 
+    /// Marks the current message as waiting or started, from now on.
+    pub(super) fn set_progress(&self, progress: HandlerProgress) {
+        if let Some(job) = self.lock().newest() {
+            (job.progress, job.started_at) = (progress, Instant::now());
+        }
+    }
+
+    /// Asks the worker to cancel its handler, if that has the message `id`. Returns whether it has.
+    pub(super) fn cancel(&self, id: &str) -> Result<bool, &'static str> {
+        let mut machine = self.lock();
+        let is_running = machine.unsettled().any(|it| it.is_current && !it.has_succeeded);
+        let Some(job) = machine.newest() else { return Ok(false) };
+        let has_message =
+            job.deliveries().iter().any(|it| it.headers().jms_message_id().as_deref() == Some(id));
+        if !is_running || !has_message || job.progress == HandlerProgress::Waiting {
+            return Ok(false);
+        }
+        if job.thread.is_some() {
+            return Err("its handler is a plain `fn`, which cannot be cancelled; restart the instance");
+        }
+        if job.batch.is_some() {
+            return Err("the message is part of a batch; set `timeout`, which splits a batch that hangs");
+        }
+        job.progress = HandlerProgress::Cancelled;
+        self.cancelled.notify_one();
+        Ok(true)
+    }
+
+    /// Waits until the current handler must be [cancelled](Self::cancel).
+    pub(super) async fn cancellation(&self) {
+        loop {
+            self.cancelled.notified().await;
+            // The request may have come too late for an earlier message.
+            if self.lock().newest().is_some_and(|job| job.progress == HandlerProgress::Cancelled) {
+                return;
+            }
+        }
+    }
+
     /// Runs `poll`, which polls the worker's task.
     #[inline]
     pub(super) fn poll_task<T>(&self, waker: &Waker, poll: impl FnOnce() -> T) -> T {
@@ -228,7 +279,9 @@ impl Window {
         // A provider can call the application's error handler under this lock, and that may ask for the status.
         self.machine
             .try_lock_for(STATUS_TIMEOUT)
-            .map(|machine| activities(machine.unsettled()))
+            .map(|machine| {
+                activities(machine.unsettled().filter(|it| it.message.progress != HandlerProgress::Waiting))
+            })
             .unwrap_or_default()
     }
 

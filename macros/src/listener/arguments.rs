@@ -23,6 +23,7 @@ pub(super) const KEYS: &[&str] = &[
     "client_id",
     "ack",
     "concurrency",
+    "shared_concurrency",
     "prefetch",
     "send_to",
     "inherit_group",
@@ -62,6 +63,7 @@ pub(super) const KEYS: &[&str] = &[
     "redelivery.non_blocking",
     "rate_limit.messages",
     "rate_limit.per",
+    "rate_limit.shared",
     "rate_limit.enabled",
     "circuit_breaker.failures",
     "circuit_breaker.open_for",
@@ -85,6 +87,7 @@ const FLAGS: &[&str] = &[
     "no_local",
     "allow_overlap",
     "redelivery.non_blocking",
+    "rate_limit.shared",
     "circuit_breaker.count_trials",
 ];
 

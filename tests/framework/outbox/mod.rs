@@ -6,6 +6,7 @@ mod connections;
 mod crashes;
 mod delays;
 mod inbox;
+mod instances;
 mod postgres;
 mod relay;
 mod schemas;

@@ -88,7 +88,9 @@ fn consequence(rule: Rule) -> &'static str {
         Rule::NoOverlap => "overlap",
         Rule::NoRepeat => "repetition",
         Rule::Schedule => "early retry",
-        Rule::NoLoss | Rule::OneEffect | Rule::Progress | Rule::Health => panic!("{rule:?} has no limits"),
+        Rule::NoLoss | Rule::SharedLimit | Rule::OneEffect | Rule::Progress | Rule::Health => {
+            panic!("{rule:?} has no limits")
+        }
     }
 }
 

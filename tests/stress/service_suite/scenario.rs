@@ -42,6 +42,8 @@ pub(crate) struct Scenario {
     pub(super) survives_outage: bool,
     /// The `x-delivery-limit` with which a native client declares the queue on RabbitMQ.
     pub(super) delivery_limit: Option<i32>,
+    /// The listener's limit on the calls of all instances together.
+    pub(super) shared_concurrency: Option<usize>,
     pub(super) steps: Vec<Step>,
 }
 

@@ -57,6 +57,7 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
             lines.push(format!("redelivery = {{ initial_delay = {delay}, maximum_delay = '2s' }}"));
         }
     }
+    lines.extend(scenario.shared_concurrency.map(|limit| format!("shared_concurrency = {limit}")));
     lines.extend_from_slice(&scenario.settings);
     Process::start("service_suite::service::child", &lines.join("\n"), directory)
 }

@@ -8,6 +8,7 @@ use corriere_config::{ConfigError, ConfigErrors, DataSourceConfig};
 use corriere_container::beans::{
     Bean, BeanBuildError, BeanConstructor, BeanInstance, BeanRequest, CloseKind,
 };
+use corriere_container::controls::ServiceStore;
 use corriere_container::dead_letters::LetterTable;
 use corriere_container::extension::{DataSourceBean, DataSourcePlan};
 use corriere_container::job::JobStores;
@@ -162,6 +163,10 @@ fn define_valid(
         }
         let mut bean =
             BeanInstance::new(outbox.clone()).and_interface::<_, dyn JobStores>(&outbox, Some(|it| it));
+        // A test is one instance, whose limits follow its manual clock.
+        if !is_test {
+            bean = bean.and_interface::<_, dyn ServiceStore>(&outbox, Some(|it| it));
+        }
         for pool in &pools {
             bean = (pool.add_to)(bean, &source, &table, &outbox).map_err(build_error)?;
         }

@@ -23,6 +23,7 @@ pub(crate) mod row;
 mod send;
 mod send_target;
 mod sentinel;
+mod service_store;
 mod statement;
 pub(crate) mod tables;
 mod withdraw;

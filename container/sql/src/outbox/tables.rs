@@ -32,6 +32,8 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
         "CREATE TABLE IF NOT EXISTS corriere_inbox (listener {key} NOT NULL, message_key {key} NOT NULL, \
          processed_at BIGINT NOT NULL, PRIMARY KEY (listener, message_key))",
         "CREATE INDEX corriere_inbox_age ON corriere_inbox (processed_at)",
+        "CREATE TABLE IF NOT EXISTS corriere_service (kind {key} NOT NULL, name {key} NOT NULL, version BIGINT NOT NULL, \
+         content {text} NOT NULL, expires_at BIGINT NOT NULL, PRIMARY KEY (kind, name))",
         "CREATE TABLE IF NOT EXISTS corriere_jobs (job {key} PRIMARY KEY, claimed BIGINT NOT NULL, \
          completed BIGINT NOT NULL, failed BIGINT NOT NULL, holder {key} NOT NULL, expires_at BIGINT NOT NULL)",
     ]],
@@ -281,6 +283,9 @@ impl Tables {
             "INSERT INTO corriere_inbox SELECT * FROM corriere_inbox WHERE 1 = 0",
             "UPDATE corriere_inbox SET processed_at = 0 WHERE 1 = 0",
             "DELETE FROM corriere_inbox WHERE 1 = 0",
+            "INSERT INTO corriere_service SELECT * FROM corriere_service WHERE 1 = 0",
+            "UPDATE corriere_service SET version = 0 WHERE 1 = 0",
+            "DELETE FROM corriere_service WHERE 1 = 0",
             "INSERT INTO corriere_jobs SELECT * FROM corriere_jobs WHERE 1 = 0",
             "UPDATE corriere_jobs SET claimed = 0 WHERE 1 = 0",
         ] {

@@ -25,11 +25,13 @@ use crate::application::plan::{check, defaults, factories};
 use crate::application::{ConfigNotice, Error, ValidationReport};
 use crate::beans::{Bean, BeanInstance, Beans, Upcast, default_bean_name};
 use crate::config::{ConfigError, ConfigErrors, Configuration, Document};
+use crate::controls::ServiceStore;
 use crate::dead_letters::RunningService;
 use crate::listener::{BoxFuture, ListenerDef};
 use crate::listener_container::{ContainerSet, DeliveryObserver, ListenerRegistry};
 use crate::middleware::{ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware};
 use crate::observability::{Components, Monitor, logging};
+use crate::service::Membership;
 
 /// Builds an application from its configuration and from components registered in code.
 ///
@@ -394,8 +396,15 @@ impl ApplicationBuilder {
                 return Err(Error::StartupHook(error));
             }
         }
+        // Every instance must choose the same data source.
+        let store = beans
+            .all_named::<dyn ServiceStore>()
+            .min_by_key(|(name, _)| *name)
+            .map(|(_, store)| store.into_arc());
+        let containers = ContainerSet::default();
         let launcher = Arc::new(Launcher {
-            containers: ContainerSet::default(),
+            membership: Membership::new(store, &containers, configuration.application.version.clone()),
+            containers,
             document,
             listener_ids: self.listener_ids(),
             factories,
@@ -424,6 +433,7 @@ impl ApplicationBuilder {
             monitor,
             signals: None,
         };
+        app.dead_letters.join(&app.launcher.membership);
         if app.listeners.is_empty() {
             tracing::info!("no message listeners are registered");
         }

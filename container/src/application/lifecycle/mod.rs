@@ -34,6 +34,7 @@ use crate::config::{DEFAULT_TEMPLATE, Destinations, Document, ListenerContainerC
 use crate::dead_letters::{DeadLetters, RunningService};
 use crate::listener_container::{ContainerSet, ListenerContainer, ListenerRegistry, StopReport};
 use crate::observability::{Health, Monitor};
+use crate::service::Service;
 
 /// The phase of the service that [`Application::run_with`] runs. Listeners with a lower phase outlast the service.
 const SERVICE_PHASE: i32 = 0;
@@ -228,6 +229,12 @@ impl Application {
         self.dead_letters.handle()
     }
 
+    /// Returns a handle that shows and controls all instances of the service.
+    #[must_use]
+    pub fn service(&self) -> Service {
+        self.launcher.membership.handle()
+    }
+
     /// Returns the listeners that the application started with, and their effective settings.
     #[must_use]
     pub fn listeners(&self) -> &[PlannedListener] {
@@ -346,6 +353,7 @@ impl Application {
         let report = self.stop_listeners(deadline, &service_ended).await;
         service_ended.cancelled().await;
         self.dead_letters.stop(deadline.left_for_closing()).await;
+        self.launcher.membership.leave(deadline.left_for_closing()).await;
         self.beans.close(deadline.left_for_closing()).await;
         let templates: Vec<_> = self.beans.all::<JmsTemplate>().collect();
         join_all(templates.iter().map(|template| close_template(template, deadline))).await;

@@ -22,6 +22,7 @@ use crate::listener::ListenerDef;
 use crate::listener_container::{
     ContainerError, ContainerSet, DeliveryObserver, ListenerContainer, ListenerRegistry, StopReport,
 };
+use crate::service::Membership;
 
 /// How long startup waits for a remote broker that neither accepts nor refuses a subscription.
 const REMOTE_SUBSCRIPTION_WAIT: Duration = Duration::from_secs(5);
@@ -107,11 +108,13 @@ pub(super) struct Launcher {
     /// Cancelled when the first listeners have subscribed. No handler runs earlier.
     pub(super) started: CancellationToken,
     pub(super) jobs: JobTasks,
+    pub(super) membership: Membership,
 }
 
 impl Launcher {
     /// Starts the given listeners, and lets their handlers run once they have subscribed.
     pub(super) async fn start_all(&self, listeners: &mut [PlannedListener]) -> Result<(), Error> {
+        self.membership.load().await?;
         for planned in listeners {
             self.start(planned)?;
         }
@@ -152,6 +155,7 @@ impl Launcher {
         if let Some(name) = &planned.message_converter {
             settings.converter = self.beans.named::<dyn MessageConverter>(name)?.into_arc();
         }
+        self.membership.equip(planned.listener.id, settings);
         if let Some(job) = &planned.job {
             settings.job = Some(create_job(planned.listener.id, job, settings)?);
         }

@@ -29,6 +29,15 @@ impl Planner<'_> {
         {
             self.reject_option(location, "set on a queue listener", "a topic listener");
         }
+        let has_shared_limit =
+            options.shared_concurrency.is_some() || options.rate_limit.is_some_and(|it| it.shared);
+        if has_shared_limit && self.configuration.data_sources.is_empty() {
+            self.problems.push(planning::conflict(
+                listener,
+                "a listener with `shared_concurrency` or `rate_limit.shared`",
+                "a `[data_sources.NAME]` table, through which the instances share the limit",
+            ));
+        }
         if let Some((found, expected)) = settings.conflict(listener) {
             self.problems.push(planning::conflict(listener, found, expected));
         }

@@ -16,4 +16,7 @@ pub struct ApplicationConfig {
     /// already have them. Accepts property names, `JMSCorrelationID` and `JMSXGroupID`.
     #[key(expects = "a list of header names")]
     pub propagate_headers: Option<Setting<Vec<String>>>,
+    /// The release that the console shows for this instance.
+    #[key(expects = "a text such as \"1.4.2\"")]
+    pub version: Option<String>,
 }

@@ -27,7 +27,7 @@ pub struct DataSourceConfig {
     #[key(equivalent = "`spring.datasource.url`")]
     pub url: Setting<Password>,
     /// The size of the pool. Each running handler with an `Inbox` argument uses one connection, and together they leave
-    /// a fifth of the pool free. Corriere opens three additional connections, and up to four more for jobs and delayed sends.
+    /// a fifth of the pool free. Corriere opens four additional connections, and up to three more for jobs and delayed sends.
     #[key(default = 10, min = 1, max = 10_000, equivalent = "`spring.datasource.hikari.maximum-pool-size`")]
     pub max_connections: u32,
     /// How long a caller waits for a connection from the pool.
@@ -49,8 +49,9 @@ pub struct DataSourceConfig {
     /// and the error shows the value to set.
     #[key(expects = "the broker that the database has recorded")]
     pub previous_broker: Option<Setting<String>>,
-    /// How often an idle relay checks for committed rows, and a saga for due timeouts. If the queues are in this
-    /// database, sends do not pass through the relay, and the default is 3 s.
+    /// How often an idle relay checks for committed rows, and a saga for due timeouts. Unless it is set, a saga
+    /// checks once a second, as does a relay that has had no work for 5 s. If the queues are in this database, sends do not
+    /// pass through the relay, and the default is 3 s.
     #[key(default = "100ms", positive)]
     pub outbox_poll_interval: Duration,
     /// How long other instances wait before they take over the batch of a relay that crashed. The relay uses a

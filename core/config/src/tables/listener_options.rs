@@ -69,6 +69,10 @@ pub struct ListenerOptions {
     /// `"2026-01-31T08:00:00Z"`. Other brokers refuse it.
     #[key(expects = "\"earliest\", \"latest\" or a time", equivalent = "`auto.offset.reset`")]
     pub start_position: Option<Setting<String>>,
+    /// The most handlers of the listener that run at once in all instances together. Requires a data source. By default,
+    /// only `concurrency` limits each instance.
+    #[key(positive)]
+    pub shared_concurrency: Option<u32>,
     /// Limits the message rate of a listener, across all of its workers.
     pub rate_limit: Option<RateLimitSettings>,
     /// Pauses a listener after consecutive failures.
@@ -96,6 +100,9 @@ pub struct RateLimitSettings {
     /// Length of the period.
     #[key(default = "1s", positive)]
     pub per: Duration,
+    /// Whether the limit is for all instances together, instead of for each. Requires a data source.
+    #[key(default = false)]
+    pub shared: bool,
     #[key(flatten)]
     _switch: Switch,
 }

@@ -22,6 +22,8 @@ pub(super) enum Rule {
     Order,
     /// Neither a group nor a job runs beside itself.
     NoOverlap,
+    /// No more calls run at once than `shared_concurrency` allows.
+    SharedLimit,
     /// An `Inbox` takes effect once.
     OneEffect,
     /// A job that has succeeded does not run again.
@@ -190,6 +192,14 @@ impl Checker<'_> {
                 }
             }
             running.push(call);
+            if self.scenario.shared_concurrency.is_some_and(|limit| running.len() > limit) {
+                self.report(
+                    Rule::SharedLimit,
+                    call.began.line,
+                    &running,
+                    &format!("{} calls ran at once", running.len()),
+                );
+            }
         }
     }
 

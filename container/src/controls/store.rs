@@ -1,0 +1,72 @@
+//! The entries through which the instances of a service agree.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use anyhow::Result;
+use async_trait::async_trait;
+
+/// What an entry is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A listener is paused.
+    Pause,
+    /// The latest reservation under a listener's rate limit.
+    Rate,
+    /// Who holds the permits of a listener's `shared_concurrency`.
+    Permits,
+    /// The summary of an instance.
+    Instance,
+    /// A request of one instance to another.
+    Order,
+    /// The progress or the result of an order.
+    Reply,
+}
+
+impl Kind {
+    /// Returns the stored name.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Pause => "pause",
+            Self::Rate => "rate",
+            Self::Permits => "permits",
+            Self::Instance => "instance",
+            Self::Order => "order",
+            Self::Reply => "reply",
+        }
+    }
+}
+
+/// The state of an entry at one time.
+#[derive(Debug)]
+pub struct Reading {
+    /// The content, or `None` if the entry is missing or has expired.
+    pub content: Option<String>,
+    /// The number of changes so far, which is 0 for a missing entry.
+    pub version: i64,
+    /// The store's time since the Unix epoch.
+    pub now: Duration,
+}
+
+/// A small table in a data source. Every method has a time limit, and holds no lock between two statements.
+#[async_trait]
+pub trait ServiceStore: Debug + Send + Sync {
+    /// Returns the contents of the entries of these kinds that have not expired.
+    async fn list(&self, kinds: &[Kind]) -> Result<Vec<(Kind, String)>>;
+
+    /// Reads one entry.
+    async fn read(&self, kind: Kind, name: &str) -> Result<Reading>;
+
+    /// Writes an entry, which expires after `lifetime` if there is one.
+    async fn put(&self, kind: Kind, name: &str, content: &str, lifetime: Option<Duration>) -> Result<()>;
+
+    /// Writes an entry that does not expire, if it still has `version`. Returns whether it had.
+    async fn swap(&self, kind: Kind, name: &str, version: i64, content: &str) -> Result<bool>;
+
+    /// Deletes an entry, if it exists.
+    async fn remove(&self, kind: Kind, name: &str) -> Result<()>;
+
+    /// Deletes the entries that have expired.
+    async fn remove_expired(&self) -> Result<()>;
+}

@@ -1,0 +1,189 @@
+//! This process's part in the service: it follows the pauses, publishes its summary and carries out orders.
+
+use std::collections::{HashMap, HashSet};
+use std::fmt::Debug;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use async_trait::async_trait;
+use corriere_core::{ConnectionId, Destination};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::orders::{self, Command, Order};
+use super::summary::{Instance, Summarizer};
+use crate::config::ListenerOptions;
+use crate::controls::{Controls, Kind, ServiceStore, key_of};
+use crate::listener_container::ListenerRegistry;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a summary that has not changed is published.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+const SUMMARY_LIFETIME: Duration = Duration::from_secs(15);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Retries dead letters for another instance. The values are the implementation's own.
+#[async_trait]
+pub(crate) trait RetryExecutor: Debug + Send + Sync {
+    async fn execute(
+        &self,
+        listener: &str,
+        request: Value,
+        progress: watch::Sender<Value>,
+        stop: CancellationToken,
+    ) -> Value;
+}
+
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) id: String,
+    name: String,
+    version: Option<String>,
+    pub(super) store: Option<Arc<dyn ServiceStore>>,
+    pub(super) listeners: ListenerRegistry,
+    pub(super) retries: OnceLock<Box<dyn RetryExecutor>>,
+    /// The keys of the paused listeners.
+    paused: Mutex<HashSet<String>>,
+    /// Keeps an older reading from being applied after a newer one.
+    refreshing: tokio::sync::Mutex<()>,
+    summarizer: Mutex<Summarizer>,
+    state_changed: Notify,
+}
+
+impl Member {
+    pub(super) fn new(
+        store: Option<Arc<dyn ServiceStore>>,
+        listeners: ListenerRegistry,
+        version: Option<String>,
+    ) -> Self {
+        let host = std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/etc/hostname"));
+        let name = format!("{}:{}", host.as_deref().unwrap_or("localhost").trim(), std::process::id());
+        let (retries, paused, refreshing, summarizer, state_changed) = Default::default();
+        let id = ConnectionId::unique().to_string();
+        Self { id, name, version, store, listeners, retries, paused, refreshing, summarizer, state_changed }
+    }
+
+    pub(super) fn controls(
+        &self,
+        listener: &str,
+        destination: &Destination,
+        options: &ListenerOptions,
+    ) -> Option<Controls> {
+        let (store, key) = (self.store.as_ref()?, key_of(listener, destination));
+        let is_paused = self.paused.lock().contains(&key);
+        Some(Controls::new(store, key, options, is_paused))
+    }
+
+    pub(super) fn summary(&self) -> Instance {
+        let (containers, mut summarizer) = (self.listeners.all(), self.summarizer.lock());
+        let listeners = containers.iter().map(|container| summarizer.summarize(container)).collect();
+        Instance {
+            id: self.id.clone(),
+            name: self.name.clone(),
+            version: self.version.clone(),
+            is_current: true,
+            listeners,
+        }
+    }
+
+    /// Applies the pauses that have begun or ended, and returns the orders for this instance.
+    pub(super) async fn refresh(&self, store: &dyn ServiceStore) -> Result<Vec<Order>> {
+        let _turn = self.refreshing.lock().await;
+        let (mut paused, mut orders) = (HashSet::new(), Vec::new());
+        for (kind, content) in store.list(&[Kind::Pause, Kind::Order]).await? {
+            if kind == Kind::Pause {
+                paused.insert(content);
+            } else if let Ok(order) = serde_json::from_str::<Order>(&content)
+                && order.recipient == self.id
+            {
+                orders.push(order);
+            }
+        }
+        for container in self.listeners.all() {
+            let Some(controls) = &container.settings().controls else { continue };
+            let is_paused = paused.contains(&controls.key);
+            if controls.is_paused.swap(is_paused, Ordering::SeqCst) != is_paused {
+                tracing::info!(
+                    listener = container.listener().id,
+                    is_paused,
+                    "following the service's pause"
+                );
+                // A stopped listener looks at the flag when it starts.
+                _ = if is_paused { container.pause() } else { container.resume() };
+                self.state_changed.notify_one();
+            }
+        }
+        *self.paused.lock() = paused;
+        Ok(orders)
+    }
+
+    /// Never returns. During an outage, which the data source reports, everything stays as it was.
+    pub(super) async fn run(self: Arc<Self>, store: Arc<dyn ServiceStore>) {
+        let clean = async {
+            loop {
+                _ = store.remove_expired().await;
+                sleep(CLEANUP_INTERVAL).await;
+            }
+        };
+        tokio::join!(self.follow(&store), self.publish(&*store), clean);
+    }
+
+    async fn follow(self: &Arc<Self>, store: &Arc<dyn ServiceStore>) {
+        let (mut taken, mut tasks) = (HashMap::<String, DropGuard>::new(), JoinSet::new());
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let Ok(orders) = self.refresh(&**store).await else { continue };
+            while tasks.try_join_next().is_some() {}
+            taken.retain(|id, _| orders.iter().any(|order| order.id == *id));
+            for order in orders {
+                taken.entry(order.id.clone()).or_insert_with(|| {
+                    let stop = CancellationToken::new();
+                    tasks.spawn(Arc::clone(self).carry_out(Arc::clone(store), order, stop.clone()));
+                    stop.drop_guard()
+                });
+            }
+        }
+    }
+
+    async fn carry_out(self: Arc<Self>, store: Arc<dyn ServiceStore>, order: Order, stop: CancellationToken) {
+        let Order { id, listener, command, .. } = order;
+        let (progress, reported) = watch::channel(Value::Null);
+        let work = async {
+            match (command, self.retries.get()) {
+                (Command::Cancel { message_id }, _) => json!(self.cancel(&listener, &message_id)),
+                (Command::RetryDeadLetters(request), Some(retries)) => {
+                    retries.execute(&listener, request, progress, stop).await
+                }
+                (Command::RetryDeadLetters(_), None) => Value::Null,
+            }
+        };
+        if let Err(error) = orders::answer(&*store, &id, reported, work).await {
+            tracing::warn!(listener, %error, "cannot answer another instance");
+        }
+    }
+
+    /// Returns whether the message was running here, or why it cannot be cancelled.
+    pub(super) fn cancel(&self, listener: &str, message_id: &str) -> Result<bool, String> {
+        let container = self.listeners.get(listener).map_err(|error| error.to_string())?;
+        container.cancel(message_id).map_err(str::to_owned)
+    }
+
+    async fn publish(&self, store: &dyn ServiceStore) {
+        let (mut published, mut published_at) = (String::new(), Instant::now());
+        loop {
+            let summary = json!(self.summary()).to_string();
+            if (summary != published || published_at.elapsed() >= RENEWAL_INTERVAL)
+                && store.put(Kind::Instance, &self.id, &summary, Some(SUMMARY_LIFETIME)).await.is_ok()
+            {
+                (published, published_at) = (summary, Instant::now());
+            }
+            _ = timeout(POLL_INTERVAL, self.state_changed.notified()).await;
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Lets one instance have another do something.
+//!
+//! The sender keeps renewing an [`Order`], and the recipient its reply. Removing the order asks the recipient to stop. If
+//! either of them dies, its entry expires.
+
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use corriere_core::ConnectionId;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::controls::{Kind, ServiceStore};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const LIFETIME: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Order {
+    pub(super) id: String,
+    pub(super) recipient: String,
+    pub(super) listener: String,
+    pub(super) command: Command,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Command {
+    Cancel { message_id: String },
+    RetryDeadLetters(Value),
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Reply {
+    Progress(Value),
+    Result(Value),
+}
+
+impl Order {
+    pub(super) fn new(recipient: String, listener: &str, command: Command) -> Self {
+        Self { id: ConnectionId::unique().to_string(), recipient, listener: listener.to_owned(), command }
+    }
+
+    /// Returns the recipient's result, also after `stop` has been cancelled.
+    pub(super) async fn send(
+        &self,
+        store: &dyn ServiceStore,
+        report: impl Fn(Value),
+        stop: &CancellationToken,
+    ) -> Result<Value> {
+        let (content, sent_at) = (serde_json::to_string(self)?, Instant::now());
+        let result = async {
+            let mut is_taken = false;
+            loop {
+                if stop.is_cancelled() && is_taken {
+                    store.remove(Kind::Order, &self.id).await?;
+                } else {
+                    store.put(Kind::Order, &self.id, &content, Some(LIFETIME)).await?;
+                }
+                sleep(POLL_INTERVAL).await;
+                let Some(reply) = store.read(Kind::Reply, &self.id).await?.content else {
+                    ensure!(
+                        sent_at.elapsed() < LIFETIME,
+                        "the instance that runs the listener does not answer"
+                    );
+                    continue;
+                };
+                is_taken = true;
+                match serde_json::from_str(&reply)? {
+                    Reply::Progress(progress) => report(progress),
+                    Reply::Result(result) => return Ok(result),
+                }
+            }
+        };
+        let result: Result<Value> = result.await;
+        // Otherwise it expires.
+        _ = store.remove(Kind::Order, &self.id).await;
+        result
+    }
+}
+
+/// Runs `work` for the order `id` unless that has been answered before, and publishes its progress and its result.
+pub(super) async fn answer(
+    store: &dyn ServiceStore,
+    id: &str,
+    progress: watch::Receiver<Value>,
+    work: impl Future<Output = Value>,
+) -> Result<()> {
+    if store.read(Kind::Reply, id).await?.version > 0 {
+        return Ok(());
+    }
+    let mut work = pin!(work);
+    loop {
+        let reply = match tokio::time::timeout(POLL_INTERVAL, work.as_mut()).await {
+            Ok(result) => Reply::Result(result),
+            Err(_) => Reply::Progress(progress.borrow().clone()),
+        };
+        store.put(Kind::Reply, id, &serde_json::to_string(&reply)?, Some(LIFETIME)).await?;
+        if matches!(reply, Reply::Result(_)) {
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! What an instance tells the others about itself. Releases run side by side, so a new field needs a default.
+
+use std::collections::{HashMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use crate::listener_container::{ContainerState, ListenerContainer};
+
+const MAX_RUNNING_MESSAGES: usize = 100;
+const MAX_ERRORS: usize = 6;
+const RATE_WINDOW: Duration = Duration::from_secs(5);
+
+/// A running process of the service.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Instance {
+    /// An id that changes with each start.
+    pub id: String,
+    /// The host's name and the process id.
+    pub name: String,
+    /// The value of `application.version`.
+    pub version: Option<String>,
+    /// Whether this is the process that has asked.
+    #[serde(skip)]
+    pub is_current: bool,
+    /// Its listeners, including the stopped ones.
+    pub listeners: Vec<ListenerSummary>,
+}
+
+/// A listener in one instance.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ListenerSummary {
+    /// The listener's id.
+    pub id: String,
+    /// Its destination, such as `queue://orders`.
+    pub destination: String,
+    /// Its state.
+    pub state: ContainerState,
+    /// Why it is not processing messages normally.
+    pub problem: Option<String>,
+    /// The number of workers.
+    pub workers: usize,
+    /// The number of workers that have a message.
+    pub busy: usize,
+    /// The number of messages that have succeeded since the instance started.
+    pub handled: u64,
+    /// The number of attempts that have failed since then.
+    pub failed: u64,
+    /// The successes per second, over the last few seconds.
+    pub handled_per_s: f64,
+    /// The failures per second, over the same time.
+    pub failed_per_s: f64,
+    /// The 100 messages that have been running for the longest time.
+    pub running: Vec<RunningMessage>,
+    /// The latest six failures, newest first.
+    pub errors: Vec<RecentError>,
+}
+
+/// A message whose handler is running.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RunningMessage {
+    /// The `JMSMessageID`.
+    pub id: Option<String>,
+    /// The message group.
+    pub group: Option<String>,
+    /// The delivery count, starting at 1.
+    pub attempt: u32,
+    /// How long the handler had run when the summary was made.
+    pub elapsed: Duration,
+}
+
+/// A failed call of a handler.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RecentError {
+    /// The time of the failure, in milliseconds since the Unix epoch.
+    pub at: u64,
+    /// The `JMSMessageID`.
+    pub message_id: Option<String>,
+    /// The delivery count, starting at 1.
+    pub attempt: u32,
+    /// The beginning of the error, with its causes.
+    pub error: String,
+}
+
+impl Instance {
+    /// Returns this instance's counterpart of `container`.
+    pub(super) fn listener(&self, container: &ListenerContainer) -> Option<&ListenerSummary> {
+        let (id, destination) = (container.listener().id, container.settings().destination.to_string());
+        self.listeners.iter().find(|it| it.id == id && it.destination == destination)
+    }
+}
+
+/// Makes summaries, and remembers their counters for the rates.
+#[derive(Debug, Default)]
+pub(super) struct Summarizer(HashMap<&'static str, VecDeque<Sample>>);
+
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    at: Instant,
+    handled: u64,
+    failed: u64,
+}
+
+impl Summarizer {
+    pub(super) fn summarize(&mut self, container: &ListenerContainer) -> ListenerSummary {
+        let (id, status) = (container.listener().id, container.status());
+        let samples = self.0.entry(id).or_default();
+        samples.push_back(Sample { at: Instant::now(), handled: status.handled, failed: status.failed });
+        while samples.get(1).is_some_and(|sample| sample.at.elapsed() > RATE_WINDOW) {
+            samples.pop_front();
+        }
+        let oldest = samples[0];
+        let seconds = oldest.at.elapsed().as_secs_f64().max(1.0);
+        let errors = container.recent_failures().into_iter().take(MAX_ERRORS);
+        ListenerSummary {
+            id: id.to_owned(),
+            destination: container.settings().destination.to_string(),
+            state: status.state,
+            problem: status.problem(),
+            workers: status.workers,
+            busy: status.busy,
+            handled: status.handled,
+            failed: status.failed,
+            handled_per_s: status.handled.saturating_sub(oldest.handled) as f64 / seconds,
+            failed_per_s: status.failed.saturating_sub(oldest.failed) as f64 / seconds,
+            running: running_messages(container),
+            errors: errors
+                .map(|it| RecentError {
+                    at: it.at.0,
+                    message_id: it.message_id,
+                    attempt: it.attempt,
+                    error: it.error,
+                })
+                .collect(),
+        }
+    }
+}
+
+fn running_messages(container: &ListenerContainer) -> Vec<RunningMessage> {
+    let mut running = Vec::new();
+    for message in container.worker_activities().into_iter().filter_map(|worker| worker.message) {
+        let group = message.group.as_deref().map(str::to_owned);
+        running.push(RunningMessage {
+            id: message.id,
+            group,
+            attempt: message.attempt,
+            elapsed: message.elapsed,
+        });
+    }
+    running.sort_by_key(|message| std::cmp::Reverse(message.elapsed));
+    running.truncate(MAX_RUNNING_MESSAGES);
+    running
+}
