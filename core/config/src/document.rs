@@ -135,7 +135,7 @@ impl Document {
     /// environment variable or [`Document::set`].
     #[must_use]
     pub fn contains(&self, path: &[&str]) -> bool {
-        let (_, tree, _) = self.read_with(&[], |reader, _| Value::from(reader.tree().clone()));
+        let tree = Value::from(self.values());
         path.iter().try_fold(tree, |value, name| value.into_table().ok()?.swap_remove(*name)).is_some()
     }
 
@@ -149,7 +149,7 @@ impl Document {
     /// Returns the path of `key` in each table named `[table.NAME]`, in the syntax of [`Document::set`].
     #[doc(hidden)]
     pub fn key_in_each(&self, table: &str, key: &str) -> Vec<String> {
-        let (_, tables, _) = self.read_with(&[], |reader, _| reader.tree().get(table).cloned());
+        let tables = self.values().swap_remove(table);
         let Some(Ok(tables)) = tables.map(Value::into_table) else { return Vec::new() };
         tables.keys().map(|name| key_path::format(&[table, name, key])).collect()
     }
@@ -157,7 +157,7 @@ impl Document {
     /// Returns the path and the text of `key` in each table named `[table.NAME]` that has it.
     #[doc(hidden)]
     pub fn text_in_each(&self, table: &str, key: &str) -> Vec<(String, String)> {
-        let (_, tables, _) = self.read_with(&[], |reader, _| reader.tree().get(table).cloned());
+        let tables = self.values().swap_remove(table);
         let Some(Ok(tables)) = tables.map(Value::into_table) else { return Vec::new() };
         let text = |entry: Value| entry.into_table().ok()?.swap_remove(key)?.into_string().ok();
         let with_path =
@@ -217,11 +217,15 @@ impl Document {
         environment::is_check_requested(&self.environment)
     }
 
-    fn read_with<T>(
-        &self,
-        listeners: &[&str],
-        then: impl FnOnce(&ConfigReader<'_>, &Configuration) -> T,
-    ) -> (Configuration, T, ConfigErrors) {
+    /// Returns the values without validating them, which is most of the cost of reading a document.
+    fn values(&self) -> Map<String, Value> {
+        let (mut tree, _) = self.merge_sources(&[]);
+        placeholder::expand(&mut tree, &self.environment, &self.directory);
+        tree
+    }
+
+    /// Returns the values of all sources, which still have their placeholders.
+    fn merge_sources(&self, listeners: &[&str]) -> (Map<String, Value>, ConfigErrors) {
         let mut problems = ConfigErrors::default();
         let mut tree = Map::new();
         for file in &self.files {
@@ -248,6 +252,15 @@ impl Document {
         for listener in &self.listeners {
             listener.apply_to(&mut tree);
         }
+        (tree, problems)
+    }
+
+    fn read_with<T>(
+        &self,
+        listeners: &[&str],
+        then: impl FnOnce(&ConfigReader<'_>, &Configuration) -> T,
+    ) -> (Configuration, T, ConfigErrors) {
+        let (mut tree, problems) = self.merge_sources(listeners);
         // Continue past unresolved placeholders, so that one pass reports all errors.
         let unresolved = placeholder::expand(&mut tree, &self.environment, &self.directory);
         let keys = unresolved.iter().map(|(path, _)| path.clone()).collect();

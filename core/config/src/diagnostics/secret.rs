@@ -39,12 +39,16 @@ pub(crate) fn is_secret_name(name: &str) -> bool {
     words.iter().map(String::as_str).any(|word| {
         // `key` alone is too generic: it could be a map key or a message key.
         let is_short = SHORT_WORDS.contains(&word) && (word != "key" || words.len() > 1);
-        let is_like = |known: &&str| {
-            let max_typos = if known.len() > 6 { 2 } else { 1 };
-            word.len() + max_typos >= known.len() && strsim::osa_distance(word, known) <= max_typos
-        };
-        is_short || WORDS.iter().any(is_like)
+        is_short || WORDS.iter().any(|known| is_misspelling(word, known))
     })
+}
+
+fn is_misspelling(word: &str, known: &str) -> bool {
+    let max_typos = if known.len() > 6 { 2 } else { 1 };
+    // Every key is checked, and the distance is slow to compute. A typo adds or loses at most one letter.
+    word.chars().count().abs_diff(known.len()) <= max_typos
+        && known.bytes().filter(|letter| !word.as_bytes().contains(letter)).count() <= max_typos
+        && strsim::osa_distance(word, known) <= max_typos
 }
 
 /// Returns whether a string at `path` may be a secret in the wrong place. That is the case if the schema has no such
