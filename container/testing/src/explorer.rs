@@ -1,6 +1,6 @@
 //! Runs a test once for each fault that its application can have.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fmt::Debug;
 use std::io::Write;
 use std::pin::Pin;
@@ -80,7 +80,9 @@ impl Explorer<'_> {
         // If some must be left out, each listener's first messages are the most telling.
         cases.sort_by_key(|case| case.step.number);
         // A further failed attempt would upset a test that counts the attempts.
-        cases.retain(|case| case.kind != Kind::Retry || !self.baseline.has_retries(&case.step.owner));
+        let (skipped_retries, cases): (Vec<_>, Vec<_>) = cases
+            .into_iter()
+            .partition(|case| case.kind == Kind::Retry && self.baseline.has_retries(&case.step.owner));
 
         let (mut struck, mut unreached, mut left_out) = (Vec::new(), 0, 0);
         for kind in Kind::ALL {
@@ -110,6 +112,11 @@ impl Explorer<'_> {
                 "left out {left_out} of {} faults, because it has at most {limit} of each kind; for all, set \
                  {CASE_VARIABLE}=all",
                 cases.len()
+            ));
+        }
+        for listener in BTreeSet::from_iter(skipped_retries.iter().map(|case| &case.step.owner)) {
+            self.announce(&format!(
+                "left out `retry` for `{listener}`, because the test itself makes it retry"
             ));
         }
         for listener in &first.volatile_listeners {

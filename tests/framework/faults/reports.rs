@@ -112,6 +112,7 @@ fn each_step_gets_its_faults() {
         ("bugs::forward_with_a_key_is_credited_once_on_kafka", "passed with 7 faults at 2 steps"),
         ("no_false_alarms::chain_of_inboxes_on_kafka", "passed with 17 faults at 5 steps"),
         ("no_false_alarms::subscription_that_is_not_durable", "left out the steps of `ticker`"),
+        ("no_false_alarms::retry_waits_for_its_delay", "left out `retry` for"),
     ] {
         assert_contains(&output_of(test, ""), summary);
     }
