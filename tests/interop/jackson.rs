@@ -52,7 +52,7 @@ async fn exchange_requests(url: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 async fn spring_and_rust_exchange_json_requests_through_a_corriere_broker() {
     let broker = TestBroker::start("jackson", "").await;
     exchange_requests(broker.url()).await;

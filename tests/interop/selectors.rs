@@ -67,7 +67,7 @@ fn selector_results_differ_from_activemq_in_the_known_cases() {
 }
 
 #[test]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 fn random_selectors_evaluate_to_the_same_result_as_in_activemq() {
     let seed = env_u64("CORRIERE_SEED").unwrap_or(1);
     let cases = env_u64("CORRIERE_CASES").unwrap_or(5000);

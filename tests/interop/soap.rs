@@ -40,7 +40,7 @@ async fn get_quote(request: GetQuote) -> Result<GetQuoteResponse, ListenerError>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Java and Axis; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and Axis; run `cargo xtask release-check slow`"]
 async fn axis_gets_replies_and_faults_from_a_listener() {
     let config = "[broker]\nname = 'axis'\nlisten = ['tcp://127.0.0.1:0']";
     let app = application_builder(config).listeners([get_quote::DEF]).start().await.unwrap();
@@ -63,7 +63,7 @@ async fn axis_gets_replies_and_faults_from_a_listener() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Python and zeep; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Python and zeep; run `cargo xtask release-check slow`"]
 async fn zeep_publishes_subscribes_and_pulls_notifications() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let origin = format!("http://{}", listener.local_addr().unwrap());

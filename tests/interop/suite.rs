@@ -25,7 +25,7 @@ fn assert_all_passed(min_cases: usize, result: &ProgramOutput) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 async fn java_test_suite_passes_against_activemq() {
     let activemq = ActiveMq::start();
     assert_all_passed(130, &run("suite.CurrentSuite", &[activemq.url(), "--peer", "activemq"]).await);
@@ -46,7 +46,7 @@ async fn java_test_suite_passes_against_a_persistent_corriere_broker() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 async fn java_test_suite_passes_against_an_in_memory_broker_with_the_activemq_preset() {
     let broker = TestBroker::start("interop-memory", &format!("preset = \"activemq\"\n{POLICIES}")).await;
     assert_all_passed(
@@ -57,7 +57,7 @@ async fn java_test_suite_passes_against_an_in_memory_broker_with_the_activemq_pr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 async fn activemq_5_client_passes_its_part_of_the_suite_against_both_brokers() {
     let activemq = ActiveMq::start();
     assert_all_passed(30, &run("suite.LegacySuite", &[activemq.url(), "--peer", "activemq"]).await);

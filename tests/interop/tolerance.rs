@@ -49,7 +49,7 @@ async fn odd_input_is_treated_as_by_activemq() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 async fn many_rounds_of_odd_input_find_no_further_difference_from_activemq() {
     compare(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs(), 8).await;
 }

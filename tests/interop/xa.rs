@@ -38,13 +38,13 @@ fn assert_recovers(mut broker: Command) {
 }
 
 #[test]
-#[ignore = "needs Java, ActiveMQ and Bitronix; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java, ActiveMQ and Bitronix; run `cargo xtask release-check slow`"]
 fn bitronix_recovers_after_corriere_is_killed() {
     assert_recovers(Command::new(env!("CARGO_BIN_EXE_chaos_broker")));
 }
 
 #[test]
-#[ignore = "needs Java, ActiveMQ and Bitronix; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java, ActiveMQ and Bitronix; run `cargo xtask release-check slow`"]
 fn bitronix_recovers_after_activemq_is_killed() {
     assert_recovers(command("PersistentBroker", &[""; 0]));
 }

@@ -44,7 +44,7 @@ fn broker_matches_reference_model_for_random_operation_sequences() {
 }
 
 #[test]
-#[ignore = "repeats a smaller test at scale; run `cargo xtask soak --only-slow`"]
+#[ignore = "repeats a smaller test at scale; run `cargo xtask release-check slow`"]
 fn random_operation_sequences_cover_every_event() {
     run_until_covered(env_u64("CORRIERE_SEED").unwrap_or(DEFAULT_SEED), COVERING_CASES);
 }

@@ -75,7 +75,7 @@ async fn postgres_conforms() {
 }
 
 #[tokio::test]
-#[ignore = "needs Java and Artemis; run `cargo xtask soak`"]
+#[ignore = "needs Java and Artemis; run `cargo xtask release-check versions`"]
 async fn artemis_conforms() {
     const LAUNCHER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/providers/artemis/Artemis.java");
     let jars = std::env::var("CORRIERE_ARTEMIS")

@@ -106,7 +106,7 @@ async fn held_messages_are_redelivered_when_their_node_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs RabbitMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs RabbitMQ; run `cargo xtask release-check slow`"]
 async fn no_confirmed_message_is_lost_in_a_network_partition_and_consumers_resume() {
     let _lock = CLUSTER.lock().await;
     let is_partitioned = watch::Sender::new(false);

@@ -2,7 +2,7 @@
 //! output.
 
 #[test]
-#[ignore = "compiles the framework a second time; run `cargo xtask soak --only-slow`"]
+#[ignore = "compiles the framework a second time; run `cargo xtask release-check slow`"]
 fn macro_diagnostics_match_snapshots() {
     let cases = trybuild::TestCases::new();
     cases.compile_fail("fail/*.rs");

@@ -36,7 +36,7 @@ const MERMAID_VERSION: &str = "11.17.1";
 
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Options {
-    /// Also open the book in Chromium, and fail if a diagram is not drawn. `soak` does this too.
+    /// Also open the book in Chromium, and fail if a diagram is not drawn. `release-check` does this too.
     #[arg(long)]
     pub(crate) check_diagrams: bool,
 }

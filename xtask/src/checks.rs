@@ -64,7 +64,7 @@ pub(crate) fn lint(workspace: &Workspace, options: &LintOptions) -> Result<()> {
 }
 
 /// Returns the requested checks in execution order, or all checks if none is requested.
-fn select<C: ValueEnum + Copy + PartialEq>(requested: &[C]) -> Vec<C> {
+pub(crate) fn select<C: ValueEnum + Copy + PartialEq>(requested: &[C]) -> Vec<C> {
     C::value_variants()
         .iter()
         .copied()
@@ -73,7 +73,7 @@ fn select<C: ValueEnum + Copy + PartialEq>(requested: &[C]) -> Vec<C> {
 }
 
 /// Runs the checks, stopping at the first failure. Then prints the result and duration of each check that ran.
-fn run_each<C: ValueEnum>(checks: Vec<C>, run: impl Fn(C) -> Result<()>) -> Result<()> {
+pub(crate) fn run_each<C: ValueEnum>(checks: Vec<C>, run: impl Fn(C) -> Result<()>) -> Result<()> {
     let mut summary = Vec::new();
     let result = checks.into_iter().try_for_each(|check| {
         let value = check.to_possible_value().unwrap_or_default();
@@ -119,16 +119,6 @@ fn run_lint(workspace: &Workspace, check: Lint) -> Result<()> {
                 .run()?;
             api::check(workspace)?;
         }
-    }
-    Ok(())
-}
-
-/// Runs Clippy on the `corriere` crate with each of the comma-separated sets of features, and no others.
-pub(crate) fn check_feature_sets(workspace: &Workspace, sets: &[&str]) -> Result<()> {
-    for set in sets {
-        workspace
-            .cargo(&format!("clippy -p corriere --no-default-features --features={set} -- -D warnings"))
-            .run()?;
     }
     Ok(())
 }

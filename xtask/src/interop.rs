@@ -112,7 +112,7 @@ const COPY_ARTIFACT_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plug
 
 const ARTEMIS_TEST: &str = "artemis_conforms";
 const SHORT_SERVICE_TESTS: &str = "service_suite::short::";
-/// The seeds and the further deployments of the service suite, which only `soak` has time for.
+/// The seeds and the further deployments of the service suite, which only `release-check` has time for.
 pub(crate) const LONG_SERVICE_TESTS: &str = "service_suite::long::";
 
 /// The variable that sets the duration of each chaos scenario.
@@ -122,7 +122,6 @@ pub(crate) const CHAOS_SECONDS_VAR: &str = "CORRIERE_CHAOS_SECONDS";
 const ORDERS_VARIABLE: &str = "CORRIERE_ORDERS_DIR";
 
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
-    let shell = &workspace.shell;
     install_peers(workspace)?;
     deny::run(workspace)?;
     book::run(workspace, &book::Options::default())?;
@@ -132,17 +131,21 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         for name in SLOW_TESTS.iter().chain([&ARTEMIS_TEST, &LONG_SERVICE_TESTS, &SHORT_SERVICE_TESTS]) {
             ignored = ignored.args(["--skip", name]);
         }
-        if shell.var_os(ORDERS_VARIABLE).is_none() {
-            eprintln!(
-                "warning: skipping the tests on the Northwind orders, because {ORDERS_VARIABLE} is not set"
-            );
-            ignored = ignored.args(["--skip", "northwind"]);
-        }
+        let ignored = skip_missing_orders(workspace, ignored);
         run_tests(ignored.env(CHAOS_SECONDS_VAR, "10").env_remove(RABBITMQ4_VARIABLE))?;
     }
     // Each of these starts many processes, which must not starve other tests or lose their leases to them.
     let service_suite = Tier::Extended.cargo_test(workspace).env_remove(RABBITMQ4_VARIABLE);
     run_tests(service_suite.args(["--", "--ignored", "--test-threads=2", SHORT_SERVICE_TESTS]))
+}
+
+/// Adds a filter to `tests` if the Northwind orders are not available.
+pub(crate) fn skip_missing_orders<'a>(workspace: &Workspace, tests: Cmd<'a>) -> Cmd<'a> {
+    if workspace.shell.var_os(ORDERS_VARIABLE).is_some() {
+        return tests;
+    }
+    eprintln!("warning: skipping the tests on the Northwind orders, because {ORDERS_VARIABLE} is not set");
+    tests.args(["--skip", "northwind"])
 }
 
 /// Installs the servers and clients that the ignored tests start, if they are missing.
@@ -160,9 +163,10 @@ pub(crate) fn install_peers(workspace: &Workspace) -> Result<()> {
     })
 }
 
-/// Installs what [`SLOW_TESTS`] need beyond [`install_peers`], and builds the Java client of the examples.
+/// Installs what [`SLOW_TESTS`] need, and builds the Java client of the examples.
 pub(crate) fn install_slow_peers(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
+    install_peers(workspace)?;
     install_missing_of(shell, SLOW_PACKAGES.iter())?;
     build_axis_transport(workspace)?;
     maven(shell, EXAMPLE_POM).arg("package").run().with_context(|| format!("cannot build {EXAMPLE_POM}"))

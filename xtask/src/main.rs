@@ -12,6 +12,7 @@ mod modules;
 mod package;
 mod platforms;
 mod programs;
+mod release;
 mod slow;
 mod soak;
 mod source;
@@ -42,9 +43,9 @@ enum Task {
     Book(book::Options),
     /// Build the server, and package it as an archive and a Debian package.
     Dist(dist::Options),
-    /// Package the crates, and type-check a new project against the packages. `soak` does this too.
-    Package,
-    /// Run the broker's slow tests, the randomized tests with many seeds, and then a long chaos test.
+    /// Run what CI leaves out, and a release must pass. Name parts to run only those.
+    ReleaseCheck(release::Options),
+    /// Run the randomized tests with many seeds, and then a long chaos test.
     Soak(soak::Options),
     /// Install ActiveMQ and the other systems to compare against, then run the benchmarks.
     #[command(disable_help_flag = true)]
@@ -67,7 +68,7 @@ fn run(task: Task) -> Result<()> {
     let workspace = Workspace::load()?;
     if matches!(
         task,
-        Task::TestExtended(_) | Task::Lint(_) | Task::Package | Task::Soak(_) | Task::Bench { .. }
+        Task::TestExtended(_) | Task::Lint(_) | Task::ReleaseCheck(_) | Task::Soak(_) | Task::Bench { .. }
     ) {
         interop::install_build_tools(&workspace.shell)?;
     }
@@ -78,7 +79,7 @@ fn run(task: Task) -> Result<()> {
         Task::Deny => deny::run(&workspace),
         Task::Book(options) => book::run(&workspace, &options),
         Task::Dist(options) => dist::run(&workspace, &options),
-        Task::Package => package::run(&workspace),
+        Task::ReleaseCheck(options) => release::run(&workspace, &options),
         Task::Soak(options) => soak::run(&workspace, &options),
         Task::Bench { args } => bench(&workspace, &args),
     }

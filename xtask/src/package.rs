@@ -1,4 +1,4 @@
-//! `cargo xtask package`: checks that the crates would work if they were published. Publishes nothing.
+//! `cargo xtask release-check package`: checks that the crates would work if they were published. Publishes nothing.
 
 use std::fmt::Write;
 

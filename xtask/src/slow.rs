@@ -1,4 +1,4 @@
-//! The tests that are slow or need slow peers, which `cargo xtask soak` runs instead of `interop`.
+//! The tests that are slow or need slow peers, which `cargo xtask release-check slow` runs instead of `interop`.
 //!
 //! Most are of the broker's features, which rarely change. CI keeps each provider, one check of each main protocol, and a
 //! short form of each kind of fault.
@@ -6,7 +6,10 @@
 use anyhow::Result;
 
 use crate::workspace::{Workspace, run_tests};
-use crate::{book, dist, interop};
+use crate::interop;
+
+/// Selects those of [`SLOW_TESTS`] that only repeat another test. They are left to `cargo xtask soak`.
+pub(crate) const REPETITIONS: &str = "with_faults_100_times";
 
 /// The names of the test functions. All are marked `#[ignore]`.
 pub(crate) const SLOW_TESTS: &[&str] = &[
@@ -62,15 +65,9 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "slixmpp_reaches_a_listener_and_sees_the_message_of_a_template_in_the_room",
     "zeep_publishes_subscribes_and_pulls_notifications",
     "inbox_handles_each_record_that_kafka_streams_splits_off_and_skips_a_repeated_outbox_row",
-    // Dead letters on the slowest peers, and in large numbers.
-    "dead_letters_in_mariadb",
-    "dead_letters_on_kafka",
+    // Long timeouts and large numbers.
     "listener_stays_ready_while_the_cluster_replaces_its_coordinator_and_leader",
     "first_page_of_100k_dead_letters_is_quick",
-    // The tutorial on the slowest peers.
-    "tutorial_works_on_activemq",
-    "tutorial_works_on_kafka",
-    "tutorial_works_on_rabbitmq",
     "listener_that_has_become_slow_shares_what_it_has_prefetched",
     // Outages.
     "idle_listener_is_healthy_until_the_cluster_freezes_and_resumes_afterwards",
@@ -102,9 +99,6 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "each_northwind_order_is_shipped_or_compensated_once_despite_kills_and_disorder",
     "every_northwind_order_gets_its_email_when_the_master_is_killed",
     // Scenarios that `interop` runs on another server.
-    "checkout_saga_completes_on_kafka",
-    "each_order_has_one_outcome_with_two_processes_on_rabbitmq",
-    "saga_scenarios_pass_on_mariadb",
     "spring_and_rust_exchange_json_requests_through_a_corriere_broker",
     // Compiles the framework a second time.
     "macro_diagnostics_match_snapshots",
@@ -123,23 +117,17 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
 ];
 
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
-    eprintln!("\n==> the slow tests");
-    interop::install_peers(workspace)?;
-    interop::install_apicurio(workspace)?;
     interop::install_slow_peers(workspace)?;
-    workspace.cargo("test --manifest-path tests/loom/Cargo.toml --target-dir target/loom").run()?;
-    workspace.cargo("test --manifest-path tests/drivers/Cargo.toml --target-dir target/drivers").run()?;
-    interop::run_on_other_postgres_versions(workspace)?;
-    run_tests(workspace.cargo_test().args(["--tests", "--", "--ignored"]).args(SLOW_TESTS))?;
-    book::run(workspace, &book::Options { check_diagrams: true })?;
-    dist::test(workspace)
+    interop::install_apicurio(workspace)?;
+    let tests = workspace.cargo_test().args(["--tests", "--", "--ignored", "--skip", REPETITIONS]);
+    run_tests(interop::skip_missing_orders(workspace, tests).args(SLOW_TESTS))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A name that matches nothing would move a renamed test back into CI, and out of the soak.
+    /// A name that matches nothing would move a renamed test back into CI, and out of the release check.
     #[test]
     fn each_slow_test_exists() {
         let workspace = Workspace::load().unwrap();

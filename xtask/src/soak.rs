@@ -8,11 +8,10 @@ use clap::Args;
 
 use crate::interop::{self, CHAOS_SECONDS_VAR};
 use crate::workspace::Workspace;
-use crate::{checks, dist, package, platforms, slow};
+use crate::{dist, slow};
 
 pub(crate) const CASES_VAR: &str = "CORRIERE_CASES";
-const SEED_VAR: &str = "CORRIERE_SEED";
-const PGBOUNCER_VAR: &str = "CORRIERE_PGBOUNCER";
+pub(crate) const SEED_VAR: &str = "CORRIERE_SEED";
 const SERVER_VAR: &str = "CORRIERE_SOAK_SERVER";
 const OUTPUT_VAR: &str = "CORRIERE_SOAK_OUTPUT";
 /// Number of chaos scenarios. Each runs for the time set in [`CHAOS_SECONDS_VAR`].
@@ -36,9 +35,6 @@ pub(crate) struct Options {
     /// that of the Helm chart.
     #[arg(long, default_value_t = 200)]
     cluster_faults: u64,
-    /// Number of seeds that the service suite runs on each deployment. Use 0 to skip the suite.
-    #[arg(long, default_value_t = 10)]
-    service_seeds: u64,
     /// How long to run the mixed soak against the release server, in minutes. Use 0 to skip it. The variable
     /// `CORRIERE_SOAK_SERVER` names a server that is already built, and `CORRIERE_SOAK_OUTPUT` the directory for
     /// the charts.
@@ -56,12 +52,6 @@ pub(crate) struct Options {
     /// Run only the test of the Helm chart.
     #[arg(long, conflicts_with = "only_mixed")]
     only_chart: bool,
-    /// Run only the slow tests, which CI leaves out.
-    #[arg(long, conflicts_with_all = ["only_mixed", "only_chart"])]
-    only_slow: bool,
-    /// Run only the service suite.
-    #[arg(long, conflicts_with_all = ["only_mixed", "only_chart", "only_slow"])]
-    only_service: bool,
 }
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
@@ -70,15 +60,9 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     if only_chart {
         return dist::test_chart(workspace);
     }
-    if options.only_slow {
-        return slow::run(workspace);
-    }
     let first_seed = seed.unwrap_or_else(|| RandomState::new().hash_one(0));
     if only_mixed {
         return run_mixed(workspace, options, first_seed);
-    }
-    if options.only_service {
-        return run_service_suite(workspace, options.service_seeds, first_seed);
     }
     let randomized = workspace.test_group("randomized")?;
     let timing = workspace.test_group("timing")?.concat();
@@ -87,23 +71,6 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         // These parts are longer runs of the tests in `interop`, with the same peers and clients.
         interop::install_packages(&workspace.shell)?;
     }
-    checks::check_feature_sets(
-        workspace,
-        &[
-            "",
-            "embedded",
-            "broker-oidc",
-            "broker-ldap",
-            "broker-admin",
-            "broker-bridge,metrics",
-            "opentelemetry",
-            "activemq,postgres",
-        ],
-    )?;
-    workspace.cargo("clippy -p corriere-server --no-default-features -- -D warnings").run()?;
-    platforms::check(workspace, platforms::MACOS)?;
-    platforms::check(workspace, platforms::WINDOWS)?;
-    package::run(workspace)?;
     workspace.cargo_test().args(["--tests", "--no-run"]).run()?;
 
     let start = Instant::now();
@@ -118,7 +85,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         let reproduce = || {
             format!(
                 "to reproduce: cargo xtask soak --minutes 0 --chaos-minutes 0 --cluster-faults 0 --mixed-minutes 0 \
-                 --service-seeds 0 --seed {seed} --cases {cases}"
+                 --seed {seed} --cases {cases}"
             )
         };
         tests(cases).arg("--lib").run().with_context(reproduce)?;
@@ -138,10 +105,9 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         dist::test_chart(workspace)?;
     }
 
-    run_service_suite(workspace, options.service_seeds, first_seed)?;
-
     if minutes > 0 {
-        slow::run(workspace)?;
+        eprintln!("\n==> repeated fault tests");
+        workspace.cargo_test().args(["--tests", "--", "--ignored", slow::REPETITIONS]).run()?;
 
         eprintln!("\n==> quotas with a backlog of a million messages");
         let test = ["--test=protocols", "backlog_above_a_lowered_quota"];
@@ -164,10 +130,6 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             ("CORRIERE_KILLS", 30.to_string()),
         ];
         workspace.cargo_test().args(test).envs(env).run()?;
-
-        eprintln!("\n==> providers on RabbitMQ 4 and Artemis");
-        interop::run_on_rabbitmq4(workspace)?;
-        interop::run_on_artemis(workspace)?;
     }
 
     if chaos_minutes > 0 {
@@ -184,27 +146,6 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         }
     }
     run_mixed(workspace, options, first_seed)
-}
-
-fn run_service_suite(workspace: &Workspace, seeds: u64, first_seed: u64) -> Result<()> {
-    if seeds == 0 {
-        return Ok(());
-    }
-    eprintln!("\n==> service suite, {seeds} seeds from {first_seed}");
-    interop::install_packages(&workspace.shell)?;
-    interop::install_nats(workspace)?;
-    interop::install_kafka(workspace)?;
-    let mut tests = workspace
-        .cargo_test()
-        .args(["--test=stress", "--", "--ignored", "--nocapture", "--test-threads=1"])
-        .arg(interop::LONG_SERVICE_TESTS)
-        .env(interop::RABBITMQ4_VARIABLE, interop::find_or_install_rabbitmq4(workspace)?)
-        .envs([(SEED_VAR, first_seed.to_string()), ("CORRIERE_SEEDS", seeds.to_string())]);
-    if workspace.shell.var_os(PGBOUNCER_VAR).is_none() {
-        eprintln!("warning: skipping PgBouncer, because {PGBOUNCER_VAR} does not name version 1.21 or later");
-        tests = tests.args(["--skip", "pgbouncer"]);
-    }
-    Ok(tests.run()?)
 }
 
 fn run_mixed(workspace: &Workspace, options: &Options, seed: u64) -> Result<()> {

@@ -157,7 +157,7 @@ async fn scheduled_messages_arrive_in_delivery_time_order_from_a_paged_out_backl
 }
 
 #[tokio::test]
-#[ignore = "repeats a smaller test at scale; run `cargo xtask soak --only-slow`"]
+#[ignore = "repeats a smaller test at scale; run `cargo xtask release-check slow`"]
 async fn scheduled_messages_arrive_in_delivery_time_order_from_many_index_pages() {
     check_shuffled_backlog("shuffled-pages", 4_000).await;
 }

@@ -164,7 +164,7 @@ fn transaction_may_exceed_the_memory_limit_if_it_also_consumes_messages() {
 
 #[cfg(unix)]
 #[test]
-#[ignore = "slow; run `cargo xtask soak --only-slow`"]
+#[ignore = "slow; run `cargo xtask release-check slow`"]
 fn rollback_stays_fast_when_many_unrelated_sends_are_blocked() {
     let mut harness = with_memory_limit(1);
     let orders = queue("orders");

@@ -400,7 +400,7 @@ proptest! {
     #![proptest_config(with_cases(256))]
 
     #[test]
-    #[ignore = "repeats a smaller test at scale; run `cargo xtask soak --only-slow`"]
+    #[ignore = "repeats a smaller test at scale; run `cargo xtask release-check slow`"]
     fn many_random_operation_sequences_never_reorder_or_starve_messages(history in histories(), spills in any::<bool>()) {
         check_history(history, spills);
     }

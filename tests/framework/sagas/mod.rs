@@ -96,7 +96,7 @@ async fn saga_scenarios_pass_on_postgres() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs MariaDB; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs MariaDB; run `cargo xtask interop`"]
 async fn saga_scenarios_pass_on_mariadb() {
     run_scenarios(&Database::mariadb(), "").await;
 }

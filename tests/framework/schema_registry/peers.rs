@@ -19,7 +19,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 fn installed(file: &str) -> PathBuf {
     let binary = std::env::current_exe().unwrap();
     let found = binary.ancestors().map(|directory| directory.join(file)).find(|path| path.exists());
-    found.unwrap_or_else(|| panic!("`{file}` is missing: run `cargo xtask interop` or `soak --only-slow`"))
+    found.unwrap_or_else(|| panic!("`{file}` is missing: run `cargo xtask interop` or `release-check slow`"))
 }
 
 /// Runs `confluent.py`, and returns the bytes that it prints.
@@ -57,7 +57,7 @@ async fn confluent_reads_what_we_write_and_the_reverse() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Apicurio Registry; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Apicurio Registry; run `cargo xtask release-check slow`"]
 async fn schemas_are_shared_with_confluent_through_a_real_registry() {
     let (port, directory) = (free_port(), tempfile::tempdir().unwrap());
     let mut java = Command::new("java");

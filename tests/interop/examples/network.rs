@@ -345,7 +345,7 @@ impl DeliverySink for NoDeliveries {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 async fn durable_subscriptions_create_lasting_demand_to_and_from_activemq() {
     let (activemq, topic) = (ActiveMq::start(), |name: &str| Destination::topic(name).unwrap());
     let address = activemq.url().replace("localhost", "127.0.0.1");
@@ -387,7 +387,7 @@ async fn durable_subscriptions_create_lasting_demand_to_and_from_activemq() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 async fn queue_on_activemq_gets_a_message_once_if_the_bridge_loses_its_confirmation() {
     let (activemq, work) = (ActiveMq::start(), queue("work"));
     let proxy = FaultProxy::start(&activemq.url().replace("localhost", "127.0.0.1")).await;
@@ -410,7 +410,7 @@ async fn queue_on_activemq_gets_a_message_once_if_the_bridge_loses_its_confirmat
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 async fn virtual_topic_message_reaches_each_consumer_on_activemq_once() {
     let (activemq, topic) = (ActiveMq::start(), Destination::topic("VirtualTopic.orders").unwrap());
     let billing = queue("Consumer.billing.VirtualTopic.orders");
@@ -439,7 +439,7 @@ async fn publish_with_type(session: &Session, topic: &Destination) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 async fn typed_virtual_topic_message_reaches_a_queue_on_activemq_once_or_with_a_flagged_duplicate() {
     let excluded = "excluded_destinations = ['Consumer.*.VirtualTopic.>']";
     for (name, filter, expected_flags, status) in [
@@ -481,7 +481,7 @@ async fn typed_virtual_topic_message_reaches_a_queue_on_activemq_once_or_with_a_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 async fn topic_message_that_is_repeated_to_activemq_keeps_its_original_id() {
     let (activemq, topic) = (ActiveMq::start(), Destination::topic("prices").unwrap());
     let address = activemq.url().replace("localhost", "127.0.0.1");

@@ -36,7 +36,7 @@ async fn checkout_saga_completes_on_nats() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kafka and PostgreSQL; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Kafka and PostgreSQL; run `cargo xtask interop`"]
 async fn checkout_saga_completes_on_kafka() {
     Box::pin(check_out_on(&Kafka::shared().url_for("checkout"))).await;
 }

@@ -6,7 +6,7 @@ use crate::examples::data_set::DataSet;
 use crate::examples::distributed::DistributedRun;
 
 #[test]
-#[ignore = "needs RabbitMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs RabbitMQ; run `cargo xtask release-check slow`"]
 fn every_order_gets_its_email_when_the_queue_leader_is_killed() {
     let mut cluster = RabbitMq::start(3, &std::env::temp_dir(), "");
     // All processes connect to the first node, which therefore leads the queues that they declare.

@@ -121,7 +121,7 @@ fn leader_among(members: &[Value]) -> Option<usize> {
 }
 
 #[test]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 fn rust_and_java_clients_lose_nothing_when_the_leader_is_wiped_paused_or_terminated() {
     let mut cluster = Cluster::start();
     let mut java =
@@ -133,7 +133,7 @@ fn rust_and_java_clients_lose_nothing_when_the_leader_is_wiped_paused_or_termina
 }
 
 #[test]
-#[ignore = "needs Java and Spring Boot; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and Spring Boot; run `cargo xtask release-check slow`"]
 fn spring_boot_application_with_a_camel_route_processes_each_order_once_through_takeovers() {
     let mut cluster = Cluster::start();
     let url = format!("--spring.activemq.broker-url={}", cluster.url());

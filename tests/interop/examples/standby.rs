@@ -92,7 +92,7 @@ fn every_northwind_order_gets_its_email_when_the_master_is_killed() {
 }
 
 #[test]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 fn rust_and_java_clients_lose_nothing_when_the_master_is_killed_20_times() {
     let mut pair = Pair::start(corriere);
     let mut java =
@@ -105,7 +105,7 @@ fn rust_and_java_clients_lose_nothing_when_the_master_is_killed_20_times() {
 }
 
 #[test]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 fn every_order_produces_an_email_even_if_the_activemq_master_is_killed() {
     Pair::start(activemq).process_orders(DataSet::sample(), 3, 2);
 }

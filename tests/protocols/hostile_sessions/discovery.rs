@@ -50,7 +50,7 @@ async fn flood(app: &Application, generation: usize, port: u16, baseline: usize)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs network namespaces; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs network namespaces; run `cargo xtask release-check slow`"]
 async fn forged_announcements_cannot_exhaust_the_broker_or_stall_a_bystander() {
     if !network_namespace::is_inside() {
         let name = "hostile_sessions::discovery::forged_announcements_cannot_exhaust_the_broker_or_stall_a_bystander";

@@ -1,4 +1,4 @@
-<!-- The jars of the Artemis server on which `cargo xtask soak` runs the conformance suite. -->
+<!-- The jars of the Artemis server on which `cargo xtask release-check versions` runs the conformance suite. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>corriere</groupId>

@@ -91,7 +91,7 @@ async fn dead_letters_on_postgres() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs MariaDB; run `cargo xtask soak`"]
+#[ignore = "needs MariaDB; run `cargo xtask interop`"]
 async fn dead_letters_in_mariadb() {
     let database = Database::mariadb();
     Box::pin(scenarios::letters_are_listed_edited_and_discarded(
@@ -115,7 +115,7 @@ async fn dead_letters_on_nats() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Java and Kafka; run `cargo xtask soak`"]
+#[ignore = "needs Java and Kafka; run `cargo xtask interop`"]
 async fn dead_letters_on_kafka() {
     let partitioned = |count: u32| {
         let url = Kafka::shared().url_for(corriere_core::ConnectionId::unique().as_str());

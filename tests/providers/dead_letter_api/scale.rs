@@ -59,7 +59,7 @@ async fn in_a_table(setup: Setup, place: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask soak`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask release-check slow`"]
 async fn first_page_of_100k_dead_letters_is_quick() {
     let database = shared_postgres().create("many_dead_letters") + "?postgres.schema=public";
     Box::pin(in_a_table(Setup::embedded().in_memory().collecting(), "SQLite's table")).await;

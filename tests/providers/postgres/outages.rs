@@ -51,7 +51,7 @@ async fn jobs_run_once_while_sessions_are_terminated() {
 }
 
 #[tokio::test]
-#[ignore = "takes more than a minute; run `cargo xtask soak`"]
+#[ignore = "takes more than a minute; run `cargo xtask release-check slow`"]
 async fn jobs_of_25_seconds_run_once_while_a_session_is_terminated_every_two_seconds() {
     run_jobs_while_sessions_end("long_resets", Duration::from_secs(25), Duration::from_secs(2)).await;
 }

@@ -142,19 +142,19 @@ async fn tutorial_works_on_nats() {
 }
 
 #[tokio::test]
-#[ignore = "needs Java and Kafka; run `cargo xtask soak`"]
+#[ignore = "needs Java and Kafka; run `cargo xtask interop`"]
 async fn tutorial_works_on_kafka() {
     follow_the_tutorial("Kafka", Some(&Kafka::shared().url_for("shop"))).await;
 }
 
 #[tokio::test]
-#[ignore = "needs RabbitMQ; run `cargo xtask soak`"]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn tutorial_works_on_rabbitmq() {
     follow_the_tutorial("RabbitMQ", Some(Peer::rabbitmq().url())).await;
 }
 
 #[tokio::test]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask soak`"]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 async fn tutorial_works_on_activemq() {
     follow_the_tutorial("ActiveMQ", Some(Peer::activemq().url())).await;
 }

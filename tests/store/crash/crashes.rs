@@ -113,7 +113,7 @@ fn broker_recovers_from_repeated_crashes_during_a_long_workload() {
 
 /// These histories have enough crashes for the coverage check to apply.
 #[test]
-#[ignore = "repeats a smaller test at scale; run `cargo xtask soak --only-slow`"]
+#[ignore = "repeats a smaller test at scale; run `cargo xtask release-check slow`"]
 fn long_workloads_with_repeated_crashes_cover_every_event() {
     run_long_histories(200);
 }

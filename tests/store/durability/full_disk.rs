@@ -115,7 +115,7 @@ async fn fill_and_drain(mut env: TestEnv, shutdowns: &[Option<Shutdown>]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root and takes half a minute; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs root and takes half a minute; run `cargo xtask release-check slow`"]
 async fn all_messages_can_be_consumed_when_a_real_disk_is_full() {
     let mut env = TestEnv::on_small_disk(size_from_env("CORRIERE_DISK", 12) as u64 * MIB);
     env.options.max_file_length = size_from_env("CORRIERE_SEGMENT", 1) as u64 * MIB;

@@ -29,7 +29,7 @@ async fn delayed_messages_arrive_once_and_in_time_order_across_restarts() {
 }
 
 #[tokio::test]
-#[ignore = "repeats a smaller test at scale; run `cargo xtask soak --only-slow`"]
+#[ignore = "repeats a smaller test at scale; run `cargo xtask release-check slow`"]
 async fn delayed_messages_of_several_index_pages_arrive_in_time_order_across_restarts() {
     check_delayed_messages(2_400).await;
 }

@@ -11,7 +11,7 @@ async fn transaction_of_5k_messages_is_atomic() {
 }
 
 #[tokio::test]
-#[ignore = "takes half a minute; run `cargo xtask soak --only-slow`"]
+#[ignore = "takes half a minute; run `cargo xtask release-check slow`"]
 async fn transaction_of_100k_messages_is_atomic() {
     assert_transaction_is_atomic(100_000).await;
 }

@@ -47,7 +47,7 @@ async fn each_order_has_one_outcome_with_two_processes_on_a_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL and RabbitMQ; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs PostgreSQL and RabbitMQ; run `cargo xtask interop`"]
 async fn each_order_has_one_outcome_with_two_processes_on_rabbitmq() {
     let (rabbitmq, database) = (RabbitMq::start(1, &std::env::temp_dir(), ""), Database::postgres());
     run(&rabbitmq.url(0), None, &with_public_tables(&database)).await;

@@ -41,7 +41,7 @@ mod long {
     macro_rules! tests {
         ($($name:ident),*) => {$(
             #[tokio::test(flavor = "multi_thread")]
-            #[ignore = "needs the broker and PostgreSQL; run `cargo xtask soak --only-service`"]
+            #[ignore = "needs the broker and PostgreSQL; run `cargo xtask release-check service`"]
             async fn $name() {
                 suite::run_long(&mut deployment::$name()).await;
             }

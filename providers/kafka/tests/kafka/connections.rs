@@ -124,7 +124,7 @@ async fn standby_is_down_while_its_coordinator_is_lost_and_takes_over_afterwards
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a Kafka of its own; run `cargo xtask soak`"]
+#[ignore = "needs a Kafka of its own; run `cargo xtask release-check slow`"]
 async fn idle_listener_is_healthy_until_the_cluster_freezes_and_resumes_afterwards() {
     static HANDLED: AtomicU32 = AtomicU32::new(0);
     let kafka = Kafka::start(1, &std::env::temp_dir(), "");

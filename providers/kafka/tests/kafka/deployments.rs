@@ -141,7 +141,7 @@ async fn deliveries_pause_while_commits_fail_and_a_stop_waits_for_the_last_one()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for timeouts; run `cargo xtask soak`"]
+#[ignore = "waits for timeouts; run `cargo xtask release-check slow`"]
 async fn listener_stays_ready_while_the_cluster_replaces_its_coordinator_and_leader() {
     static HANDLED: AtomicU32 = AtomicU32::new(0);
     let cluster = MockCluster::new(3).unwrap();

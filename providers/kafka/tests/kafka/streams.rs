@@ -45,7 +45,7 @@ async fn repeat_first_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kafka and Kafka Streams; run `cargo xtask soak`"]
+#[ignore = "needs Kafka and Kafka Streams; run `cargo xtask release-check slow`"]
 async fn inbox_handles_each_record_that_kafka_streams_splits_off_and_skips_a_repeated_outbox_row() {
     let directory = tempfile::tempdir().unwrap();
     let orders = ListenerDef::new("orders", async |order: Vec<u32>, _: Inbox| ORDERS.lock().push(order));

@@ -17,7 +17,7 @@ macro_rules! over_each_peer {
         )*}
 
         #[tokio::test]
-        #[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
+        #[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
         async fn activemq_passes_every_stomp_scenario() {
             let (activemq, mut failed) = (ActiveMq::start_stomp(), Vec::new());
             $(

@@ -97,7 +97,7 @@ impl AllClients {
 }
 
 #[test]
-#[ignore = "needs Java, Proton and namespaces, and injects faults at random times; run `cargo xtask soak --only-slow`"]
+#[ignore = "needs Java, Proton and namespaces, and injects faults at random times; run `cargo xtask release-check slow`"]
 fn real_cluster_keeps_its_guarantees_despite_faults() {
     let name = "cluster::faults::real_cluster_keeps_its_guarantees_despite_faults";
     let namespaces = match Namespaces::isolate(name, 3) {

@@ -106,7 +106,7 @@ fn replay_treats_a_bit_flip_in_the_journal_tail_as_corruption_or_a_torn_write() 
 }
 
 #[test]
-#[ignore = "repeats a smaller test at scale; run `cargo xtask soak --only-slow`"]
+#[ignore = "repeats a smaller test at scale; run `cargo xtask release-check slow`"]
 fn replay_handles_a_flip_of_every_bit_in_the_journal_tail() {
     check_bit_flips(8);
 }
@@ -140,7 +140,7 @@ fn replay_of_a_truncated_journal_recovers_the_intact_batches_or_reports_corrupti
 }
 
 #[test]
-#[ignore = "repeats a smaller test at scale; run `cargo xtask soak --only-slow`"]
+#[ignore = "repeats a smaller test at scale; run `cargo xtask release-check slow`"]
 fn replay_handles_a_truncation_at_every_byte_of_the_journal_tail() {
     check_truncations(1);
 }

@@ -131,7 +131,7 @@ fn leader_that_cannot_read_a_message_hands_over_and_keeps_voting() {
 }
 
 #[test]
-#[ignore = "slow; run `cargo xtask soak --only-slow`"]
+#[ignore = "slow; run `cargo xtask release-check slow`"]
 fn member_with_a_damaged_index_page_keeps_voting_while_its_messages_are_consumed() {
     for (name, distance) in [("paged-leader", 0), ("paged-follower", 1)] {
         let (mut cluster, leader) = with_backlog(name, PAGED_BACKLOG);
@@ -167,7 +167,7 @@ fn member_that_starts_with_a_damaged_message_votes_while_another_is_down() {
 }
 
 #[test]
-#[ignore = "slow; run `cargo xtask soak --only-slow`"]
+#[ignore = "slow; run `cargo xtask release-check slow`"]
 fn members_without_an_intact_copy_keep_their_files_and_serve_what_they_can_read() {
     let (mut cluster, leader) = with_backlog("hopeless", 5);
     let follower = (leader + 1) % 3;
@@ -228,7 +228,7 @@ fn each_repair_replaces_the_files_of_the_previous_one() {
 }
 
 #[test]
-#[ignore = "slow; run `cargo xtask soak --only-slow`"]
+#[ignore = "slow; run `cargo xtask release-check slow`"]
 fn snapshot_that_does_not_fit_is_removed_and_sent_ever_more_rarely() {
     let (mut cluster, leader) = with_backlog("cramped", 5);
     let victim = (leader + 1) % 3;

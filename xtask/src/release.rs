@@ -1,0 +1,113 @@
+//! `cargo xtask release-check`: what must pass before a release, and takes too long for CI.
+
+use std::hash::{BuildHasher, RandomState};
+
+use anyhow::{Context, Result};
+use clap::{Args, ValueEnum};
+
+use crate::checks::{run_each, select};
+use crate::soak::SEED_VAR;
+use crate::workspace::Workspace;
+use crate::{book, dist, interop, package, platforms, slow};
+
+const PGBOUNCER_VAR: &str = "CORRIERE_PGBOUNCER";
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Parts to run. Default: all.
+    parts: Vec<Part>,
+    /// The first seed of the service suite. If omitted, a seed is generated.
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Number of seeds that the service suite runs on each deployment.
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
+    seeds: u64,
+}
+
+/// A part of the gate. Variants are listed in execution order.
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+enum Part {
+    /// Build the guide, and check its links and diagrams.
+    Book,
+    /// Explore the interleavings of the broker's hand-written synchronization.
+    Loom,
+    /// Package the crates, and type-check a new project against the packages.
+    Package,
+    /// Run Clippy on `corriere` without features, and with each feature alone.
+    Features,
+    /// Run Clippy for Windows and macOS.
+    Platforms,
+    /// Send in the transactions of `diesel`, `sea-orm` and `tokio-postgres`.
+    Drivers,
+    /// Run the tests that are slow or need slow peers.
+    Slow,
+    /// Repeat the providers' tests on the oldest and the newest PostgreSQL, on RabbitMQ 4 and on Artemis.
+    Versions,
+    /// Run random scenarios of the service suite on every deployment.
+    Service,
+    /// Install the server's Debian package under systemd.
+    Debian,
+}
+
+pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
+    run_each(select(&options.parts), |part| match part {
+        Part::Book => book::run(workspace, &book::Options { check_diagrams: true }),
+        Part::Loom => test_separate_workspace(workspace, "loom"),
+        Part::Package => package::run(workspace),
+        Part::Features => check_each_feature(workspace),
+        Part::Platforms => {
+            platforms::check(workspace, platforms::MACOS)?;
+            platforms::check(workspace, platforms::WINDOWS)
+        }
+        Part::Drivers => {
+            interop::install_slow_peers(workspace)?;
+            test_separate_workspace(workspace, "drivers")
+        }
+        Part::Slow => slow::run(workspace),
+        Part::Versions => {
+            interop::install_peers(workspace)?;
+            interop::run_on_other_postgres_versions(workspace)?;
+            interop::run_on_rabbitmq4(workspace)?;
+            interop::run_on_artemis(workspace)
+        }
+        Part::Service => run_service_suite(workspace, options),
+        Part::Debian => {
+            interop::install_packages(&workspace.shell)?;
+            dist::test(workspace)
+        }
+    })
+}
+
+fn test_separate_workspace(workspace: &Workspace, name: &str) -> Result<()> {
+    let test = format!("test --manifest-path tests/{name}/Cargo.toml --target-dir target/{name}");
+    Ok(workspace.cargo(&test).run()?)
+}
+
+fn check_each_feature(workspace: &Workspace) -> Result<()> {
+    let facade = workspace.metadata.root_package().context("the workspace has no root package")?;
+    for feature in [""].into_iter().chain(facade.features.keys().map(String::as_str)) {
+        let clippy = format!("clippy -p corriere --no-default-features --features={feature} -- -D warnings");
+        workspace.cargo(&clippy).run()?;
+    }
+    Ok(workspace.cargo("clippy -p corriere-server --no-default-features -- -D warnings").run()?)
+}
+
+fn run_service_suite(workspace: &Workspace, options: &Options) -> Result<()> {
+    let (seeds, first_seed) = (options.seeds, options.seed.unwrap_or_else(|| RandomState::new().hash_one(0)));
+    eprintln!("{seeds} seeds from {first_seed}");
+    interop::install_packages(&workspace.shell)?;
+    interop::install_nats(workspace)?;
+    interop::install_kafka(workspace)?;
+    let mut tests = workspace
+        .cargo_test()
+        .args(["--test=stress", "--", "--ignored", "--nocapture", "--test-threads=1"])
+        .arg(interop::LONG_SERVICE_TESTS)
+        .env(interop::RABBITMQ4_VARIABLE, interop::find_or_install_rabbitmq4(workspace)?)
+        .envs([(SEED_VAR, first_seed.to_string()), ("CORRIERE_SEEDS", seeds.to_string())]);
+    if workspace.shell.var_os(PGBOUNCER_VAR).is_none() {
+        eprintln!("warning: skipping PgBouncer, because {PGBOUNCER_VAR} does not name version 1.21 or later");
+        tests = tests.args(["--skip", "pgbouncer"]);
+    }
+    Ok(tests.run()?)
+}
+
