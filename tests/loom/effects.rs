@@ -31,8 +31,7 @@ fn post(runtime: &Runtime, count: u32, budget: usize) -> bool {
     queue.pending.extend(*added..*added + count);
     *added += count;
     let execute = |effect| runtime.executed.lock().push(effect);
-    state.try_execute(budget, execute)
-        && !state.queue().pending.is_empty()
+    state.try_execute(budget, execute) && !state.queue().pending.is_empty()
 }
 
 #[test]

@@ -54,6 +54,7 @@ members = ["{server}"]
 
 [dependencies]
 corriere = {{ version = "{version}", features = {features:?} }}
+serde = {{ version = "1", features = ["derive"] }}
 
 [profile.dev]
 debug = false

@@ -110,4 +110,3 @@ fn run_service_suite(workspace: &Workspace, options: &Options) -> Result<()> {
     }
     Ok(tests.run()?)
 }
-

@@ -5,8 +5,8 @@
 
 use anyhow::Result;
 
-use crate::workspace::{Workspace, run_tests};
 use crate::interop;
+use crate::workspace::{Workspace, run_tests};
 
 /// Selects those of [`SLOW_TESTS`] that only repeat another test. They are left to `cargo xtask soak`.
 pub(crate) const REPETITIONS: &str = "with_faults_100_times";
