@@ -40,6 +40,7 @@
 //! | Run a business process across several messages | [`saga`] |
 //! | Run a function every night or every few seconds | [`scheduled`] |
 //! | Watch the service and act on it in a browser | `console` (feature `console`) |
+//! | Find, run and delete waiting messages | [`messages`] |
 //! | List, retry and discard dead letters | [`dead_letters`] |
 //! | Check health and inspect queues | [`observability`], `broker` |
 //! | Use connections, sessions and consumers, as in JMS | [`core`] |
@@ -71,6 +72,7 @@ pub mod listener;
 pub mod listener_container;
 #[cfg(doctest)]
 mod macro_examples;
+pub mod messages;
 pub mod middleware;
 pub mod observability;
 #[cfg(feature = "postgres")]

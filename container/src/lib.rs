@@ -13,6 +13,7 @@ pub mod harness;
 pub mod job;
 pub mod listener;
 pub mod listener_container;
+pub mod messages;
 pub mod middleware;
 pub mod observability;
 pub mod service;

@@ -87,6 +87,9 @@ mod scheduling {}
 #[doc = include_str!("../../docs/guide/jobs.md")]
 mod jobs {}
 
+#[doc = include_str!("../../docs/guide/waiting-messages.md")]
+mod waiting_messages {}
+
 #[doc = include_str!("../../docs/guide/deployments.md")]
 mod deployments {}
 

@@ -9,6 +9,7 @@ mod framework;
 mod instructions;
 mod job_queue;
 mod load;
+mod messages;
 mod mqtt;
 mod nats;
 mod options;
@@ -85,6 +86,11 @@ pub(crate) enum Workload {
     SharedLimits,
     /// Measure the queues in PostgreSQL, or another job queue.
     JobQueue(job_queue::Options),
+    /// Time the first page of the messages API behind a backlog in PostgreSQL.
+    Messages {
+        #[arg(long, default_value_t = 1_000_000)]
+        backlog: u64,
+    },
     /// Measure the steps of a saga on PostgreSQL.
     Saga(saga::Steps),
     /// Measure peak memory use while a backlog builds up, then measure how long a graceful restart takes.
@@ -175,6 +181,7 @@ impl Workload {
             Self::SharedLimits => shared_limits::measure().await,
             Self::Outbox(shape) => outbox::measure(&shape, directory).await,
             Self::JobQueue(options) => job_queue::measure(&options).await,
+            Self::Messages { backlog } => messages::measure(backlog).await,
             Self::Saga(steps) => saga::measure(&steps, directory).await,
             Self::Backlog { messages } => backlog::memory_and_restart(directory, messages).await,
             Self::Scheduled { messages } => scheduled::measure(directory, messages).await,

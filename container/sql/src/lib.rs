@@ -2,6 +2,8 @@
 //!
 //! The crate registers itself with the container as an extension, so linking it is enough.
 
+#[cfg(feature = "postgres")]
+mod catalog;
 mod dead_letters;
 mod extension;
 mod inbox;

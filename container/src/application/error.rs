@@ -12,6 +12,7 @@ use crate::beans::BeanError;
 use crate::config::{ConfigError, UnknownDestination};
 use crate::listener::{AckModeError, ConcurrencyError};
 use crate::listener_container::ContainerError;
+use crate::messages::MessagesError;
 use crate::service::ServiceError;
 
 /// The top-level error type for application code. Corriere's more specific error types convert into `Error`
@@ -34,6 +35,9 @@ pub enum Error {
     /// The instances of the service could not be shown or controlled.
     #[error(transparent)]
     Instances(#[from] ServiceError),
+    /// The messages in the queues could not be read or changed.
+    #[error(transparent)]
+    Messages(#[from] MessagesError),
     /// The embedded broker could not start, has failed or is not configured. Downcast the field to
     /// `corriere::broker::BrokerError` to tell which.
     #[error(transparent)]

@@ -38,7 +38,7 @@ pub use self::model::{Access, CauseGroup, Census, DeadLetter, Edit, Page, Progre
 use self::run::{Order, Verb};
 use self::service::Service;
 #[doc(hidden)]
-pub use self::source::MAX_PAGE_BYTES;
+pub use self::source::{MAX_PAGE_BYTES, is_found_by};
 #[doc(hidden)]
 pub use self::table::{LetterQuery, LetterTable};
 use crate::beans::{Bean, Beans};

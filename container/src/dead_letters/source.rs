@@ -2,7 +2,8 @@
 
 use async_trait::async_trait;
 use corriere_core::{
-    ConsumerOptions, Delivery, Message, RedeliveryOverrides, SendOptions, Session, dead_letter, identity,
+    Body, ConsumerOptions, Delivery, Message, RedeliveryOverrides, SendOptions, Session, dead_letter,
+    identity,
 };
 
 use super::error::{Problem, Result};
@@ -102,4 +103,17 @@ pub(super) async fn send_back(session: &Session, mut letter: Message) -> Result<
 pub(super) fn consumer_options() -> ConsumerOptions {
     let unlimited = RedeliveryOverrides::default().with_maximum_redeliveries(None);
     ConsumerOptions::default().with_prefetch(0).with_redelivery(unlimited)
+}
+
+/// Returns whether `text` is the id or the group of `message`, or a part of its payload.
+#[must_use]
+pub fn is_found_by(message: &Message, text: &str) -> bool {
+    let is_in_payload = match message.body() {
+        Body::Text(Some(payload)) => payload.contains(text),
+        Body::Bytes(payload) => String::from_utf8_lossy(payload.as_bytes()).contains(text),
+        _ => false,
+    };
+    is_in_payload
+        || message.group_id() == Some(text)
+        || message.headers().jms_message_id().as_deref() == Some(text)
 }

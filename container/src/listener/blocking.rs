@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 use tracing::Span;
 
 use super::current::ContainerId;
-use super::{Invocation, ListenerError, Outcome};
+use super::{HANDLED_MESSAGE, Invocation, ListenerError, Outcome};
 
 /// Runs a handler on the blocking thread pool. If the handler uses a template, the template joins the
 /// listener's transaction. Panics propagate to the caller.
@@ -24,6 +24,8 @@ pub async fn call_blocking(
     let converter = invocation.converter().clone();
     let (span, container) = (Span::current(), ContainerId::current());
     let call = move || session.run_blocking_handler(|| span.in_scope(|| function(&*converter)));
+    let delivery = invocation.delivery().clone();
+    let call = move || HANDLED_MESSAGE.sync_scope(delivery, call);
     let inputs = Inputs::current();
     let call = move || inputs.sync_scope(call);
     let call = move || match container {

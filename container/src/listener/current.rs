@@ -4,6 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 tokio::task_local! {
     static CURRENT: ContainerId;
+    /// The message of the running handler, for the default log format. A span would cost far more.
+    pub(crate) static HANDLED_MESSAGE: corriere_core::Delivery;
 }
 
 /// A container id that is unique within the process.

@@ -46,4 +46,5 @@ pub use valid::Valid;
 
 pub use crate::config::{AckMode, AckModeError, Concurrency, ConcurrencyError};
 pub use crate::settlement::{Custody, Disposition};
+pub(crate) use current::HANDLED_MESSAGE;
 pub(crate) use thread::ListenerThread;

@@ -21,7 +21,7 @@ use super::shared::Shared;
 use super::window::{Call, Gathered, HandlerProgress, Job, SentReply, Window, deliveries_of};
 use super::{ContainerState, reply, span};
 use crate::controls::{Controls, Permit};
-use crate::listener::{Invocation, ListenerError, ListenerThread, Outcome, Shutdown};
+use crate::listener::{HANDLED_MESSAGE, Invocation, ListenerError, ListenerThread, Outcome, Shutdown};
 use crate::middleware::Next;
 use crate::settlement::{Arrival, Ending};
 
@@ -117,8 +117,10 @@ pub(super) async fn handle(
         _ => Ok(None),
     };
     let outcome = if let Ok(permit) = &admission {
+        let handled = invocation.delivery().clone();
         // Pinning the future keeps each wrapper from storing and copying it.
         let called = pin!(Next::new(&chain.layers, &shared.listener).run(&mut invocation));
+        let called = pin!(HANDLED_MESSAGE.scope(handled, called));
         let called = pin!(async {
             if inputs.is_empty() && span.is_none() {
                 called.await

@@ -167,6 +167,8 @@ async fn release_abandoned(
     };
     let headers = invocation.delivery.headers();
     let display_id = headers.jms_message_id().unwrap_or_else(|| "a message without an id".to_owned());
+    #[cfg(feature = "metrics")]
+    shared.metrics.record(outcome, invocation.started_at.elapsed());
     notify(
         shared,
         &DeliveryReport {

@@ -158,14 +158,15 @@ impl Recorder {
         }
     }
 
-    /// Records a failed call, after [`Self::on_retry`] if the message gets another attempt.
+    /// Records a failed call, after [`Self::on_retry`] if the message gets another attempt. Returns what becomes of the
+    /// message, which is a dead letter after its last attempt.
     pub(super) fn on_failed(
         &self,
         delivery: &Delivery,
         started_at: Instant,
         mut outcome: DeliveryOutcome,
         error: &str,
-    ) {
+    ) -> DeliveryOutcome {
         let (headers, is_last_attempt) = (delivery.headers(), delivery.is_last_attempt());
         let mut failures = self.failures.lock();
         let is_retried = headers.message_id.as_ref().is_some_and(|id| failures.retries.contains_key(id));
@@ -183,6 +184,7 @@ impl Recorder {
         if failures.recent.len() > MAX_FAILURES {
             failures.recent.pop_front();
         }
+        outcome
     }
 
     /// Returns the latest failures, newest first.

@@ -27,29 +27,42 @@ pub(super) fn report(shared: &Shared, mut job: Job, report: &Report) {
             span::record(&job.span, *outcome, None, false);
             let handled = shared.counters.handled.load(Ordering::Relaxed);
             shared.recorder.on_handled(job.deliveries(), job.started_at, handled);
+            measure(shared, &job, *outcome);
             if shared.settings.observer.is_some() {
                 return notify_each(shared, &job, *outcome, None);
             }
             // Nothing would read the reports, which cost a copy of each message's ids.
-            #[cfg(feature = "metrics")]
-            for _ in job.deliveries() {
-                shared.metrics.record(*outcome, SecondsSince(job.started_at));
-            }
             shared.counters.handled.fetch_add(job.deliveries().len() as u64, Ordering::Relaxed);
         }
         Report::Requeued(failure) => report_requeued(shared, &job, failure.as_deref()),
         Report::Failed(failure) => {
             span::record(&job.span, failure.outcome, Some(&failure.text), failure.panicked);
-            shared.recorder.on_failed(&job.delivery, job.started_at, failure.outcome, &failure.text);
+            let fate =
+                shared.recorder.on_failed(&job.delivery, job.started_at, failure.outcome, &failure.text);
+            measure(shared, &job, fate);
             if failure.outcome == DeliveryOutcome::Discarded
                 && let Some(destination) = &job.delivery.headers().destination
             {
                 DiscardReason::Application.record(destination, 1);
             }
+            if !failure.is_repetition {
+                log_failure(shared, &job.delivery, fate, &failure.text);
+            }
             notify_each(shared, &job, failure.outcome, Some(failure));
         }
     }
 }
+
+#[cfg(feature = "metrics")]
+#[inline]
+fn measure(shared: &Shared, job: &Job, outcome: DeliveryOutcome) {
+    for _ in job.deliveries() {
+        shared.metrics.record(outcome, SecondsSince(job.started_at));
+    }
+}
+
+#[cfg(not(feature = "metrics"))]
+fn measure(_: &Shared, _: &Job, _: DeliveryOutcome) {}
 
 /// Ends the span of the reply, and releases what the invocation holds.
 fn end_call(call: Call, report: &Report) {
@@ -80,7 +93,7 @@ fn report_requeued(shared: &Shared, job: &Job, failure: Option<&Failure>) {
 
 fn notify_each(shared: &Shared, job: &Job, outcome: DeliveryOutcome, failure: Option<&FailureReport>) {
     let elapsed = job.started_at.elapsed();
-    for (index, delivery) in job.deliveries().iter().enumerate() {
+    for delivery in job.deliveries() {
         let report = DeliveryReport {
             listener: shared.listener.id,
             message_id: delivery.headers().message_id.clone(),
@@ -91,16 +104,12 @@ fn notify_each(shared: &Shared, job: &Job, outcome: DeliveryOutcome, failure: Op
             failure: failure.map(|failure| failure.text.clone()),
             elapsed,
         };
-        if index == 0 && failure.is_some_and(|failure| !failure.is_repetition) {
-            log_failure(&report);
-        }
         notify(shared, &report);
     }
 }
 
-fn log_failure(report: &DeliveryReport) {
-    let outcome = match report.outcome {
-        // After the last attempt, the provider logs the move to the dead-letter queue.
+fn log_failure(shared: &Shared, delivery: &Delivery, fate: DeliveryOutcome, error: &str) {
+    let outcome = match fate {
         DeliveryOutcome::Redelivered => "returned to the broker",
         DeliveryOutcome::Stored => "stored for another attempt",
         DeliveryOutcome::DeadLettered => "dead-lettered",
@@ -109,10 +118,10 @@ fn log_failure(report: &DeliveryReport) {
         DeliveryOutcome::LeftToListener | DeliveryOutcome::Unsettled => "not settled",
     };
     tracing::warn!(
-        listener = report.listener,
-        message_id = report.jms_message_id(),
-        attempt = report.delivery_count,
-        error = report.failure,
+        listener = shared.listener.id,
+        message_id = delivery.headers().jms_message_id(),
+        attempt = delivery.delivery_count(),
+        error,
         outcome,
         "listener failed"
     );
@@ -180,8 +189,6 @@ pub(super) fn blocks_worker(shared: &Shared, delivery: &Delivery, cause: CauseKi
 
 /// Records a delivery's outcome in the container's counters and reports it to the observer.
 pub(super) fn notify(shared: &Shared, report: &DeliveryReport) {
-    #[cfg(feature = "metrics")]
-    shared.metrics.record(report.outcome, report.elapsed);
     let counts = &shared.counters;
     Counters::increment(if report.failure.is_none() { &counts.handled } else { &counts.failed });
     if report.panicked {

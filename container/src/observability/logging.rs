@@ -20,6 +20,7 @@ use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::registry::{LookupSpan, Registry};
 
 use super::log_writer::LogWriter;
+use crate::listener::HANDLED_MESSAGE;
 
 /// Adds an exporter of spans to the default subscriber. Register it with `inventory::submit!`.
 #[derive(Debug)]
@@ -133,7 +134,7 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
 }
 
 /// A log format that writes each event on one line. Span fields are omitted because they duplicate the
-/// event's fields.
+/// event's fields. A handler's line gets the id of its message.
 struct SingleLineFormat;
 
 impl<S, N> FormatEvent<S, N> for SingleLineFormat
@@ -150,6 +151,11 @@ where
         SystemTime.format_time(&mut writer)?;
         write!(writer, " {:>5} ", event.metadata().level())?;
         context.format_fields(writer.by_ref(), event)?;
+        if event.metadata().fields().field("message_id").is_none()
+            && let Ok(Some(id)) = HANDLED_MESSAGE.try_with(|delivery| delivery.headers().jms_message_id())
+        {
+            write!(writer, " message_id={id:?}")?;
+        }
         writeln!(writer)
     }
 }

@@ -558,11 +558,12 @@ impl<L: Link> Task<L> {
             Err(error) => confirmer.confirm(Err(error)),
         }
         let (source, cause) = (source.clone(), cause.text.clone());
+        let message_id = message.headers().jms_message_id();
         self.dead_letters.spawn(async move {
             if let Err(error) = receipt.await {
                 return DeadLetterOutcome::Failed(arrival, error);
             }
-            tracing::warn!(destination = %source, cause = &*cause, "moved a message to its dead-letter queue");
+            tracing::warn!(destination = %source, message_id, cause = &*cause, "moved a message to its dead-letter queue");
             DeadLetterOutcome::Done(arrival)
         });
     }

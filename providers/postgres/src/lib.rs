@@ -13,6 +13,7 @@
 //! - [`Queues`] lets the application send and acknowledge in its own transactions.
 
 mod browser;
+mod census;
 mod claim;
 mod client;
 mod database;
@@ -25,6 +26,7 @@ mod queues;
 mod receiver;
 mod record;
 mod scheduler;
+mod selection;
 mod settings;
 mod writer;
 
@@ -35,12 +37,14 @@ use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{Destination, Message};
 use corriere_provider_kit::{Context, Driver, register_driver};
 
+pub use self::census::QueueCounts;
 use self::instance::Instance;
 use self::link::PostgresLink;
 pub use self::migrations::SCHEMA;
 pub use self::queues::{Connection, QueueError, Queues, Settled};
 use self::record::Outgoing;
 pub use self::record::Placement;
+pub use self::selection::{MessageRow, Selection};
 use self::settings::{SCHEMES, Settings};
 
 register_driver!(SCHEMES[0], |address| Settings::of(address).map(PostgresDriver));

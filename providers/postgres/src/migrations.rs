@@ -10,7 +10,7 @@ use crate::settings::Settings;
 /// The tables and routines of the queues.
 pub const SCHEMA: Schema<'_> = Schema {
     component: "queue",
-    versions: &[&[include_str!("../sql/tables/1.sql")]],
+    versions: &[&[include_str!("../sql/tables/1.sql")], &[include_str!("../sql/tables/2.sql")]],
     routines: &[
         include_str!("../sql/routines/sending.sql"),
         include_str!("../sql/routines/delays.sql"),
@@ -18,6 +18,7 @@ pub const SCHEMA: Schema<'_> = Schema {
         include_str!("../sql/routines/browsing.sql"),
         include_str!("../sql/routines/leases.sql"),
         include_str!("../sql/routines/housekeeping.sql"),
+        include_str!("../sql/routines/operating.sql"),
         include_str!("../sql/routines/interface.sql"),
         include_str!("../sql/routines/planner.sql"),
     ],

@@ -10,8 +10,9 @@ use sqlx::postgres::PgConnectOptions;
 use sqlx::{Any, AnyConnection, PgConnection, Postgres};
 use thiserror::Error;
 
+use crate::census::{self, QueueCounts};
 use crate::claim::Claim;
-use crate::failure::rejected;
+use crate::failure::{Failure, rejected};
 use crate::instance::Instance;
 use crate::record::{Outgoing, Placement, report};
 use crate::settings::{SCHEMES, Settings};
@@ -126,7 +127,7 @@ impl Queues {
     /// Fails if the database is unreachable or read-only, the tables are newer than this program, or they are missing and
     /// the user may not create them.
     pub async fn migrate(&self) -> Result<(), ProviderError> {
-        self.instance().migrate().await.map_err(|failure| failure.into_connect_error(&self.0.settings.url))
+        self.instance().migrate().await.map_err(|failure| self.error(failure))
     }
 
     /// Inserts `message`, whose headers are set, with one statement. Its consumers wake soon after the commit.
@@ -227,7 +228,32 @@ impl Queues {
         Ok(Settled(claims))
     }
 
-    fn instance(&self) -> Arc<Instance> {
+    /// Returns the database's URL, without its login and options.
+    #[must_use]
+    pub fn url(&self) -> &str {
+        &self.0.settings.url
+    }
+
+    /// Returns the queues that are in use, and the `expected` ones. If somebody `is_watching`, small ones are counted anew.
+    ///
+    /// # Errors
+    /// See [`Self::migrate`].
+    pub async fn counts(
+        &self,
+        expected: &[String],
+        is_watching: bool,
+    ) -> Result<Vec<QueueCounts>, ProviderError> {
+        self.migrate().await?;
+        census::read(&self.instance().database, expected, is_watching)
+            .await
+            .map_err(|failure| self.error(failure))
+    }
+
+    pub(crate) fn error(&self, failure: Failure) -> ProviderError {
+        failure.into_connect_error(self.url())
+    }
+
+    pub(crate) fn instance(&self) -> Arc<Instance> {
         let mut instance = self.0.instance.lock();
         instance.take_if(|instance| !instance.is_in_this_runtime());
         Arc::clone(instance.get_or_insert_with(|| Instance::shared(&self.0.settings, &self.0.login)))

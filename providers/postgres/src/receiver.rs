@@ -129,7 +129,7 @@ impl PostgresReceiver {
         queue: String,
         subscription: &Subscription,
     ) -> Self {
-        let watch = Arc::new(Watch::new(subscription, queue));
+        let watch = Arc::new(Watch::new(subscription, queue, consumer));
         instance.add_watch(&watch);
         Self {
             instance,
@@ -251,6 +251,23 @@ impl PostgresReceiver {
             .bind(Vec::from_iter(pending.consumed.iter().chain(pending.changes.keys()).copied()));
         database.fetch_within(timeout, &statement).await?;
         self.watch.health.confirm();
+        Ok(())
+    }
+
+    /// Forgets the messages that wait in the window, because an operator has changed their rows. The recovery returns
+    /// those without overwriting the change, and the next claim reads them again.
+    async fn reload(&mut self, window: &mut Window<Tag>) -> Result<(), Failure> {
+        if self.has_pending() {
+            self.exchange(Demand::default()).await?;
+        }
+        let database = &self.instance.database;
+        let statement =
+            database.statement("UPDATE corriere.queue_consumers SET must_reload = false WHERE id = $1");
+        self.instance.fetch_all(&self.client, statement.bind(self.consumer)).await?;
+        for message in window.abandon_delays() {
+            self.pending.freed_groups.extend(message.tag.group);
+        }
+        self.watch.request_recovery();
         Ok(())
     }
 
@@ -461,6 +478,9 @@ impl Receiver for PostgresReceiver {
         let destination = &self.watch.destination;
         if !destination.is_temporary() && (destination.is_topic() || window.prefetch() > 0) {
             self.client.mark_listening();
+        }
+        if self.watch.take_reload() {
+            Box::pin(self.reload(window)).await.map_err(|failure| self.client.error(failure))?;
         }
         let is_due = self.next_due.take_if(|due| *due <= Instant::now()).is_some();
         self.has_more |= self.watch.take_wakeup() || is_due;

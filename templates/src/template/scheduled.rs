@@ -38,10 +38,20 @@ impl JmsTemplate {
         &self,
         destination: impl Into<DestinationRef>,
     ) -> Result<Vec<ScheduledMessage>, TemplateError> {
-        let destination = self.settings.resolve(&destination.into())?;
+        self.scheduled_up_to(destination.into(), u32::MAX).await
+    }
+
+    /// Like [`Self::scheduled`], but keeps only the first `limit` messages of the broker or of each outbox.
+    #[doc(hidden)]
+    pub async fn scheduled_up_to(
+        &self,
+        destination: DestinationRef,
+        limit: u32,
+    ) -> Result<Vec<ScheduledMessage>, TemplateError> {
+        let destination = self.settings.resolve(&destination)?;
         let session = self.sessions.dedicated_session().await?;
         if !session.connection().capabilities().has(Capability::Scheduling) {
-            return self.scheduled_in_outboxes(&destination).await;
+            return self.scheduled_in_outboxes(&destination, limit).await;
         }
         let replies = session.create_temporary_queue().await?;
         let consumer = session.create_consumer(&replies).await?;
@@ -50,7 +60,8 @@ impl JmsTemplate {
         let last = request_options().with_priority(Priority::new(0)?);
         session.send(&replies, &Message::new(Body::Empty), &last).await?;
         let mut list = Vec::new();
-        while let Some(reply) = consumer.receive().await?
+        while list.len() < limit as usize
+            && let Some(reply) = consumer.receive().await?
             && let Some(id) = reply.property(JOB_ID)?
         {
             // ActiveMQ lists the messages of all destinations.
@@ -70,6 +81,7 @@ impl JmsTemplate {
     async fn scheduled_in_outboxes(
         &self,
         destination: &Destination,
+        limit: u32,
     ) -> Result<Vec<ScheduledMessage>, TemplateError> {
         let outboxes = outboxes::publishing_to(self.connection_factory());
         if outboxes.is_empty() {
@@ -77,7 +89,7 @@ impl JmsTemplate {
         }
         let mut list = Vec::new();
         for outbox in outboxes {
-            for (due, message) in outbox.list(destination).await.map_err(TemplateError::Outbox)? {
+            for (due, message) in outbox.list(destination, limit).await.map_err(TemplateError::Outbox)? {
                 let id = message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
                 let schedule = Schedule::of(&message)?.unwrap_or_default();
                 list.push(ScheduledMessage { id, schedule, next_delivery: Some(due), message });

@@ -208,9 +208,11 @@ impl Tables {
     }
 
     /// Returns the due time and the encoded message of each row for `destination` that is not due yet.
-    pub(super) async fn delayed(&self, destination: &str) -> sqlx::Result<Vec<(i64, Stored)>> {
-        let select = "SELECT due_at, headers, body FROM corriere_outbox WHERE due_at > ? AND destination = ?";
-        let select = sqlx::query(self.namespace.sql(select)).bind(self.now()).bind(destination);
+    pub(super) async fn delayed(&self, destination: &str, limit: u32) -> sqlx::Result<Vec<(i64, Stored)>> {
+        let select = "SELECT due_at, headers, body FROM corriere_outbox WHERE due_at > ? AND destination = ? \
+                      ORDER BY due_at, id LIMIT ?";
+        let select =
+            sqlx::query(self.namespace.sql(select)).bind(self.now()).bind(destination).bind(i64::from(limit));
         select.fetch_all(&self.pool).await?.iter().map(number_and_message).collect()
     }
 

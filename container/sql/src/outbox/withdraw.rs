@@ -27,11 +27,11 @@ impl RunningOutbox for Relay {
         Box::pin(self.delete_scheduled(destination, id))
     }
 
-    fn list<'a>(&'a self, destination: &'a Destination) -> Listing<'a> {
+    fn list<'a>(&'a self, destination: &'a Destination, limit: u32) -> Listing<'a> {
         Box::pin(async move {
             let mut list = Vec::new();
             for (due, encoded) in
-                in_time(self.tables.delayed(&keys::bounded(destination.to_string()))).await?
+                in_time(self.tables.delayed(&keys::bounded(destination.to_string()), limit)).await?
             {
                 let message = encoded.decode().ok_or("the `headers` column is corrupt")?;
                 list.push((Timestamp(due.unsigned_abs()), message));

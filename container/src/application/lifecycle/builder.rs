@@ -29,6 +29,7 @@ use crate::controls::ServiceStore;
 use crate::dead_letters::RunningService;
 use crate::listener::{BoxFuture, ListenerDef};
 use crate::listener_container::{ContainerSet, DeliveryObserver, ListenerRegistry};
+use crate::messages::RunningMessages;
 use crate::middleware::{ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware};
 use crate::observability::{Components, Monitor, logging};
 use crate::service::Membership;
@@ -296,7 +297,7 @@ impl ApplicationBuilder {
         for factory in &factories {
             factory.update_defaults(&mut configuration, &parsed);
         }
-        let connection_factories = factories.iter().map(NamedFactory::summary).collect();
+        let connection_factories: Vec<_> = factories.iter().map(NamedFactory::summary).collect();
         Ok(ValidationReport {
             configuration,
             listeners,
@@ -422,8 +423,20 @@ impl ApplicationBuilder {
             return Err(error);
         }
         let containers = launcher.containers.clone();
+        let dead_letters = RunningService::start(ListenerRegistry::new(&containers), &beans);
+        let messages = RunningMessages::new(ListenerRegistry::new(&containers), &connection_factories);
+        #[cfg(feature = "metrics")]
+        let messages = match self.harness {
+            Some(_) => messages,
+            // Counting dead letters can burden a broker, so it needs somebody who reads the metrics.
+            None => messages.with_gauges(
+                configuration.management.listen.is_some().then(|| dead_letters.handle()),
+                configuration.data_sources.values().any(|source| source.collect_dead_letters),
+            ),
+        };
         let app = Application {
-            dead_letters: RunningService::start(ListenerRegistry::new(&containers), &beans),
+            dead_letters,
+            messages,
             containers,
             launcher,
             listeners,

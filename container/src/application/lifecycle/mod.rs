@@ -33,6 +33,7 @@ use crate::beans::Beans;
 use crate::config::{DEFAULT_TEMPLATE, Destinations, Document, ListenerContainerConfig};
 use crate::dead_letters::{DeadLetters, RunningService};
 use crate::listener_container::{ContainerSet, ListenerContainer, ListenerRegistry, StopReport};
+use crate::messages::{Messages, RunningMessages};
 use crate::observability::{Health, Monitor};
 use crate::service::Service;
 
@@ -63,6 +64,7 @@ pub struct Application {
     // Field order is drop order: listeners, then the beans they use, then the extensions.
     containers: ContainerSet,
     dead_letters: RunningService,
+    messages: RunningMessages,
     launcher: Arc<Launcher>,
     listeners: Vec<PlannedListener>,
     beans: Arc<Beans>,
@@ -235,6 +237,12 @@ impl Application {
         self.launcher.membership.handle()
     }
 
+    /// Returns a cloneable handle that counts, searches, runs and deletes the messages in the queues.
+    #[must_use]
+    pub fn messages(&self) -> Messages {
+        self.messages.handle()
+    }
+
     /// Returns the listeners that the application started with, and their effective settings.
     #[must_use]
     pub fn listeners(&self) -> &[PlannedListener] {
@@ -352,6 +360,7 @@ impl Application {
     async fn finish_stop(self, deadline: Deadline, service_ended: CancellationToken) -> StopReport {
         let report = self.stop_listeners(deadline, &service_ended).await;
         service_ended.cancelled().await;
+        drop(self.messages);
         self.dead_letters.stop(deadline.left_for_closing()).await;
         self.launcher.membership.leave(deadline.left_for_closing()).await;
         self.beans.close(deadline.left_for_closing()).await;
@@ -416,6 +425,7 @@ mod tests {
                 ListenerRegistry::new(&ContainerSet::default()),
                 &Beans::default(),
             ),
+            messages: RunningMessages::new(ListenerRegistry::new(&ContainerSet::default()), &[]),
             launcher: Arc::default(),
             listeners: Vec::new(),
             beans: Arc::default(),

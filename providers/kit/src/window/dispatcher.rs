@@ -363,6 +363,16 @@ impl<T> Window<T> {
         self.report_overflow();
     }
 
+    /// [Withdraws](Self::withdraw) all waiting messages, and lets the consumers that waited for their retries continue.
+    #[doc(hidden)]
+    pub fn abandon_delays(&mut self) -> Vec<Incoming<T>> {
+        self.ordered_retry_at = None;
+        for consumer in self.consumers.values_mut() {
+            consumer.blocked_until = consumer.throttled.iter().map(|(due, _)| *due).max();
+        }
+        self.withdraw(|_| true)
+    }
+
     /// Tells the consumers and the log if retries have filled the window.
     fn report_overflow(&mut self) {
         // Many retries that become due together fill the window too, but keep the consumers busy.

@@ -35,7 +35,8 @@ BEGIN
     END LOOP;
 END $$;
 
--- Counts the messages that wait for a consumer, up to a million, and returns the age of the oldest.
+-- Counts the messages that wait for a consumer, up to a million, and returns the age of the oldest. Only programs of
+-- version 1 call it.
 CREATE OR REPLACE FUNCTION corriere.queue_measure(p_queue text, OUT messages bigint, OUT oldest_ms bigint) LANGUAGE plpgsql AS $$
 BEGIN
     SELECT count(*), coalesce(extract(epoch FROM clock_timestamp() - min(enqueued_at)) * 1000, 0)

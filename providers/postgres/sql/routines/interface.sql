@@ -14,10 +14,18 @@ CREATE OR REPLACE VIEW corriere.messages AS
     SELECT message.id,
         regexp_replace(coalesce(scheduled_for, subscription.topic, message.queue), '^queue://', '') AS queue,
         subscription.name AS subscription,
-        state::text,
+        -- Only a consumer ends a delay, and a single worker keeps its message until the retry.
+        CASE
+            WHEN state IN ('scheduled', 'retrying') AND due_at <= now() THEN 'ready'
+            WHEN state <> 'scheduled' AND due_at > now() THEN 'retrying'
+            ELSE state::text
+        END AS state,
         parsed.headers ->> 'JMSXGroupID' AS group_id,
         priority,
-        failures AS attempts,
+        -- A dead letter is a new row, which has the attempts of the original in a header.
+        failures + coalesce(
+            substring(coalesce(parsed.headers ->> 'dlqAttempts', parsed.headers ->> 'JMSXDeliveryCount') FROM '^[0-9]{1,9}$')::integer, 0
+        ) AS attempts,
         coalesce(last_error, parsed.headers ->> 'dlqDeliveryFailureCause') AS last_error,
         enqueued_at,
         due_at,

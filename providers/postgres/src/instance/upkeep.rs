@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Instance;
 use super::renewer::keep_renewing;
+use crate::census;
 use crate::failure::Failure;
 use crate::record::duration;
 
@@ -21,17 +22,11 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Such polls pause for at least this multiple of their own duration, so that they do not burden a slow database.
 const FAST_POLL_PAUSE_FACTOR: u32 = 10;
-/// The time between two measurements of the backlogs, which read every waiting row.
+/// The time between two looks at the census.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(15);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// The queue in which the scheduled messages of all topics wait.
 const SCHEDULED_TOPICS: &str = "topics";
-
-/// The times of the next occasional jobs.
-struct Chores {
-    measure_at: Instant,
-    sweep_at: Instant,
-}
 
 impl Instance {
     pub(super) async fn keep_up(self: Arc<Self>) {
@@ -44,18 +39,18 @@ impl Instance {
                 }
             }
             _ = Box::pin(self.keep_polling()) => {}
+            _ = Box::pin(self.keep_measuring()) => {}
             _ = Box::pin(self.keep_listening()), if self.settings().listens => {}
         }
     }
 
     async fn keep_polling(self: &Arc<Self>) -> Infallible {
         let interval = self.settings().poll_interval();
-        let mut chores =
-            Chores { measure_at: Instant::now() + 2 * interval, sweep_at: Instant::now() + SWEEP_INTERVAL };
+        let mut sweep_at = Instant::now() + SWEEP_INTERVAL;
         let mut has_warned = false;
         loop {
             let start = Instant::now();
-            let pause = match self.poll(&mut chores).await {
+            let pause = match self.poll(&mut sweep_at).await {
                 Ok(mut pause) => {
                     has_warned = false;
                     if self.misses_notifications.load(Ordering::Relaxed) {
@@ -77,17 +72,24 @@ impl Instance {
     }
 
     /// Wakes the receivers that have work, and does the work that belongs to no receiver. Returns the time until the next poll.
-    async fn poll(self: &Arc<Self>, chores: &mut Chores) -> Result<Duration, Failure> {
+    async fn poll(self: &Arc<Self>, sweep_at: &mut Instant) -> Result<Duration, Failure> {
         self.end_abandoned_clients().await?;
         let (watches, interval) = (self.watches(), self.settings().poll_interval());
         let mut queues: Vec<&str> = watches.iter().map(|watch| watch.queue.as_str()).collect();
         queues.push(SCHEDULED_TOPICS);
-        let statement = self.database.statement("SELECT * FROM corriere.queue_poll($1)").bind(queues);
-        let row = self.database.fetch_one(statement).await?;
+        let statement = self.database.statement(
+            "SELECT *, ARRAY (SELECT id FROM corriere.queue_consumers WHERE must_reload) AS must_reload \
+             FROM corriere.queue_poll($1)",
+        );
+        let row = self.database.fetch_one(statement.bind(queues)).await?;
+        let must_reload: Vec<i64> = row.try_get("must_reload")?;
         let first_ids: Vec<Option<i64>> = row.try_get("first_ids")?;
         let mut delays: Vec<Option<i64>> = row.try_get("delays_ms")?;
         let mut pause = delays.pop().flatten().map_or(interval, duration).min(interval);
         for ((watch, first_id), delay) in watches.iter().zip(first_ids).zip(delays) {
+            if must_reload.contains(&watch.consumer) {
+                watch.request_reload();
+            }
             if let Some(id) = first_id {
                 watch.wake_at(id);
             } else if delay.is_some_and(|delay| duration(delay) < interval) {
@@ -105,15 +107,11 @@ impl Instance {
         if has_due_topics {
             self.publish_due().await?;
         }
-        if Instant::now() >= chores.measure_at {
-            chores.measure_at = Instant::now() + MEASURE_INTERVAL;
-            self.measure().await?;
-        }
-        if Instant::now() >= chores.sweep_at {
+        if Instant::now() >= *sweep_at {
             let sweep = self.database.statement("SELECT corriere.queue_sweep()");
             let has_more: bool = self.database.fetch_one(sweep).await?.try_get(0)?;
             if !has_more {
-                chores.sweep_at = Instant::now() + SWEEP_INTERVAL;
+                *sweep_at = Instant::now() + SWEEP_INTERVAL;
             }
         }
         Ok(pause)
@@ -129,18 +127,24 @@ impl Instance {
         Ok(())
     }
 
-    async fn measure(&self) -> Result<(), Failure> {
-        let mut watches = self.watches();
-        watches.retain(|watch| !watch.destination.is_temporary());
-        if watches.is_empty() {
-            return Ok(());
+    /// Counting a large backlog must not delay the polls.
+    async fn keep_measuring(&self) -> Infallible {
+        sleep(2 * self.settings().poll_interval()).await;
+        loop {
+            if let Err(failure) = self.measure().await {
+                tracing::debug!(%failure, "cannot count the messages");
+            }
+            sleep(MEASURE_INTERVAL).await;
         }
-        let queues: Vec<&str> = watches.iter().map(|watch| watch.queue.as_str()).collect();
-        let statement = "SELECT messages, oldest_ms FROM unnest($1) AS name, corriere.queue_measure(name)";
-        let rows = self.database.fetch_all(self.database.statement(statement).bind(queues)).await?;
-        for (watch, row) in watches.iter().zip(rows) {
-            watch.lag.set(row.try_get::<i64, _>("messages")?.unsigned_abs());
-            watch.lag.set_oldest(duration(row.try_get("oldest_ms")?));
+    }
+
+    async fn measure(&self) -> Result<(), Failure> {
+        let queues = census::read(&self.database, &[], false).await?;
+        for watch in self.watches() {
+            let Some(counts) = queues.iter().find(|counts| counts.queue == watch.queue) else { continue };
+            let (messages, oldest) = counts.states.get("waiting").copied().unwrap_or_default();
+            watch.lag.set(messages);
+            watch.lag.set_oldest(oldest);
         }
         Ok(())
     }

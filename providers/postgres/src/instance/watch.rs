@@ -13,26 +13,31 @@ pub(crate) struct Watch {
     pub(crate) destination: Destination,
     /// The value of the column `queue`.
     pub(crate) queue: String,
+    /// The row in `queue_consumers`.
+    pub(super) consumer: i64,
     pub(super) lag: LagGauge,
     pub(crate) health: Health,
     is_woken: AtomicBool,
     is_suspended: AtomicBool,
     needs_recovery: AtomicBool,
+    must_reload: AtomicBool,
     /// The lowest ready id that a poll has seen since the receiver last asked.
     lowest_id: AtomicI64,
     signal: Notify,
 }
 
 impl Watch {
-    pub(crate) fn new(subscription: &Subscription, queue: String) -> Self {
+    pub(crate) fn new(subscription: &Subscription, queue: String, consumer: i64) -> Self {
         Self {
             destination: subscription.destination.clone(),
             queue,
+            consumer,
             lag: subscription.lag.clone(),
             health: subscription.health.clone(),
             is_woken: AtomicBool::new(false),
             is_suspended: AtomicBool::new(false),
             needs_recovery: AtomicBool::new(false),
+            must_reload: AtomicBool::new(false),
             lowest_id: AtomicI64::new(i64::MAX),
             signal: Notify::new(),
         }
@@ -62,6 +67,16 @@ impl Watch {
 
     pub(crate) fn take_recovery(&self) -> bool {
         self.needs_recovery.swap(false, Ordering::AcqRel)
+    }
+
+    /// Tells the receiver that an operator has changed messages that wait in its window.
+    pub(super) fn request_reload(&self) {
+        self.must_reload.store(true, Ordering::Release);
+        self.wake();
+    }
+
+    pub(crate) fn take_reload(&self) -> bool {
+        self.must_reload.swap(false, Ordering::AcqRel)
     }
 
     pub(super) fn wake(&self) {

@@ -1,0 +1,120 @@
+//! Lets an operator search and change the messages of a queue.
+
+use corriere_core::provider::ProviderError;
+use corriere_core::{DiscardReason, Message, Timestamp};
+use sqlx::FromRow;
+use sqlx::postgres::PgRow;
+
+use crate::database::Statement;
+use crate::failure::Failure;
+use crate::queues::Queues;
+use crate::record::{decode, report_discarded, stored};
+
+/// A purge holds the queue's lock for this many messages at a time.
+const PURGE_BATCH_MESSAGES: i32 = 20_000;
+
+/// The messages of one queue in one state. Each method fails if the database is unavailable.
+#[derive(Debug)]
+pub struct Selection {
+    /// The queues of the database.
+    pub queues: Queues,
+    /// The value of the column `queue`.
+    pub queue: String,
+    /// `waiting`, `scheduled`, `retrying` or `running`.
+    pub state: &'static str,
+}
+
+/// A stored message.
+#[derive(Debug)]
+pub struct MessageRow {
+    /// The row's id.
+    pub id: i64,
+    /// The failed attempts.
+    pub failures: u32,
+    /// The error of the last one.
+    pub last_error: Option<String>,
+    /// The end of a delay.
+    pub due_at: Option<Timestamp>,
+    /// The message, or only its bytes if the row is damaged.
+    pub message: Message,
+}
+
+impl Selection {
+    /// Returns the ids above `after` that match, the number of examined messages, and where to continue.
+    pub async fn search(
+        &self,
+        text: Option<&str>,
+        after: i64,
+        limit: i32,
+    ) -> Result<(Vec<i64>, i64, Option<i64>), ProviderError> {
+        let statement = self.statement("SELECT * FROM corriere.queue_search($1, $2, $3, $4, $5)");
+        self.fetch(statement.bind(text).bind(after).bind(limit)).await
+    }
+
+    /// Returns those of the messages that are still there.
+    pub async fn read(&self, ids: &[i64]) -> Result<Vec<MessageRow>, ProviderError> {
+        let statement = self.statement(
+            "SELECT id, failures, last_error, (extract(epoch FROM due_at) * 1000)::bigint, headers, body \
+             FROM corriere.queue_read($3), corriere.queue_held_up(now()) AS held_up \
+             WHERE queue = $1 AND corriere.queue_shown_state(state, due_at, consumer = ANY (held_up)) = $2",
+        );
+        let rows = self.queues.instance().database.fetch_all(statement.bind(ids)).await;
+        rows.and_then(|rows| rows.iter().map(message_row).collect())
+            .map_err(|failure| self.queues.error(failure))
+    }
+
+    /// Ends a delay. Returns `false` if the message is gone, or about to run.
+    pub async fn run_now(&self, id: i64) -> Result<bool, ProviderError> {
+        let (is_due,): (bool,) =
+            self.fetch(self.statement("SELECT corriere.queue_run_now($1, $2, $3)").bind(id)).await?;
+        self.queues.instance().announce_returns();
+        Ok(is_due)
+    }
+
+    /// Deletes those of the messages that are not about to run, and returns their number.
+    pub async fn delete(&self, ids: &[i64]) -> Result<u64, ProviderError> {
+        let (count,): (i64,) =
+            self.fetch(self.statement("SELECT corriere.queue_delete($1, $2, $3)").bind(ids)).await?;
+        report_discarded(DiscardReason::Purged, &self.queue, count);
+        // Their groups can continue.
+        self.queues.instance().announce_returns();
+        Ok(count.unsigned_abs())
+    }
+
+    /// Deletes the messages that have been sent so far, so that it ends even beside a runaway sender.
+    pub async fn purge(&self) -> Result<u64, ProviderError> {
+        let latest =
+            self.queues.instance().database.statement("SELECT last_value FROM corriere.queue_message_ids");
+        let (last_id,): (i64,) = self.fetch(latest).await?;
+        let (mut after, mut count) = (0_i64, 0);
+        loop {
+            let batch = self.statement("SELECT corriere.queue_in_state($1, $2, $3, $4)");
+            let (mut ids,): (Vec<i64>,) = self.fetch(batch.bind(after).bind(PURGE_BATCH_MESSAGES)).await?;
+            ids.retain(|id| *id <= last_id);
+            let Some(&last) = ids.last() else { return Ok(count) };
+            after = last;
+            count += self.delete(&ids).await?;
+        }
+    }
+
+    fn statement(&self, sql: &'static str) -> Statement {
+        self.queues.instance().database.statement(sql).bind(&self.queue).bind(self.state)
+    }
+
+    async fn fetch<T: for<'r> FromRow<'r, PgRow>>(&self, statement: Statement) -> Result<T, ProviderError> {
+        let row = self.queues.instance().database.fetch_one(statement).await;
+        row.and_then(|row| Ok(T::from_row(&row)?)).map_err(|failure| self.queues.error(failure))
+    }
+}
+
+fn message_row(row: &PgRow) -> Result<MessageRow, Failure> {
+    let (id, failures, last_error, due_ms): (i64, i32, Option<String>, Option<i64>) = FromRow::from_row(row)?;
+    let stored = stored(row)?;
+    Ok(MessageRow {
+        id,
+        failures: failures.unsigned_abs(),
+        last_error,
+        due_at: due_ms.map(|millis| Timestamp(millis.unsigned_abs())),
+        message: decode(&stored).unwrap_or_else(|| Message::from_bytes(stored.body)),
+    })
+}
