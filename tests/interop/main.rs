@@ -16,6 +16,7 @@ mod discovery;
 mod examples;
 mod external;
 mod failover;
+mod incidents;
 mod jackson;
 mod java;
 mod jobs;

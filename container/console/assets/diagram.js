@@ -1,6 +1,6 @@
 // Draws the flow. dagre places the nodes, which move only if the graph's structure changes.
 
-import { addAmounts, amount, listenerState, sum } from "./parts.js";
+import { addAmounts, amount, isKnown, listenerState, sum } from "./parts.js";
 import { path } from "./shared/api.js";
 import { h, patch, svg } from "./shared/dom.js";
 import { compact, latency, plural } from "./shared/format.js";
@@ -67,7 +67,7 @@ function drawEdge(graph, { from, to, kind, total, per_s }) {
   const label = per_s > 0 ? perSecond(per_s) : total > 0 && compact(total);
   return svg(
     `g.edge.${kind}${per_s > 0 ? ".active" : ""}`,
-    svg("title", `${plural(total, "message")} since this process started`),
+    svg("title", `${plural(total, "message")} counted`),
     svg("path.line", { d: line }),
     per_s > 0 && svg("path.pulse", { d: line }),
     svg("path.head", { d: head }),
@@ -84,9 +84,9 @@ function describe({ kind, name }, listeners) {
   }
   if (kind === "application") return { tone: "neutral", detail: "outside handlers" };
   if (isDestination({ kind })) {
-    const [backlog] = listeners.map((it) => it.backlog).filter(Boolean).sort((a, b) => b.count - a.count);
-    const detail = listeners.length === 0 ? "no listener here" : !backlog ? "" : backlog.count > 0 ? `${amount(backlog)} waiting` : "empty";
-    return { tone: backlog?.count > 0 ? "waiting" : "neutral", detail };
+    const [backlog] = listeners.map((it) => it.backlog).filter(isKnown).sort((a, b) => b.count - a.count);
+    const detail = listeners.length === 0 ? "no listener here" : !backlog ? "" : backlog.count > 0 ? `${amount(backlog)} waiting` : "none waiting";
+    return { tone: backlog?.count > 0 ? "waiting" : "neutral", detail, target: listeners.length > 0 && ["messages"] };
   }
   const [flag, tone] = listeners.map(listenerState).sort((a, b) => SEVERITY.indexOf(b[1]) - SEVERITY.indexOf(a[1]))[0];
   const [failures, median] = [sum(listeners, (it) => it.failed_per_s), Math.max(...listeners.map((it) => it.p50_ms ?? -1))];

@@ -4,6 +4,7 @@ import { deadLetterListPage, deadLetterPage } from "./pages/dead-letters.js";
 import { flowPage } from "./pages/flow.js";
 import { jobListPage } from "./pages/jobs.js";
 import { listenerListPage, listenerPage } from "./pages/listeners.js";
+import { messageListPage, messagePage } from "./pages/messages.js";
 import { outboxPage } from "./pages/outbox.js";
 import { sagaListPage, sagaPage } from "./pages/sagas.js";
 import { session, sum } from "./parts.js";
@@ -33,6 +34,7 @@ startConsole({
   sections: [
     { id: "", title: "Flow", list: flowPage },
     { id: "listeners", title: "Listeners", list: listenerListPage, detail: listenerPage },
+    { id: "messages", title: "Messages", list: messageListPage, detail: messagePage },
     { id: "dead-letters", title: "Dead letters", list: deadLetterListPage, detail: deadLetterPage, alarms: (it) => it.dead_letters.count },
     { id: "jobs", title: "Jobs", list: jobListPage, alarms: (it) => it.failing_jobs },
     { id: "sagas", title: "Sagas", list: sagaListPage, detail: sagaPage, alarms: (it) => failing(it.saga_types) },
@@ -40,7 +42,7 @@ startConsole({
   ],
   name: (overview) => overview.service,
   onOverview(overview) {
-    Object.assign(session, { isReadOnly: overview.read_only, instance: overview.instance, skew: overview.now - Date.now() });
+    Object.assign(session, { isReadOnly: overview.read_only, isShared: overview.is_shared, instance: overview.instance, skew: overview.now - Date.now() });
     showTasks(overview.tasks);
   },
   identity: ({ service, instance, uptime_seconds, operator, has_token, read_only, version }) => [

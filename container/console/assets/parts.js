@@ -1,11 +1,13 @@
 // What several pages of the service's console use.
 
+import { path } from "./shared/api.js";
 import { h, svg } from "./shared/dom.js";
 import { dateTime, duration, number } from "./shared/format.js";
-import { badge, button, link } from "./shared/widgets.js";
+import { pager } from "./shared/table.js";
+import { announceChange, badge, button, empty, link, notice } from "./shared/widgets.js";
 
 /** What the latest overview has said. `skew` is the lead of the service's clock over the browser's, in milliseconds. */
-export const session = { isReadOnly: false, instance: "", skew: 0 };
+export const session = { isReadOnly: false, isShared: false, instance: "", skew: 0 };
 
 export const sum = (items, value) => items.reduce((total, it) => total + value(it), 0);
 export const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
@@ -19,15 +21,19 @@ export const action = (label, run, style) => !session.isReadOnly && button(label
 /** Labels figures and actions that other instances of the service do not share. */
 export const thisProcess = () => h("span.scope", { title: `Only ${session.instance}. Other instances have their own console.` }, "This process");
 export const allInstances = () => h("span.scope.shared", { title: "Every instance of the service sees the same." }, "All instances");
+/** Labels what instances share only if they have a data source. */
+export const serviceScope = () => (session.isShared ? allInstances() : thisProcess());
+
+export const isKnown = (it) => it != null && (it.is_complete || it.count > 0);
 
 /** Formats a count of the API, which can be unknown, a lower bound, or an upper bound. */
-export const amount = (it) => (it ? `${it.is_shared && it.count > 0 ? "up to " : ""}${number(it.count)}${it.is_complete ? "" : "+"}` : "–");
+export const amount = (it) => (isKnown(it) ? `${it.is_shared && it.count > 0 ? "up to " : ""}${number(it.count)}${it.is_complete ? "" : "+"}` : "–");
 
 /** Adds up counts. The result is unknown only if all of them are. */
 export function addAmounts(amounts) {
   const known = amounts.filter(Boolean);
   if (known.length === 0) return null;
-  return { count: sum(known, (it) => it.count), is_complete: known.every((it) => it.is_complete), is_shared: known.some((it) => it.is_shared) };
+  return { count: sum(known, (it) => it.count), is_complete: amounts.every((it) => it?.is_complete), is_shared: known.some((it) => it.is_shared) };
 }
 
 /** Shows a time as its distance from now. */
@@ -40,6 +46,13 @@ export function relativeTime(millis) {
 }
 
 export const listenerLink = (id) => link(id, "listeners", id);
+export const messageId = (id) => id && h("a", { href: `#/${path("messages", "search", id)}` }, h("code.id", { title: id }, id));
+
+/** Says what to do about a count of dead letters. `target` is the location of their page. */
+export function reviewNote(letters, ...target) {
+  if (!isKnown(letters)) return link("Not counted", "dead-letters");
+  return letters.count > 0 ? link("Review and retry", ...target) : "none to review";
+}
 
 /** Shows an untrusted error on at most a few lines. */
 export const errorText = (text) => h("span.error-text", { title: text }, text || "(no cause)");
@@ -50,7 +63,7 @@ export function listenerState({ state, problem, failed_per_s, handled_per_s, bus
   if (state !== "running") return [capitalize(state), "warning"];
   if (failed_per_s > handled_per_s) return ["Failing", "danger"];
   if (handled_per_s > 0 || busy > 0) return ["Active", "success"];
-  return retrying > 0 ? ["Retrying", "warning"] : ["Idle", "neutral"];
+  return retrying.count > 0 ? ["Retrying", "warning"] : ["Idle", "neutral"];
 }
 
 export const stateBadge = (listener) => badge(...listenerState(listener), listener.problem);
@@ -63,7 +76,7 @@ const OUTCOMES = {
   unsettled: ["Not settled", "warning"],
 };
 
-export const outcomeBadge = (outcome) => badge(...OUTCOMES[outcome]);
+export const outcomeBadge = (outcome) => outcome && badge(...OUTCOMES[outcome]);
 
 /** Draws the last minute of a rate. */
 export function sparkline(values) {
@@ -77,3 +90,30 @@ export function sparkline(values) {
 
 /** Fills a page that has nothing to show, and says what would appear. */
 export const blank = (title, ...text) => h("section.card.blank", h("h2", title), h("p", text));
+
+export function searchForm(value) {
+  const input = h("input.search", { type: "search", required: true, value, placeholder: "ID, group or text in the payload", "aria-label": "Search messages" });
+  function onsubmit(event) {
+    event.preventDefault();
+    if (input.value === value) announceChange();
+    else location.hash = `#/${path("messages", "search", input.value)}`;
+  }
+  return h("form.actions", { onsubmit }, input, h("button", "Search"));
+}
+
+/** Creates a list that the service pages. `read` turns a cursor into a page's `content` and the `next` cursor. */
+export function pagedList(read) {
+  const element = h("div", empty("Loading…"));
+  let latestLoad = 0;
+
+  /** Displays a page. `cursors` holds the cursor of each page after the first, up to the requested page. */
+  async function load(cursors) {
+    const current = ++latestLoad;
+    const { content, next } = await read(cursors.at(-1)).catch((error) => ({ content: notice("danger", null, error.message) }));
+    const back = cursors.length > 0 && (() => load(cursors.slice(0, -1)));
+    const forward = next != null && (() => load([...cursors, next]));
+    if (current === latestLoad) element.replaceChildren(h("div", content, (back || forward) && pager(`Page ${cursors.length + 1}`, back, forward)));
+  }
+
+  return { element, reload: () => load([]) };
+}

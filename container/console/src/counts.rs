@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use corriere_container::dead_letters::{Access, DeadLetters, Summary};
 use corriere_container::listener_container::{ContainerSettings, ListenerContainer, ListenerRegistry};
+use corriere_container::messages::{Messages, QueueSummary, State};
 use corriere_core::provider::{Capability, LagGauge};
 use corriere_core::{AcknowledgeMode, Error};
 use futures_util::future::join_all;
@@ -38,7 +39,7 @@ const FAILED_BROWSE_PAUSE: Duration = Duration::from_secs(60);
 pub(crate) struct Amount {
     pub(crate) count: u64,
     /// `false` if there may be more.
-    is_complete: bool,
+    pub(crate) is_complete: bool,
     /// `true` if the count includes the messages of other listeners.
     pub(crate) is_shared: bool,
 }
@@ -47,12 +48,26 @@ impl Amount {
     fn exactly(count: u64) -> Self {
         Self { count, is_complete: true, is_shared: false }
     }
+
+    /// Adds up the messages of `queue` in `states`. Returns `None` if a part is unknown.
+    fn of(queue: &QueueSummary, states: &[State]) -> Option<Self> {
+        let mut total = Self::exactly(0);
+        for state in states {
+            let count = queue.count(*state)?;
+            total.count += count.messages;
+            total.is_complete &= count.is_complete;
+        }
+        Some(total)
+    }
 }
 
 /// What is known of one listener. Nothing is before its first count.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Count {
+    /// The name of its queue in the messages API.
+    pub(crate) queue: Option<String>,
     pub(crate) backlog: Option<Amount>,
+    pub(crate) retrying: Option<Amount>,
     /// The summary, or the reason why there is none.
     pub(crate) summary: Option<Arc<Result<Summary, String>>>,
     /// The time until which `backlog` is reused, if it was browsed.
@@ -87,6 +102,7 @@ impl Counts {
 
     pub(crate) fn total_dead_letters(&self) -> Amount {
         let mut total = Amount::exactly(0);
+        total.is_complete = self.summaries().count() == self.0.len();
         for (index, summary) in self.summaries().enumerate() {
             if !self.summaries().take(index).any(|earlier| count_the_same(summary, earlier)) {
                 total.count += summary.count;
@@ -144,22 +160,38 @@ impl Counter {
     }
 
     /// Counts whenever a request has asked for it. Never returns.
-    pub(crate) async fn run(&self, registry: &ListenerRegistry, dead_letters: &DeadLetters) {
+    pub(crate) async fn run(
+        &self,
+        registry: &ListenerRegistry,
+        dead_letters: &DeadLetters,
+        messages: &Messages,
+    ) {
         let turns = Semaphore::new(CONCURRENCY);
         loop {
             self.wanted.notified().await;
             let (started_at, containers) = (Instant::now(), registry.all());
             self.counts.lock().0.retain(|id, _| containers.iter().any(|it| it.listener().id == *id));
+            let queues = timeout(BROKER_TIMEOUT, messages.queues())
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .unwrap_or_default();
             let mut counting = Vec::new();
             for container in &containers {
-                counting.push(self.count(container, dead_letters, &turns));
+                counting.push(self.count(container, dead_letters, &queues, &turns));
             }
             join_all(counting).await;
             self.counted_at.send_replace(Some(started_at));
         }
     }
 
-    async fn count(&self, container: &ListenerContainer, dead_letters: &DeadLetters, turns: &Semaphore) {
+    async fn count(
+        &self,
+        container: &ListenerContainer,
+        dead_letters: &DeadLetters,
+        queues: &[QueueSummary],
+        turns: &Semaphore,
+    ) {
         let _turn = turns.acquire().await;
         let (id, settings) = (container.listener().id, container.settings());
         let mut count = self.counts.lock().of(id);
@@ -168,7 +200,14 @@ impl Counter {
             Err(_) => Err(format!("the broker did not respond within {BROKER_TIMEOUT:?}")),
         };
         count.summary = Some(Arc::new(summary));
-        if let Some(known) = known_backlog(settings) {
+        let queue = queues.iter().find(|queue| queue.listeners.contains(&id));
+        count.queue = queue.map(|queue| queue.name.clone());
+        count.retrying = queue.and_then(|queue| Amount::of(queue, &[State::Retrying]));
+        let unfinished =
+            queue.and_then(|queue| Amount::of(queue, &[State::Waiting, State::Retrying, State::Running]));
+        if unfinished.is_some() {
+            count.backlog = unfinished;
+        } else if let Some(known) = known_backlog(settings) {
             count.backlog = Some(Amount::exactly(known));
         } else if count.browsed_until.is_none_or(|until| until <= Instant::now()) {
             let browsed = timeout(BROKER_TIMEOUT, Box::pin(browse_backlog(settings))).await;

@@ -6,6 +6,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use corriere_container::listener_container::ContainerError;
+use corriere_container::service::ServiceError;
 use serde_json::json;
 
 pub(crate) type ApiResult<T> = Result<T, ApiError>;
@@ -48,6 +49,16 @@ impl From<ContainerError> for ApiError {
         match error {
             ContainerError::Unknown { .. } => Self::not_found(error),
             _ => Self::conflict(error),
+        }
+    }
+}
+
+impl From<ServiceError> for ApiError {
+    fn from(error: ServiceError) -> Self {
+        match error {
+            ServiceError::Container(error) => error.into(),
+            ServiceError::Refused { .. } => Self::conflict(error),
+            _ => Self::unavailable(error),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The web console of a service: its flow, listeners, dead letters, jobs, sagas and outbox.
+//! The web console of a service: its flow, listeners, messages, dead letters, jobs, sagas and outbox.
 //!
 //! The crate registers itself with the container as an extension, which measures nothing until a console is served or
 //! mounted.
@@ -9,6 +9,8 @@
 //! | `api` | One module of the HTTP API for each page |
 //! | `service` | What all consoles of one application share |
 //! | `meters`, `sends` | Rates and latencies, measured in this process |
+//! | `fleet` | The summaries of the other instances |
+//! | `view`, `redactor` | What is shown of a message |
 //! | `counts` | Backlogs and dead letters, asked of the broker while a console is open |
 //! | `graph` | The nodes and edges of the flow |
 //! | `tasks` | Bulk actions, which outlast their requests |
@@ -18,13 +20,17 @@ mod api;
 mod counts;
 mod error;
 mod extension;
+mod fleet;
 mod graph;
 mod meters;
+mod redactor;
 mod routes;
 mod sends;
 mod service;
 mod tasks;
+mod view;
 
 pub use access::Operator;
 pub use graph::mermaid;
+pub use redactor::Redactor;
 pub use routes::{ServedConsole, router};

@@ -8,6 +8,7 @@ use std::time::Instant;
 use corriere_container::application::Application;
 use corriere_container::dead_letters::DeadLetters;
 use corriere_container::listener_container::ListenerRegistry;
+use corriere_container::messages::Messages;
 use corriere_core::Clock;
 #[cfg(feature = "sql")]
 use corriere_sql::{Outbox, saga::SagaStore};
@@ -18,9 +19,12 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::counts::{Counter, Counts};
+use crate::fleet::Fleet;
 use crate::meters::{Meters, SAMPLE_INTERVAL};
+use crate::redactor::Redactor;
 use crate::sends::SendTable;
 use crate::tasks::Tasks;
+use crate::view::Viewer;
 
 /// The console's view of an application. A router can outlive the application, so this keeps no part of it alive.
 #[derive(Debug)]
@@ -33,6 +37,11 @@ pub(crate) struct Service {
     pub(crate) started_at: Instant,
     pub(crate) registry: ListenerRegistry,
     pub(crate) dead_letters: DeadLetters,
+    pub(crate) messages: Messages,
+    /// Reaches all instances.
+    pub(crate) controls: corriere_container::service::Service,
+    fleet: tokio::sync::Mutex<Option<Arc<Fleet>>>,
+    redactors: Vec<Redactor>,
     pub(crate) sends: Arc<SendTable>,
     pub(crate) meters: Mutex<Meters>,
     pub(crate) counter: Counter,
@@ -62,6 +71,10 @@ impl Service {
             started_at,
             registry: application.listener_registry(),
             dead_letters: application.dead_letters(),
+            messages: application.messages(),
+            controls: application.service(),
+            fleet: tokio::sync::Mutex::default(),
+            redactors: beans.all::<Redactor>().map(|bean| Redactor::clone(&bean)).collect(),
             sends: Arc::new(SendTable::new()),
             meters: Mutex::default(),
             counter: Counter::new(),
@@ -82,7 +95,9 @@ impl Service {
         service.sample();
         service.spawn(Arc::clone(&service).keep_sampling());
         let counting = Arc::clone(&service);
-        service.spawn(async move { counting.counter.run(&counting.registry, &counting.dead_letters).await });
+        service.spawn(async move {
+            counting.counter.run(&counting.registry, &counting.dead_letters, &counting.messages).await;
+        });
         service
     }
 
@@ -103,6 +118,26 @@ impl Service {
     /// Returns the latest backlogs and dead letters, and has them renewed.
     pub(crate) async fn counts(&self) -> Counts {
         self.counter.read().await
+    }
+
+    pub(crate) async fn fleet(&self) -> Arc<Fleet> {
+        let mut latest = self.fleet.lock().await;
+        if let Some(fleet) = latest.as_ref().filter(|fleet| fleet.is_recent()) {
+            return Arc::clone(fleet);
+        }
+        let fleet = Fleet::read(&self.controls, &self.registry.all()).await;
+        Arc::clone(latest.insert(Arc::new(fleet)))
+    }
+
+    /// Makes the next request see what an action has changed in the other instances.
+    pub(crate) async fn forget_fleet(&self) {
+        *self.fleet.lock().await = None;
+    }
+
+    /// Returns the viewer for the messages of `listener`, or for those that belong to none.
+    pub(crate) fn viewer(&self, listener: Option<&str>) -> Viewer<'_> {
+        let container = listener.and_then(|id| self.registry.get(id).ok());
+        Viewer::new(&self.redactors, container.map(|it| Arc::clone(&it.settings().converter)))
     }
 
     fn observer(&self) -> Arc<dyn SendObserver> {

@@ -119,6 +119,18 @@ impl LetterTable for DeadLetterTable {
         Ok(Census { count, is_complete: count < MAX_COUNTED_LETTERS, groups })
     }
 
+    async fn owners(&self) -> Result<Vec<String>> {
+        let select = sqlx::query(self.namespace.sql("SELECT DISTINCT listener FROM corriere_dead_letters"));
+        let rows = select.fetch_all(&self.pool).await?;
+        Ok(rows.iter().map(|row| keys::text(row, 0)).collect::<sqlx::Result<_>>()?)
+    }
+
+    async fn transfer(&self, from: &str, to: &str) -> Result<()> {
+        let update = self.namespace.sql("UPDATE corriere_dead_letters SET listener = ? WHERE listener = ?");
+        sqlx::query(update).bind(listener(to)).bind(listener(from)).execute(&self.pool).await?;
+        Ok(())
+    }
+
     async fn last_id(&self, owner: &str) -> Result<u64> {
         let select = self
             .namespace

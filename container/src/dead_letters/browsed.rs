@@ -18,9 +18,9 @@ use super::model::{Access, CauseGroup, Census, Filter};
 use super::owner::Owner;
 use super::source::{Held, Leftovers, Listing, MAX_PAGE_BYTES, Reader, Source, consumer_options, send_back};
 
-const MAX_COUNTED_LETTERS: u64 = 10_000;
-/// A few letters are all counted, even if the broker is slow.
-const MIN_COUNTED_LETTERS: u64 = 500;
+const MAX_COUNTED_LETTERS: u64 = 50_000;
+/// This many are counted even if the broker is slow, because the latest causes are at the end of the queue.
+const MIN_COUNTED_LETTERS: u64 = 20_000;
 const MAX_COUNTING_TIME: Duration = Duration::from_millis(500);
 /// The default of ActiveMQ's `maxBrowsePageSize`, at which it ends a browser without saying so.
 const ACTIVEMQ_BROWSE_LIMIT: u64 = 400;
@@ -226,7 +226,7 @@ impl Reader for BrowsedReader {
         if let Err(error) = connection.close().await {
             tracing::debug!(%error, "cannot close the connection of a dead-letter action");
         }
-        Leftovers { skipped: self.skipped, has_unseen: self.scan.is_truncated, has_returned_foreign: false }
+        Leftovers { skipped: self.skipped, has_unseen: self.scan.is_truncated, ..Leftovers::default() }
     }
 }
 
@@ -290,9 +290,11 @@ impl BrowsedReader {
         let quote = |text: &str| format!("'{}'", text.replace('\'', "''"));
         let ids = page.iter().filter_map(|letter| letter.headers().jms_message_id()).map(|id| quote(&id));
         let mut selector = format!("JMSMessageID IN ({})", Vec::from_iter(ids).join(","));
-        for (name, value) in
-            self.owner.subscriber.properties().chain([(dead_letter::LISTENER, self.owner.id)])
-        {
+        let mut names = Vec::from_iter(self.owner.subscriber.properties());
+        if !self.owner.takes_former_letters() {
+            names.push((dead_letter::LISTENER, self.owner.id));
+        }
+        for (name, value) in names {
             selector += &format!(" AND ({name} IS NULL OR {name} = {})", quote(value));
         }
         Ok(Selector::parse(&selector).map_err(Error::from)?)

@@ -24,6 +24,8 @@ const PAUSE_FACTOR: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// The first pause after a [`Setback`]. Each further one is four times as long.
 const SETBACK_PAUSE: Duration = Duration::from_secs(30);
+/// How often the table is checked for letters under a listener's former id, which an old instance may still be adding.
+const ADOPTION_INTERVAL: Duration = Duration::from_secs(60);
 const PAGE_LETTERS: usize = 250;
 /// How often an idle consumer group on Kafka is joined. Kafka forgets its position after a week without members.
 const REJOIN_INTERVAL: Duration = Duration::from_hours(12);
@@ -31,19 +33,46 @@ const REJOIN_INTERVAL: Duration = Duration::from_hours(12);
 /// Collects until the future is dropped. One listener at a time, so that two with one queue do not hide each other's letters.
 pub(super) async fn collect(service: &Service, table: &dyn LetterTable) {
     let mut collectors = HashMap::<&'static str, Collector>::new();
+    let mut next_adoption = Instant::now();
     loop {
+        if Instant::now() >= next_adoption {
+            match in_time(adopt_former_letters(service, table)).await {
+                Ok(()) => next_adoption = Instant::now() + ADOPTION_INTERVAL,
+                Err(problem) => {
+                    tracing::debug!(?problem, "cannot look for the dead letters of renamed listeners");
+                }
+            }
+        }
         let ids: Vec<_> = service.listeners.all().iter().map(|container| container.listener().id).collect();
         collectors.retain(|id, _| ids.contains(id));
         let mut counting_time = Duration::ZERO;
         for id in ids {
             let Ok(owner) = service.owner(id) else { continue };
             let collector = collectors.entry(id).or_default();
-            let result = Box::pin(collector.poll(service, table, &owner)).await;
+            let mut result = Box::pin(collector.poll(service, table, &owner)).await;
+            if result.is_ok() && collector.is_obstructed {
+                result = Err(Problem::Refused(HIDDEN.to_owned()));
+            }
             counting_time += std::mem::take(&mut collector.counting_time);
             report(service, id, result);
         }
         sleep((counting_time * PAUSE_FACTOR).clamp(POLL_INTERVAL, MAX_PAUSE)).await;
     }
+}
+
+async fn adopt_former_letters(service: &Service, table: &dyn LetterTable) -> Result<()> {
+    let keys = table.owners().await?;
+    let owners: Vec<_> =
+        service.listeners.all().iter().filter_map(|it| service.owner(it.listener().id).ok()).collect();
+    for owner in owners {
+        for key in &keys {
+            if owner.had_key(key) {
+                table.transfer(key, &owner.key()).await?;
+                service.forget_summary(owner.id);
+            }
+        }
+    }
+    Ok(())
 }
 
 fn report(service: &Service, listener: &'static str, result: Result<()>) {
@@ -66,6 +95,8 @@ struct Collector {
     /// Set while the queue seems to have only the letters of others, which each pass must receive and give back.
     lull: Option<Lull>,
     setback: Option<Setback>,
+    /// Whether the latest pass has ended at the letters of others, so that ours cannot be counted.
+    is_obstructed: bool,
     passed_at: Option<Instant>,
     counting_time: Duration,
 }
@@ -98,6 +129,7 @@ impl Collector {
         if source.access() == Access::Full {
             self.counting_time = started_at.elapsed();
         }
+        self.is_obstructed &= census.count > 0;
         let is_quiet =
             self.lull.as_ref().is_some_and(|it| it.count == census.count && it.since.elapsed() < it.length);
         let must_rejoin =
@@ -123,6 +155,7 @@ impl Collector {
             Err(_) => {}
         }
         let leftovers = in_time(async { Ok(reader.close().await) }).await?;
+        self.is_obstructed = leftovers.is_obstructed;
         service.forget_summary(owner.id);
         let moved = moved?;
         self.passed_at = Some(Instant::now());

@@ -71,7 +71,8 @@ pub struct DeadLetters(Weak<Service>);
 impl DeadLetters {
     /// Counts the letters of `listener`, groups them by cause, and says what can be done with them.
     ///
-    /// In a broker's queue, it examines up to 10,000 letters for up to half a second, and in a data source up to 200,000.
+    /// In a broker's queue, it examines 20,000 letters, and up to 50,000 within half a second. In a data source, it examines
+    /// up to 200,000.
     ///
     /// # Errors
     /// Fails if the listener is unknown, or the broker or the database is unavailable.
@@ -111,6 +112,22 @@ impl DeadLetters {
         };
         let filter = cause.map_or(Filter::All, |cause| Filter::Cause(cause.to_owned()));
         self.page(listener, filter, cursor, limit.clamp(1, MAX_LISTED_LETTERS)).await
+    }
+
+    /// Examines the next 1,000 letters, and returns those that have `text` as their id or group, or in their body. Continue
+    /// with [`Page::next`], also after an empty page.
+    ///
+    /// # Errors
+    /// See [`Self::list`].
+    pub async fn search(
+        &self,
+        listener: &str,
+        text: &str,
+        cursor: Option<&str>,
+    ) -> Result<Page, DeadLetterError> {
+        let mut page = self.list(listener, None, cursor, MAX_LISTED_LETTERS).await?;
+        page.letters.retain(|letter| is_found_by(&letter.message, text));
+        Ok(page)
     }
 
     /// Returns one letter.
@@ -162,6 +179,7 @@ impl DeadLetters {
         let listed = in_time(async { service.source(&owner).await?.list(&filter, cursor, limit).await });
         let (letters, next) = listed.await.map_err(|problem| problem.of(listener))?;
         Ok(Page {
+            examined: letters.len() as u64,
             letters: letters.into_iter().map(|(id, letter)| owner.describe(id, &letter)).collect(),
             next: next.map(|cursor| cursor.to_string()),
         })

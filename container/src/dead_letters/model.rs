@@ -81,6 +81,8 @@ pub struct Census {
 pub struct Page {
     /// The letters. Large ones make a page shorter than its limit.
     pub letters: Vec<DeadLetter>,
+    /// The number of letters that were read. A search returns only those that match.
+    pub examined: u64,
     /// The cursor of the next page, or `None` on the last. Start again after a retry or a discard, which moves the others up.
     pub next: Option<String>,
 }

@@ -138,6 +138,10 @@ struct OrderedReader {
 }
 
 impl OrderedReader {
+    fn can_pass_more(&self) -> bool {
+        self.passed < MAX_PASSED_LETTERS && self.passed_bytes < MAX_PASSED_BYTES
+    }
+
     fn has_own_group(&self) -> bool {
         self.cursor.group.is_some()
     }
@@ -188,8 +192,7 @@ impl Reader for OrderedReader {
             && self.unread > 0
             && page.len() < limit
             && bytes < MAX_PAGE_BYTES
-            && self.passed < MAX_PASSED_LETTERS
-            && self.passed_bytes < MAX_PASSED_BYTES
+            && self.can_pass_more()
         {
             let Some(delivery) = consumer.receive_unacked_timeout(Duration::ZERO).await? else { break };
             let is_new = dead_letter::is_from(&delivery, &self.action)
@@ -226,6 +229,11 @@ impl Reader for OrderedReader {
         {
             tracing::warn!(%error, "cannot close the consumer of a dead-letter queue; its letters may return");
         }
-        Leftovers { skipped: 0, has_unseen: self.unread > 0, has_returned_foreign: self.has_foreign }
+        Leftovers {
+            skipped: 0,
+            has_unseen: self.unread > 0,
+            has_returned_foreign: self.has_foreign,
+            is_obstructed: self.unread > 0 && !self.can_pass_more(),
+        }
     }
 }

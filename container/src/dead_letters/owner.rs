@@ -23,12 +23,15 @@ pub(super) struct Owner {
     pub(super) queues: Vec<Destination>,
     /// Whether those queues are said to have nobody else's letters.
     pub(super) owns_queues: bool,
+    /// Whether the listener also answers for the letters that name another id, as it must after it has been renamed. It
+    /// does if it is the application's only consumer of its queue or subscription, and so would get their messages now.
+    is_successor: bool,
     pub(super) policy: RedeliveryPolicy,
     pub(super) clock: Clock,
 }
 
 impl Owner {
-    pub(super) fn of(container: &ListenerContainer) -> Result<Self, Error> {
+    pub(super) fn of(container: &ListenerContainer, all: &[ListenerContainer]) -> Result<Self, Error> {
         let settings = container.settings();
         let ContainerSettings { factory, destination, subscription, cursor, .. } = settings;
         let provider = factory.provider()?;
@@ -43,6 +46,16 @@ impl Owner {
         }
         let is_named_after_source = !destination.is_topic()
             && queues.iter().all(|queue| is_named_after(queue.name(), destination.name()));
+        let is_rival = |other: &ListenerContainer| {
+            let theirs = other.settings();
+            other.listener().id != container.listener().id
+                && theirs.destination.overlaps(destination)
+                && theirs.subscription.name() == subscription.name()
+                && theirs.cursor.group == cursor.group
+        };
+        let is_successor = (!destination.is_topic() || subscription.name().is_some())
+            && settings.selector.is_none()
+            && !all.iter().any(is_rival);
         Ok(Self {
             id: container.listener().id,
             factory: factory.clone().without_client_id(),
@@ -56,6 +69,7 @@ impl Owner {
             log_group,
             queues,
             owns_queues: settings.options.owns_dead_letter_queue.unwrap_or(is_named_after_source),
+            is_successor,
             policy: settings.redelivery().apply_to(&provider.redelivery_policy(destination)),
             clock: settings.clock.clone(),
         })
@@ -68,6 +82,18 @@ impl Owner {
         Vec::from_iter([self.id, &*destination].into_iter().chain(parts)).join(" ")
     }
 
+    /// Returns whether `key` is the [`Self::key`] that this listener had under another id.
+    pub(super) fn had_key(&self, key: &str) -> bool {
+        let own = self.key();
+        self.is_successor && key != own && key.ends_with(&own[self.id.len()..])
+    }
+
+    /// Returns whether the listener takes the letters of its former ids from the broker. A log also keeps those that have
+    /// been dealt with, which only the former id's consumer group knows.
+    pub(super) fn takes_former_letters(&self) -> bool {
+        self.is_successor && self.log_group.is_none()
+    }
+
     /// Returns whether this listener's consumer has given up on `letter`.
     pub(super) fn owns(&self, letter: &Message) -> bool {
         let Some(origin) = letter.original_destination() else { return false };
@@ -75,7 +101,7 @@ impl Owner {
             return false;
         }
         match letter.properties().get(dead_letter::LISTENER).and_then(Value::as_str) {
-            Some(listener) => listener == self.id,
+            Some(listener) => listener == self.id || self.takes_former_letters(),
             // The message has expired, or the broker has counted its crashes. It belongs to whoever would have got it.
             None if origin.is_topic() => self.subscriber.has_subscription(),
             None => self.selector.as_ref().is_none_or(|selector| selector.matches(letter)),

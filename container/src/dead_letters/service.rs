@@ -75,7 +75,7 @@ impl Service {
     }
 
     pub(super) fn owner(&self, listener: &str) -> std::result::Result<Arc<Owner>, DeadLetterError> {
-        let owner = Owner::of(&self.container(listener)?);
+        let owner = Owner::of(&self.container(listener)?, &self.listeners.all());
         owner.map(Arc::new).map_err(|error| Problem::from(error).of(listener))
     }
 

@@ -58,6 +58,8 @@ pub(super) struct Leftovers {
     pub(super) has_unseen: bool,
     /// Whether it had to receive and return the letters of other listeners.
     pub(super) has_returned_foreign: bool,
+    /// Whether it has given up, because there were too many of those to hold.
+    pub(super) is_obstructed: bool,
 }
 
 /// A letter that a [`Reader`] has taken.

@@ -23,6 +23,12 @@ pub trait LetterTable: fmt::Debug + Send + Sync {
     /// Counts the letters, or as many as can be examined quickly.
     async fn census(&self, owner: &str) -> anyhow::Result<Census>;
 
+    /// Returns the owners that have letters.
+    async fn owners(&self) -> anyhow::Result<Vec<String>>;
+
+    /// Gives all letters of one owner to another.
+    async fn transfer(&self, from: &str, to: &str) -> anyhow::Result<()>;
+
     /// Returns the highest id, or 0.
     async fn last_id(&self, owner: &str) -> anyhow::Result<u64>;
 

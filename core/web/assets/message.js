@@ -64,7 +64,7 @@ export function askForEdit(message, advice, submit) {
   ask({
     title: "Edit and retry",
     content: [
-      body || h("p", "This body is not text. ", advice),
+      body || h("p", "This body cannot be edited as text. ", advice),
       field("Properties to set (JSON object)", "properties", { rows: 2, placeholder: '{"region": "eu"}' }, "textarea"),
       field("Properties to remove (comma-separated)", "removed"),
     ],

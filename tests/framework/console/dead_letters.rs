@@ -9,7 +9,7 @@ use corriere_tests::client_helpers::{queue, wait_until};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-use super::{Outage, charge, payments, start};
+use super::{Outage, charge, encoded, payments, start};
 
 const REFUSED: &str = "the gateway refused payment #";
 const NO_CARD: &str = "payment # has no card";
@@ -35,10 +35,6 @@ async fn act(client: &AdminClient, path: &str, body: &Value) -> Value {
 
 fn groups(summary: &Value) -> Value {
     summary["groups"].as_array().unwrap().iter().map(|it| json!([it["cause"], it["count"]])).collect()
-}
-
-fn encoded(text: &Value) -> String {
-    text.as_str().unwrap().bytes().map(|byte| format!("%{byte:02X}")).collect::<Vec<_>>().concat()
 }
 
 fn first_letter(client: &AdminClient, cause: &str) -> Value {

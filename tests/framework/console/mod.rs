@@ -2,6 +2,7 @@
 
 mod access;
 mod dead_letters;
+mod messages;
 mod pages;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,4 +31,8 @@ async fn start(builder: corriere::ApplicationBuilder) -> (Application, AdminClie
     let app = with_console(builder).start().await.unwrap();
     let client = AdminClient::console(&app);
     (app, client)
+}
+
+fn encoded(text: &Value) -> String {
+    text.as_str().unwrap().bytes().map(|byte| format!("%{byte:02X}")).collect::<Vec<_>>().concat()
 }

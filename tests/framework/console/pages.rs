@@ -105,7 +105,7 @@ async fn listener_shows_its_work_its_errors_its_retries_and_its_backlog() {
     assert_eq!(retry["due_at"].as_u64().unwrap() - retry["failed_at"].as_u64().unwrap(), 3_600_000);
 
     let slow = template.convert_and_send_to("parcels", &false).await.unwrap().to_string();
-    wait_until("the worker is busy", || listener()["activities"][0]["message"]["id"] == slow).await;
+    wait_until("the worker is busy", || listener()["running"][0]["id"] == slow).await;
     wait_until("both are in the queue", || listener()["backlog"]["count"] == 2).await;
     client.ok("POST listeners/ship/pause", "");
     assert_eq!(client.get("listeners")[0]["state"], "paused");

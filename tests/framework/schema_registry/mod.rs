@@ -10,8 +10,9 @@ use std::collections::BTreeMap;
 use corriere::ApplicationBuilder;
 use corriere::core::Body;
 use corriere::prelude::*;
+use corriere_tests::admin_client::{AdminClient, with_console};
 use corriere_tests::application_helpers::application_builder;
-use corriere_tests::client_helpers::or_timeout;
+use corriere_tests::client_helpers::{or_timeout, wait_until};
 
 use self::stand_in::StandIn;
 
@@ -151,6 +152,26 @@ async fn outbox_stores_the_framed_message() {
     transaction.commit().await.unwrap();
     assert_eq!(take_value::<Order>(&app, "orders").await, order());
     app.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn console_shows_and_searches_an_avro_letter_as_json() {
+    let registry = StandIn::start();
+    let refuse =
+        ListenerDef::new("refuse", async |_: Order| Err::<(), _>(ListenerError::dead_letter("sold out")));
+    let builder = builder(&registry.url, &write_orders("orders-value")).listeners([refuse.queue("orders")]);
+    let app = with_console(builder).start().await.unwrap();
+    let client = AdminClient::console(&app);
+    app.template().unwrap().convert_and_send_to("orders", &order()).await.unwrap();
+    send(&app, "orders", &framed(1, &[0xff])).await;
+    wait_until("both have failed", || client.get("dead-letters/refuse/causes")["count"] == 2).await;
+
+    let found = client.get("dead-letters/refuse/search?search=5000000000");
+    assert_eq!(found["examined"], 2);
+    let id = found["letters"][0]["id"].as_str().unwrap();
+    let letter = client.get(&format!("dead-letters/refuse/letter?id={id}"));
+    let shown = letter["message"]["body"]["text"].as_str().unwrap();
+    assert_eq!(serde_json::from_str::<Order>(shown).unwrap(), order());
 }
 
 #[corriere::test]

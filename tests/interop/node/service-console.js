@@ -4,16 +4,13 @@
 // then saves a screenshot of every page.
 
 const assert = require("node:assert/strict");
-const { execFileSync } = require("node:child_process");
 const { readFileSync } = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
-const { chromium } = require("playwright-core");
+const { card, check, click, dialog, drive, follow, open, post, row, screenshots, see } = require("./service-pages.js");
 
 const [base, emptyLink] = process.argv.slice(2);
-const screenshots = process.env.CONSOLE_SCREENSHOTS;
 const TOKEN = "correct-horse-battery";
 const ATTACK = `"><img src=x onerror=alert()><script>alert()</script>`;
-let page;
 
 async function api(path) {
   const response = await fetch(`${base}/ops/messaging/api/v1/${path}`, { headers: { authorization: `Bearer ${TOKEN}` } });
@@ -30,12 +27,7 @@ async function waitFor(path, condition) {
   assert.fail(`${path} never satisfied ${condition}`);
 }
 
-async function post(path, body) {
-  const response = await fetch(`${base}/${path}`, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) });
-  assert.ok(response.ok, `${path}: ${response.status}`);
-}
-
-const send = (destination, bodies) => post(`send/${encodeURIComponent(destination)}`, bodies);
+const send = (destination, bodies) => post(`${base}/send/${encodeURIComponent(destination)}`, bodies);
 
 let lastId = 48200;
 function order(count, changes = {}) {
@@ -43,43 +35,25 @@ function order(count, changes = {}) {
   return send("topic://orders", Array.from({ length: count }, body));
 }
 
-const see = (text, within = page) => within.getByText(text).first().waitFor();
-const click = (name, within = page) => within.getByRole("button", { name, exact: true }).first().click();
-const follow = (name) => page.getByRole("main").getByRole("link", { name }).first().click();
-const row = (hasText) => page.getByRole("row").filter({ hasText });
-const card = (name) => page.locator(".card", { has: page.getByRole("heading", { name }) });
-const dialog = () => page.getByRole("dialog").last();
 const gatewayRow = () => row("payment gateway returned");
-
-async function open(section) {
-  await page.getByRole("navigation").getByRole("link", { name: section }).click();
-  await page.getByRole("heading", { name: section, exact: true, level: 1 }).waitFor();
-}
-
-/** Waits until the page shows `text`, and saves a screenshot if screenshots are enabled. */
-async function check(name, text) {
-  await see(text, page.locator("body > :not(aside)"));
-  assert.equal(await page.locator("#problems").textContent(), "");
-  if (screenshots) await page.screenshot({ path: `${screenshots}/${name}.png`, fullPage: (await page.getByRole("dialog").count()) === 0 });
-}
 
 async function isInert(within) {
   await see(ATTACK, within);
-  assert.equal(await page.locator("body script, [onerror], [href^=javascript]").count(), 0);
+  assert.equal(await within.page().locator("body script, [onerror], [href^=javascript]").count(), 0);
 }
 
-async function visitEmptyPages() {
+async function visitEmptyPages(page) {
   await page.goto(emptyLink);
   await check("empty-flow", "Nothing flows yet");
   await see("Read-only");
-  for (const section of ["Listeners", "Dead letters", "Jobs", "Sagas", "Outbox"]) {
+  for (const section of ["Listeners", "Messages", "Dead letters", "Jobs", "Sagas", "Outbox"]) {
     await open(section);
     await page.getByRole("heading", { name: `No ${section.toLowerCase()}` }).waitFor();
     await check(`empty-${section.toLowerCase().replace(" ", "-")}`, "appears here");
   }
 }
 
-async function signIn() {
+async function signIn(page) {
   await page.goto(`${base}/ops/messaging`);
   await page.getByLabel("Token").fill("wrong");
   await click("Sign in");
@@ -101,7 +75,7 @@ async function seed() {
   }
 }
 
-async function watchFlow() {
+async function watchFlow(page) {
   const diagram = page.getByRole("group", { name: "Flow of messages" });
   await see("100 to review", diagram);
   await isInert(card("Dead letters by cause"));
@@ -117,20 +91,30 @@ async function watchFlow() {
   await click("Pause", row("mail_receipt"));
   await see("Paused", row("mail_receipt"));
   await check("listeners", "charge_order");
+  await order(1, { note: ATTACK });
+  await waitFor("messages/waiting?queue=queue://receipts&search=onerror", (it) => it.messages.length === 1);
+  await open("Messages");
+  await check("messages", "queue://receipts");
+  await page.getByLabel("Search messages").fill("onerror");
+  await click("Search");
+  await see("onerror", card("Waiting in queue://receipts"));
+  await isInert(card("Dead letters of charge_order"));
+  await check("search", "Found 31 among");
+  await open("Listeners");
   await click("Resume");
   await waitFor("listeners/mail_receipt", (it) => it.state === "running");
   await follow("charge_order");
   await isInert(card("Recent errors"));
 }
 
-async function retryOneCause() {
+async function retryOneCause(page) {
   const others = await waitFor("listeners/count_order", (it) => it.handled === lastId - 48200);
   const before = await waitFor("listeners/charge_order", (it) => it.handled + it.failed === others.handled);
   await open("Dead letters");
   await isInert(page.getByRole("table"));
   await check("dead-letters", "100 dead letters");
 
-  await post("repair");
+  await post(`${base}/repair`);
   await click("Retry", gatewayRow());
   await check("confirm", "70 dead letters");
   await click("Cancel");
@@ -148,7 +132,7 @@ async function retryOneCause() {
   assert.equal((await api("listeners/count_order")).handled, others.handled, "the second subscriber sees nothing again");
 }
 
-async function handleHostileLetters() {
+async function handleHostileLetters(page) {
   await follow("is not a customer");
   await isInert(page.getByRole("table"));
   await check("letters", "Page 1");
@@ -179,7 +163,7 @@ async function handleHostileLetters() {
   await see("No dead letters");
 }
 
-async function runJobAndClearOutbox() {
+async function runJobAndClearOutbox(page) {
   await open("Jobs");
   await click("Run now");
   await click("Run job");
@@ -196,7 +180,7 @@ async function runJobAndClearOutbox() {
   await see("No row has failed");
 }
 
-async function retryAndAbortSaga() {
+async function retryAndAbortSaga(page) {
   await send("parcels", [ATTACK, "P-1042", "P-1043"].map((parcel) => ({ parcel })));
   await waitFor("sagas", (it) => it[0]?.instances === 3);
   await send("deliveries", [{ parcel: ATTACK }]);
@@ -226,7 +210,7 @@ async function retryAndAbortSaga() {
   assert.equal(await page.getByRole("button", { name: /^(Retry|Abort)$/ }).count(), 0);
 }
 
-async function changeAppearance() {
+async function changeAppearance(page) {
   await send(ATTACK, [{}]);
   await page.emulateMedia({ colorScheme: "dark" });
   await open("Flow");
@@ -236,27 +220,4 @@ async function changeAppearance() {
   await check("narrow", "Latest errors");
 }
 
-const STEPS = [visitEmptyPages, signIn, seed, watchFlow, retryOneCause, handleHostileLetters, runJobAndClearOutbox, retryAndAbortSaga, changeAppearance];
-
-async function main() {
-  const executablePath = execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim();
-  const browser = await chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"] });
-  const errors = [];
-  try {
-    page = await browser.newPage({ viewport: { width: 1360, height: 780 }, reducedMotion: "reduce" });
-    page.setDefaultTimeout(60_000);
-    page.on("pageerror", (error) => errors.push(error.stack));
-    page.on("dialog", (popup) => errors.push(`a script opened a ${popup.type()}`));
-    page.on("console", (line) => line.type() === "error" && !/status of 40[14]/.test(line.text()) && errors.push(line.text()));
-    for (const step of STEPS) await step();
-    assert.deepEqual(errors, []);
-    await assert.rejects(page.evaluate(() => (document.body.innerHTML = "<b>")), /TrustedHTML/);
-  } catch (error) {
-    console.error(errors, await page?.locator("body").innerText());
-    throw error;
-  } finally {
-    await browser.close();
-  }
-}
-
-main();
+drive([visitEmptyPages, signIn, seed, watchFlow, retryOneCause, handleHostileLetters, runJobAndClearOutbox, retryAndAbortSaga, changeAppearance]);

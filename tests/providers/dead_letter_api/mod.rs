@@ -35,6 +35,7 @@ async fn with_browser(setup: impl Fn() -> Setup) {
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup().with_named_queue())),
         Box::pin(scenarios::id_and_timestamp_outlast_a_failed_retry(setup())),
         Box::pin(scenarios::reply_is_sent_once_in_each_ack_mode(setup())),
+        Box::pin(scenarios::renamed_listener_keeps_its_letters(setup())),
     ])
     .await;
 }
@@ -57,6 +58,7 @@ async fn without_browser(setup: impl Fn() -> Setup) {
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_on_the_embedded_broker() {
     with_browser(Setup::embedded).await;
+    Box::pin(scenarios::renamed_listener_keeps_its_letters(Setup::embedded().collecting())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,7 +113,10 @@ async fn dead_letters_on_rabbitmq() {
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn dead_letters_on_nats() {
     let nats = Nats::start(1, "");
-    without_browser(|| Setup::remote(&nats.url()).without_groups()).await;
+    let setup = || Setup::remote(&nats.url()).without_groups();
+    without_browser(setup).await;
+    Box::pin(scenarios::renamed_listener_keeps_its_letters(setup())).await;
+    Box::pin(scenarios::count_is_unknown_behind_many_letters_of_others(setup().collecting())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,5 +140,5 @@ async fn dead_letters_on_kafka() {
 #[tokio::test(flavor = "multi_thread")]
 async fn actions_reach_beyond_the_letters_that_a_summary_counts() {
     let setup = Setup::embedded().in_memory();
-    Box::pin(scenarios::actions_reach_beyond_what_a_summary_counts(setup, 10_050)).await;
+    Box::pin(scenarios::actions_reach_beyond_what_a_summary_counts(setup, 50_050)).await;
 }

@@ -1,5 +1,6 @@
 //! What must hold on each broker.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -7,8 +8,8 @@ use corriere::core::{Body, NativeRecord, SendOptions};
 use corriere::dead_letters::{Access, DeadLetter, DeadLetterError, Edit, Selection};
 use corriere::listener::ListenerDef;
 use corriere::prelude::*;
-use corriere_core::{AcknowledgeMode, Destination, Message};
-use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
+use corriere_core::{AcknowledgeMode, Message};
+use corriere_tests::client_helpers::{or_timeout, queue, wait_until, with_timeout};
 
 use super::support::{Handler, OUTAGE, Setup, causes, outage, sorted, tally, wait_for_count};
 
@@ -265,17 +266,8 @@ pub(super) async fn raw_headers_outlast_a_failed_retry(setup: Setup) {
 pub(super) async fn actions_reach_beyond_what_a_summary_counts(setup: Setup, count: u64) {
     let handler = Handler::failing(|_| None);
     let app = setup.start([handler.listener("orders").queue(&setup.name)]).await;
-    let (origin, dead) = (queue(&setup.name), Destination::queue(&format!("DLQ.{}", setup.name)).unwrap());
-    let connection = app.containers()[0].settings().factory.create_connection().await.unwrap();
-    let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
-    for number in 0..count {
-        let cause = corriere_core::provider::Cause::failure(if number < count - 10 { "old" } else { "new" });
-        let message = Message::from_text(number.to_string());
-        let letter =
-            corriere_core::dead_letter::build(&message, &origin, &cause, 1, connection.clock().now());
-        session.send(&dead, &letter, &SendOptions::default()).await.unwrap();
-    }
-    session.commit().await.unwrap();
+    add_letters(&app, &setup, &setup.name, "old", 0..count - 10).await;
+    add_letters(&app, &setup, &setup.name, "new", count - 10..count).await;
 
     let letters = app.dead_letters();
     let summary = letters.summary("orders").await.unwrap();
@@ -284,5 +276,69 @@ pub(super) async fn actions_reach_beyond_what_a_summary_counts(setup: Setup, cou
     assert_eq!(tally(letters.discard("orders", Selection::cause("old")).await.unwrap()), [0, 0, count - 10]);
     assert_eq!(tally(letters.retry("orders", Selection::cause("new")).await.unwrap()), [10, 0, 0]);
     assert_eq!(handler.handled(), Vec::from_iter(count - 10..count));
+    or_timeout(app.stop()).await;
+}
+
+/// Puts letters from the queue `origin` into the scenario's dead-letter queue.
+async fn add_letters(
+    app: &Application,
+    setup: &Setup,
+    origin: &str,
+    cause: &'static str,
+    numbers: Range<u64>,
+) {
+    let (origin, dead) = (queue(origin), queue(&format!("DLQ.{}", setup.name)));
+    let connection = app.containers()[0].settings().factory.create_connection().await.unwrap();
+    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+    let cause = corriere_core::provider::Cause::failure(cause);
+    for number in numbers {
+        let message = Message::from_text(number.to_string());
+        let letter =
+            corriere_core::dead_letter::build(&message, &origin, &cause, 1, connection.clock().now());
+        session.send(&dead, &letter, &SendOptions::default().with_synchronous(true)).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_cause_is_shown_behind_ten_thousand_old_letters() {
+    let setup = Setup::embedded().in_memory();
+    let app = setup.start([Handler::failing(outage).listener("orders").queue(&setup.name)]).await;
+    add_letters(&app, &setup, &setup.name, "old", 0..10_000).await;
+    add_letters(&app, &setup, &setup.name, "new", 0..30).await;
+    assert_eq!(causes(&app.dead_letters().summary("orders").await.unwrap()), [("old", 10_000), ("new", 30)]);
+}
+
+pub(super) async fn renamed_listener_keeps_its_letters(setup: Setup) {
+    let handler = Handler::failing(outage);
+    let app = setup.start([handler.listener("before").queue(&setup.name)]).await;
+    setup.send(&app, &setup.name, 0..5).await;
+    wait_for_count(&app.dead_letters(), "before", 5).await;
+    or_timeout(app.stop()).await;
+
+    handler.repair();
+    let app = setup.start([handler.listener("after").queue(&setup.name)]).await;
+    wait_for_count(&app.dead_letters(), "after", 5).await;
+    assert_eq!(tally(app.dead_letters().retry("after", Selection::all()).await.unwrap()), [5, 0, 0]);
+    or_timeout(app.stop()).await;
+}
+
+pub(super) async fn count_is_unknown_behind_many_letters_of_others(setup: Setup) {
+    let listener = || Handler::failing(outage).listener("orders").queue(&setup.name);
+    let app = setup.start_without_database([listener()]).await;
+    add_letters(&app, &setup, "theirs", "down", 0..1_100).await;
+    add_letters(&app, &setup, &setup.name, "down", 0..10).await;
+    or_timeout(app.stop()).await;
+
+    let app = setup.start([listener()]).await;
+    with_timeout("the summary says why it is incomplete", async {
+        loop {
+            let summary = app.dead_letters().summary("orders").await.unwrap();
+            if !summary.is_complete && summary.advice.is_some_and(|it| it.contains("letters of others")) {
+                return;
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        }
+    })
+    .await;
     or_timeout(app.stop()).await;
 }

@@ -1,12 +1,12 @@
 // The dead letters, grouped by listener and cause. The groups are counts that the service caches, so the timer refreshes
 // them. Letters are read only on request.
 
-import { action, allInstances, amount, blank, errorText, listenerLink, relativeTime, sentence, sum } from "../parts.js";
+import { action, allInstances, amount, blank, errorText, listenerLink, pagedList, relativeTime, searchForm, sentence, sum } from "../parts.js";
 import { exchange, get, path, request, withQuery } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
 import { dateTime, plural } from "../shared/format.js";
 import { askForEdit, showMessage } from "../shared/message.js";
-import { actionColumn, column, pager, table } from "../shared/table.js";
+import { actionColumn, column, table } from "../shared/table.js";
 import { announceChange, ask, badge, button, card, closeDialogs, empty, field, heading, link, notice } from "../shared/widgets.js";
 import { track } from "../tasks.js";
 
@@ -28,7 +28,7 @@ function confirmBulk(operation, listener, cause, size) {
   const subject = h("strong", size?.count > 0 ? letters(size) : "the dead letters");
   const isRetry = operation === "retry";
   const text = isRetry
-    ? ["The listener ", h("code", listener), " handles ", subject, " again, in this process. A letter that fails again stays."]
+    ? ["The listener ", h("code", listener), " handles ", subject, " again. A letter that fails again stays."]
     : ["This deletes ", subject, " of ", h("code", listener), " for all instances. It cannot be undone."];
   ask({
     title: isRetry ? "Retry dead letters" : "Discard dead letters",
@@ -79,22 +79,40 @@ function listenerCard(summary) {
   );
 }
 
+/** Returns the dead-letter queues that have more letters than the listeners account for, as after one has been removed. */
+export function unclaimedQueues(queues, summaries) {
+  const claimed = (name) => summaries.filter((it) => !it.is_collected && it.queues?.includes(name));
+  const hasMore = ({ name, waiting }) => claimed(name).every((it) => it.is_complete) && waiting.amount?.count > sum(claimed(name), (it) => it.count);
+  return summaries.every((it) => it.queues) ? queues.filter((it) => it.has_dead_letters && hasMore(it)) : [];
+}
+
+function unclaimedCard(queues) {
+  const columns = [
+    { ...column("Queue", (it) => link(it.name, "messages", "waiting", it.name)), style: "fill" },
+    { ...column("All letters", (it) => amount(it.waiting.amount)), style: "number" },
+  ];
+  const note = h("footer", "They belong to a removed listener or to another service, or have only just arrived.");
+  return card("Queues with further letters", null, table(columns, queues), note);
+}
+
 export function deadLetterListPage() {
   const cards = h("div.stack", empty("Counting…"));
   const subtitle = "A retry reaches only the listener that failed. In a cause, # stands for a number or an ID.";
   return {
-    content: [heading("Dead letters", subtitle, allInstances()), cards],
+    content: [heading("Dead letters", subtitle, allInstances(), searchForm()), cards],
     async refresh() {
       const all = await get("dead-letters");
+      const unclaimed = unclaimedQueues(await get("messages").catch(() => []), all);
       const found = all.filter((it) => it.count > 0).sort((a, b) => b.count - a.count);
-      const unknown = all.filter((it) => it.error || (it.count === 0 && it.access !== "ordered" && it.advice));
-      const isCounting = all.some((it) => it.count == null && !it.error);
-      const isEmpty = found.length === 0 && !isCounting && unknown.length === 0;
+      const unknown = all.filter((it) => it.error || (!it.count && it.access !== "ordered" && it.advice));
+      const isCounting = all.some((it) => !it.access && !it.error);
+      const isEmpty = found.length + unclaimed.length === 0 && !isCounting && unknown.length === 0;
       const reasons = [column("Listener", (it) => listenerLink(it.listener)), { ...column("Reason", (it) => sentence(it.error ?? it.advice)), style: "fill" }];
       patch(
         cards,
         found.map(listenerCard),
         isEmpty && blank("No dead letters", "A message that fails all its attempts appears here, grouped with others that have the same cause."),
+        unclaimed.length > 0 && unclaimedCard(unclaimed),
         unknown.length > 0 && card("Not counted", null, table(reasons, unknown)),
         isCounting && empty("Counting…"),
       );
@@ -125,59 +143,52 @@ async function download(listener, id) {
 }
 
 async function inspect(listener, id) {
-  const { message, cause, failed_at, attempts } = await get(url(listener, "letter"), { id });
+  const { message, cause, failed_at, attempts, is_body_verbatim } = await get(url(listener, "letter"), { id });
   const retryEdited = async (edit) => track(await request("POST", url(listener, "retry-edited"), { id, ...edit }));
+  // A redacted or decoded body must not replace the stored one.
+  const editable = is_body_verbatim ? message : { ...message, body: "empty" };
   showMessage(message, {
     title: "Dead letter",
     actions: [
       action("Retry", () => retryOne(listener, id), "primary"),
-      action("Edit", () => askForEdit(message, "You can still change its properties.", retryEdited)),
+      action("Edit", () => askForEdit(editable, "You can still change its properties.", retryEdited)),
       button("Download", () => download(listener, id)),
       action("Discard", () => discardOne(listener, id), "caution"),
     ],
     lead: [
       notice("danger", "Cause", cause),
+      !is_body_verbatim && h("p.hint", "The body is shown redacted, or decoded with its schema. A retry uses the stored one."),
       h("p.hint", "To reproduce it in a test, download it and call ", h("code", `app.replay("${listener}-dead-letter.json").await`), "."),
     ],
     details: [["Failed", dateTime(failed_at)], ["Attempts", attempts]],
   });
 }
 
-/** The location is `LISTENER`, or `LISTENER/CAUSE` for one group. */
-export function deadLetterPage({ names: [listener, cause] }) {
-  const [tools, size, content] = [h("div.actions"), h("span"), h("div", empty("Loading…"))];
-  const columns = [
+export function letterColumns(listener) {
+  return [
     { ...column("Message", (it) => button(it.preview?.trim() || "(no text)", () => inspect(listener, it.id), "preview")), style: "fill" },
     { ...column("Cause", (it) => errorText(it.cause)), style: "fill" },
     { ...column("Attempts", (it) => it.attempts), style: "number" },
     column("Failed", (it) => relativeTime(it.failed_at)),
     actionColumn((it) => [action("Retry", () => retryOne(listener, it.id)), action("Discard", () => discardOne(listener, it.id), "caution")]),
   ];
-  let latestLoad = 0;
+}
 
-  /** Displays a page. `cursors` holds the cursor of each page after the first, up to the requested page. */
-  async function load(cursors) {
-    const current = ++latestLoad;
-    const result = await get(url(listener, "letters"), { cause, cursor: cursors.at(-1) }).then(
-      (page) => render(page, cursors),
-      (error) => notice("danger", null, error.message),
-    );
-    if (current === latestLoad) content.replaceChildren(result);
-  }
-
-  function render({ letters: rows, next }, cursors) {
-    const back = cursors.length > 0 && (() => load(cursors.slice(0, -1)));
-    const forward = next != null && (() => load([...cursors, next]));
-    return h("div", rows.length > 0 ? table(columns, rows) : empty("No dead letters."), (back || forward) && pager(`Page ${cursors.length + 1}`, back, forward));
-  }
+/** The location is `LISTENER`, or `LISTENER/CAUSE` for one group. */
+export function deadLetterPage({ names: [listener, cause] }) {
+  const [tools, size] = [h("div.actions"), h("span")];
+  const list = pagedList(async (cursor) => {
+    const { letters: rows, next } = await get(url(listener, "letters"), { cause, cursor });
+    return { content: rows.length > 0 ? table(letterColumns(listener), rows) : empty("No dead letters."), next };
+  });
 
   return {
     content: [
       heading([listener, " ", size], link("← All dead letters", "dead-letters"), tools),
       cause != null && notice("danger", "Cause", cause || "(no cause)"),
-      card(["Oldest first", allInstances()], button("Reload", announceChange), content),
+      card(["Oldest first", allInstances()], button("Reload", announceChange), list.element),
     ],
-    reload: () => load([]),
+    reload: list.reload,
     async refresh() {
       const summary = (await get("dead-letters")).find((it) => it.listener === listener && it.count != null);
       const counted = summary && (cause == null ? summary : causesOf(summary).find((it) => it.cause === cause));

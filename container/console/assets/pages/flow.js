@@ -1,7 +1,7 @@
 // The start page.
 
 import { diagram } from "../diagram.js";
-import { addAmounts, allInstances, amount, blank, errorText, listenerLink, relativeTime, sum, thisProcess } from "../parts.js";
+import { addAmounts, allInstances, amount, blank, errorText, listenerLink, relativeTime, reviewNote, serviceScope, session, sum } from "../parts.js";
 import { exchange, get } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
 import { number, plural, rate } from "../shared/format.js";
@@ -42,8 +42,8 @@ function tiles(listeners, overview) {
     tile("Handled", rate(total("handled_per_s")), `${number(total("handled"))} in total`),
     tile("Failed", rate(total("failed_per_s")), `${number(total("failed"))} in total`),
     tile("Busy workers", `${total("busy")} of ${total("workers")}`, plural(listeners.length, "listener")),
-    tile(["Waiting", allInstances()], amount(addAmounts([...backlogs.values()])), "in the listeners' queues"),
-    tile(["Dead letters", allInstances()], amount(deadLetters), deadLetters.count > 0 ? link("Review and retry", "dead-letters") : "none to review"),
+    tile(["Backlog", allInstances()], amount(addAmounts([...backlogs.values()])), link("Show messages", "messages")),
+    tile(["Dead letters", allInstances()], amount(deadLetters), reviewNote(deadLetters, "dead-letters")),
   ];
 }
 
@@ -60,13 +60,15 @@ function errorCard(listeners) {
   // Each listener's latest error is chosen first, so that one that fails all the time does not hide the others.
   const latest = all.sort((a, b) => a.rank - b.rank || b.at - a.at).slice(0, MAX_ROWS).sort((a, b) => b.at - a.at);
   const content = latest.length > 0 ? table(ERROR_COLUMNS, latest) : empty("No handler has failed.");
-  return card(["Latest errors", thisProcess()], null, content);
+  return card(["Latest errors", serviceScope()], null, content);
 }
 
 export function flowPage() {
   const [figures, nothing, lists, picture] = [h("div.tiles"), h("div"), h("div.columns.lopsided"), diagram()];
   const frame = h("section.card", { hidden: true }, picture.element);
-  const subtitle = "Rates and totals cover this process. A send from a template appears once it has happened.";
+  const subtitle = session.isShared
+    ? "The listeners' figures cover all instances. Sends are counted in this process."
+    : "Rates and totals cover this process. A send from a template appears once it has happened.";
   return {
     content: [heading("Flow", subtitle, button("Show as Mermaid", showMermaid)), figures, frame, nothing, lists],
     async refresh(overview) {

@@ -1,27 +1,28 @@
-// The listeners of this process, and what each is doing.
+// The listeners and the instances of the service, and what each is doing.
 
 import {
-  action, allInstances, amount, blank, errorText, listenerLink, listenerState, outcomeBadge, relativeTime, sparkline, stateBadge, thisProcess,
+  action, allInstances, amount, blank, errorText, listenerLink, listenerState, messageId, outcomeBadge, relativeTime, reviewNote,
+  serviceScope, session, sparkline, stateBadge, sum, thisProcess,
 } from "../parts.js";
+import { runningTable } from "../running.js";
 import { get, path, request } from "../shared/api.js";
 import { chartPair } from "../shared/charts.js";
 import { h, patch } from "../shared/dom.js";
 import { latency, number, rate } from "../shared/format.js";
-import { actionColumn, column, liveTable, numberColumn, table } from "../shared/table.js";
-import { announceChange, badge, card, code, empty, facts, heading, link, tile } from "../shared/widgets.js";
+import { actionColumn, column, liveTable, numberColumn } from "../shared/table.js";
+import { announceChange, card, code, facts, heading, link, tile, toast } from "../shared/widgets.js";
 
-/** The number of retries that the service remembers for each listener. */
-const MAX_RETRIES = 200;
 const PAGE_ROWS = 8;
 
 const optionalLatency = (millis) => (millis == null ? "–" : latency(millis));
-const retrying = (count) => amount({ count, is_complete: count < MAX_RETRIES });
-const messageId = (id) => id && h("code.id", { title: id }, id);
+const queueLink = (label, { queue }, state) => (queue ? link(label, "messages", state, queue) : link(label, "messages"));
 
 function pauseButton({ id, state }) {
   const post = (operation) => () => request("POST", path("listeners", id, operation)).then(announceChange);
   if (state === "paused") return action("Resume", post("resume"), "primary");
-  return state === "running" && action("Pause", post("pause"));
+  if (session.isShared) return action("Pause", post("pause"));
+  const warn = () => toast("Paused only in this process, until it restarts. A data source would share the pause.", "warning");
+  return state === "running" && action("Pause", () => post("pause")().then(warn));
 }
 
 function amountColumn(title, value, render = (it) => amount(value(it))) {
@@ -32,27 +33,41 @@ function amountColumn(title, value, render = (it) => amount(value(it))) {
 const LIST_COLUMNS = [
   column("Listener", (it) => `${it.id} ${it.destination}`, (it) => [listenerLink(it.id), h("small.muted", it.is_job ? "job" : it.destination)]),
   column("State", (it) => listenerState(it)[0], stateBadge),
-  { ...numberColumn("Handled", (it) => it.handled_per_s), render: (it) => h("span.trend", sparkline(it.trend), h("span", rate(it.handled_per_s))) },
+  { ...numberColumn("Handled", (it) => it.handled_per_s), render: (it) => h("span.trend", !it.runs_elsewhere && sparkline(it.trend), h("span", rate(it.handled_per_s))) },
   numberColumn("Median", (it) => it.p50_ms, optionalLatency),
   numberColumn("p99", (it) => it.p99_ms, optionalLatency),
   { ...numberColumn("Busy", (it) => it.busy), render: (it) => h(it.busy > 0 ? "span" : "span.muted", `${it.busy}/${it.workers}`) },
-  numberColumn("Retrying", (it) => it.retrying, retrying),
-  amountColumn("Waiting", (it) => it.backlog),
+  amountColumn("Retrying", (it) => it.retrying, (it) => queueLink(amount(it.retrying), it, "retrying")),
+  amountColumn("Backlog", (it) => it.backlog),
   amountColumn("Dead", (it) => it.dead_letters, (it) => h("a.alarming", { href: `#/${path("dead-letters", it.id)}` }, amount(it.dead_letters))),
   actionColumn(pauseButton),
 ];
 
+const total = (name) => (instance) => sum(instance.listeners, (it) => it[name]);
+const INSTANCE_COLUMNS = [
+  column("Instance", (it) => it.name, (it) => [it.name, " ", it.name === session.instance && thisProcess()]),
+  column("Version", (it) => it.version),
+  numberColumn("Workers", total("workers")),
+  numberColumn("Busy", total("busy")),
+  numberColumn("Handled", total("handled_per_s"), rate),
+  numberColumn("Failed", total("failed_per_s"), rate),
+];
+
 export function listenerListPage({ overview }) {
-  const subtitle = "Pausing and all figures cover only this process, except for waiting messages and dead letters.";
+  const subtitle = session.isShared
+    ? "A pause reaches all instances and outlasts a deployment. Latencies are those of this process."
+    : "Without a data source, pausing and all figures cover only this process, except for waiting messages and dead letters.";
   const list = liveTable("All listeners", LIST_COLUMNS, "No listeners.");
+  const instances = liveTable("Instances", INSTANCE_COLUMNS, "The instances are unknown.");
   const nothing = blank("No listeners", "A function with ", h("code", "#[jms_listener]"), " appears here with its rate, its latency and its errors.");
   nothing.hidden = overview.listeners > 0;
   return {
-    content: [heading("Listeners", subtitle), list.element, nothing],
+    content: [heading("Listeners", subtitle), list.element, nothing, session.isShared && instances.element],
     async refresh() {
       const listeners = await get("listeners");
       [list.element.hidden, nothing.hidden] = [listeners.length === 0, listeners.length > 0];
       list.update(listeners);
+      if (session.isShared) instances.update(await get("instances"));
     },
   };
 }
@@ -86,35 +101,19 @@ const ERROR_COLUMNS = [
   column("When", (it) => it.at, (it) => relativeTime(it.at)),
   { ...column("Error", (it) => it.error, (it) => h("span.error-text.long", it.error)), style: "fill" },
   numberColumn("Attempt", (it) => it.attempt),
+  column("Instance", (it) => it.instance),
   column("Outcome", (it) => it.outcome, (it) => outcomeBadge(it.outcome)),
   column("Message", (it) => it.message_id, (it) => messageId(it.message_id)),
 ];
 
-function workerTable({ activities, settings }) {
-  function activity({ message }) {
-    if (!message) return badge("Idle");
-    if (message.elapsed_ms >= settings.stall_threshold_ms) return badge("Stalled", "danger");
-    return badge(message.is_settling ? "Settling" : "Handling", "success");
-  }
-  const columns = [
-    column("Worker", (it) => `#${it.worker}`),
-    column("State", activity),
-    { ...column("For", ({ message }) => message && latency(message.elapsed_ms)), style: "number" },
-    { ...column("Attempt", ({ message }) => message?.attempt), style: "number" },
-    column("Group", ({ message }) => code(message?.group)),
-    { ...column("Message", ({ message }) => code(message?.id)), style: "fill" },
-  ];
-  return activities.length > 0 ? table(columns, activities) : empty("No worker is connected.");
-}
-
 function tiles(it) {
-  const review = it.dead_letters?.count > 0 ? link("Review and retry", "dead-letters", it.id) : "none to review";
   return [
     tile("Handled", rate(it.handled_per_s), `${number(it.handled)} in total`),
     tile("Failed", rate(it.failed_per_s), `${number(it.failed)} in total`),
-    tile("Median time", optionalLatency(it.p50_ms), `p99 ${optionalLatency(it.p99_ms)}`),
-    tile(["Waiting", allInstances()], amount(it.backlog), it.backlog ? "at the broker" : "not known"),
-    tile(["Dead letters", allInstances()], amount(it.dead_letters), review),
+    tile("Retrying", amount(it.retrying), it.retrying.count > 0 ? queueLink("Show messages", it, "retrying") : "after a failure"),
+    it.runs_here && tile(["Median time", thisProcess()], optionalLatency(it.p50_ms), `p99 ${optionalLatency(it.p99_ms)}`),
+    tile(["Backlog", allInstances()], amount(it.backlog), it.backlog ? queueLink("Show messages", it, "waiting") : "not known"),
+    tile(["Dead letters", allInstances()], amount(it.dead_letters), reviewNote(it.dead_letters, "dead-letters", it.id)),
   ];
 }
 
@@ -133,17 +132,17 @@ function settingList({ destination, saga, settings }) {
 }
 
 export function listenerPage({ names: [id], signal }) {
-  const [state, control, figures, workers, settings] = [h("span"), h("span"), h("div.tiles"), h("div"), h("div.padded")];
+  const [state, control, figures, running, settings] = [h("span"), h("span"), h("div.tiles"), runningTable(), h("div.padded")];
   const charts = chartPair(RATES, LATENCIES, signal);
   const retries = liveTable("Waiting for a retry", RETRY_COLUMNS, "No message waits for a retry.", null, PAGE_ROWS);
   const errors = liveTable("Recent errors", ERROR_COLUMNS, "The handler has not failed.", null, PAGE_ROWS);
+  const local = h("div.stack", h("p.muted", "The charts and the retries cover only this process."), charts.element, retries.element);
   return {
     content: [
-      heading([id, " ", state], link("← All listeners", "listeners"), thisProcess(), control),
+      heading([id, " ", state], link("← All listeners", "listeners"), serviceScope(), control),
       figures,
-      charts.element,
-      card("Workers", null, workers),
-      retries.element,
+      running.element,
+      local,
       errors.element,
       card("Settings", null, settings),
     ],
@@ -152,8 +151,9 @@ export function listenerPage({ names: [id], signal }) {
       patch(state, stateBadge(listener));
       patch(control, pauseButton(listener));
       patch(figures, tiles(listener));
+      local.hidden = !listener.runs_here;
       charts.update(listener.history);
-      patch(workers, workerTable(listener));
+      running.update([listener]);
       retries.update(listener.retries.toSorted((a, b) => a.due_at - b.due_at));
       errors.update(listener.errors);
       patch(settings, settingList(listener));

@@ -9,9 +9,9 @@ use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use corriere_container::dead_letters::{
-    Access, Action, CauseGroup, DeadLetter, DeadLetterError, Edit, Selection, Summary,
+    Access, Action, CauseGroup, DeadLetter, DeadLetterError, Edit, Selection, Summary, is_found_by,
 };
-use corriere_core::Body;
+use corriere_core::{Body, Message};
 use corriere_json::{BodyData, DeadLetterFile, MessageData, TypedValue};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -21,9 +21,9 @@ use crate::access::Caller;
 use crate::error::{ApiError, ApiResult};
 use crate::service::Service;
 use crate::tasks::{Order, State, Task, TaskStatus};
+use crate::view::{SEARCHED_VIEWS, preview};
 
 const PAGE_LETTERS: usize = 25;
-const PREVIEW_BYTES: usize = 200;
 /// How long a request waits for its action, before it answers with the progress so far.
 const ACTION_WAIT: Duration = Duration::from_secs(1);
 
@@ -40,6 +40,13 @@ pub(super) struct PageQuery {
     cause: Option<String>,
     cursor: Option<String>,
     limit: Option<usize>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SearchQuery {
+    search: String,
+    cursor: Option<String>,
 }
 
 /// An id can be any text, so it cannot be a part of the path.
@@ -102,29 +109,58 @@ pub(super) async fn letters(
 ) -> ApiResult<Json<Value>> {
     let limit = limit.unwrap_or(PAGE_LETTERS);
     let page = service.dead_letters.list(&listener, cause.as_deref(), cursor.as_deref(), limit).await?;
-    let letters: Vec<_> = page.letters.iter().map(describe_letter).collect();
+    let viewer = service.viewer(Some(listener.as_str()));
+    let mut letters = Vec::new();
+    for letter in &page.letters {
+        letters.push(describe_letter(letter, &viewer.view(&letter.message).await));
+    }
     Ok(Json(json!({ "letters": letters, "next": page.next })))
+}
+
+/// Searches what the operator sees, so that a result cannot confirm a guess at a redacted value.
+pub(super) async fn search(
+    Extension(service): WithService,
+    Path(ListenerPath { listener }): Path<ListenerPath>,
+    Query(SearchQuery { search, cursor }): Query<SearchQuery>,
+) -> ApiResult<Json<Value>> {
+    let page = service.dead_letters.list(&listener, None, cursor.as_deref(), SEARCHED_VIEWS).await?;
+    let viewer = service.viewer(Some(listener.as_str()));
+    let mut letters = Vec::new();
+    for letter in &page.letters {
+        let view = viewer.view(&letter.message).await;
+        if is_found_by(&view, &search) {
+            letters.push(describe_letter(letter, &view));
+        }
+    }
+    Ok(Json(json!({ "letters": letters, "examined": page.examined, "next": page.next })))
 }
 
 pub(super) async fn letter(
     Extension(service): WithService,
+    Extension(caller): WithCaller,
     Path(ListenerPath { listener }): Path<ListenerPath>,
     Query(LetterId { id }): Query<LetterId>,
 ) -> ApiResult<Json<Value>> {
     let letter = service.dead_letters.get(&listener, &id).await?;
-    let mut described = describe_letter(&letter);
-    described["message"] = json!(MessageData::from(&letter.message));
+    caller.audit(format!("view the dead letter `{id}` of listener `{listener}`"));
+    let view = service.viewer(Some(listener.as_str())).view(&letter.message).await;
+    let mut described = describe_letter(&letter, &view);
+    described["is_body_verbatim"] = json!(view.body() == letter.message.body());
+    described["message"] = json!(MessageData::from(&view));
     Ok(Json(described))
 }
 
 /// Returns a letter as the file that the test kit's `replay` reads.
 pub(super) async fn file(
     Extension(service): WithService,
+    Extension(caller): WithCaller,
     Path(ListenerPath { listener }): Path<ListenerPath>,
     Query(LetterId { id }): Query<LetterId>,
 ) -> ApiResult<impl IntoResponse> {
     let DeadLetter { cause, message, .. } = service.dead_letters.get(&listener, &id).await?;
-    let file = DeadLetterFile { listener, cause, message: MessageData::from(&message) };
+    caller.audit(format!("download the dead letter `{id}` of listener `{listener}`"));
+    let view = service.viewer(Some(listener.as_str())).view(&message).await;
+    let file = DeadLetterFile { listener, cause, message: MessageData::from(&view) };
     let text = serde_json::to_string_pretty(&file).map_err(ApiError::unavailable)?;
     let headers = [
         (header::CONTENT_TYPE, "application/json"),
@@ -165,6 +201,13 @@ pub(super) async fn retry_edited(
 ) -> TaskResponse {
     let mut edit = Edit::default();
     if let Some(body) = request.body {
+        let original = service.dead_letters.get(&listener, &request.id).await?.message;
+        let view = service.viewer(Some(listener.as_str())).view(&original).await;
+        if view.body() != original.body() {
+            return Err(ApiError::conflict(
+                "the body is shown redacted or decoded, so only the properties can be edited",
+            ));
+        }
         edit = edit.body(Body::try_from(body).map_err(ApiError::bad_request)?);
     }
     for name in &request.remove_properties {
@@ -309,30 +352,20 @@ fn describe_summary(listener: &str, summary: &Summary) -> Value {
         "access": access,
         "queues": summary.queues.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "is_collected": summary.is_collected,
-        "count": summary.count,
+        "count": (summary.is_complete || summary.count > 0).then_some(summary.count),
         "is_complete": summary.is_complete,
         "groups": summary.groups.iter().map(describe).collect::<Vec<_>>(),
         "advice": summary.advice,
     })
 }
 
-fn describe_letter(letter: &DeadLetter) -> Value {
+fn describe_letter(letter: &DeadLetter, view: &Message) -> Value {
     json!({
         "id": letter.id,
         "cause": letter.cause,
         "failed_at": letter.failed_at.map(|time| time.0),
         "attempts": letter.attempts,
         "origin": letter.origin.to_string(),
-        "preview": preview(letter.message.body()),
+        "preview": preview(view.body()),
     })
-}
-
-/// Returns the beginning of a body, or `None` if it is neither text nor bytes.
-fn preview(body: &Body) -> Option<String> {
-    let bytes: &[u8] = match body {
-        Body::Text(Some(text)) => text.as_bytes(),
-        Body::Bytes(bytes) => bytes.as_bytes(),
-        _ => return None,
-    };
-    Some(String::from_utf8_lossy(&bytes[..bytes.len().min(PREVIEW_BYTES)]).into_owned())
 }

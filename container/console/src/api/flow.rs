@@ -7,13 +7,14 @@ use corriere_container::listener_container::ListenerContainer;
 use serde_json::{Value, json};
 
 use super::{WithService, listeners};
+use crate::fleet::Fleet;
 use crate::graph::{Graph, Member, Node, Traffic};
 use crate::service::Service;
 
 pub(super) async fn flow(Extension(service): WithService) -> Json<Value> {
-    let counts = service.counts().await;
+    let (counts, fleet) = (service.counts().await, service.fleet().await);
     let containers = service.registry.all();
-    let members = members(&service, &containers);
+    let members = members(&service, &fleet, &containers);
     let mut graph = observed_graph(&service, &containers, &members);
     // The page takes the figures of a node from its listeners.
     let mut listeners_of: HashMap<Node, Vec<&str>> = HashMap::new();
@@ -32,7 +33,8 @@ pub(super) async fn flow(Extension(service): WithService) -> Json<Value> {
         let listeners = listeners_of.get(node).map(Vec::as_slice).unwrap_or_default();
         json!({ "kind": node.kind(), "name": node.name(), "listeners": listeners })
     };
-    let summaries: Vec<_> = containers.iter().map(|it| listeners::summary(&service, &counts, it)).collect();
+    let summaries: Vec<_> =
+        containers.iter().map(|it| listeners::summary(&service, &counts, &fleet, it)).collect();
     Json(json!({
         "nodes": graph.nodes.iter().map(describe).collect::<Vec<_>>(),
         "edges": graph.edges,
@@ -41,21 +43,21 @@ pub(super) async fn flow(Extension(service): WithService) -> Json<Value> {
 }
 
 pub(super) async fn mermaid(Extension(service): WithService) -> String {
+    let fleet = service.fleet().await;
     let containers = service.registry.all();
-    observed_graph(&service, &containers, &members(&service, &containers)).to_mermaid()
+    observed_graph(&service, &containers, &members(&service, &fleet, &containers)).to_mermaid()
 }
 
-fn members<'a>(service: &Service, containers: &'a [ListenerContainer]) -> Vec<Member<'a>> {
+fn members<'a>(service: &Service, fleet: &Fleet, containers: &'a [ListenerContainer]) -> Vec<Member<'a>> {
     let member = |container: &'a ListenerContainer| {
-        let status = container.status();
-        let current = service.meters.lock().current(container);
+        let totals = listeners::Totals::of(service, fleet, container);
         Member {
             listener: container.listener(),
             settings: container.settings(),
             is_job: container.settings().job.is_some(),
             received: Traffic {
-                total: status.handled + status.failed,
-                per_s: current.handled_per_s + current.failed_per_s,
+                total: totals.handled + totals.failed,
+                per_s: totals.handled_per_s + totals.failed_per_s,
             },
         }
     };

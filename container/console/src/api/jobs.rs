@@ -11,7 +11,7 @@ use corriere_core::{AcknowledgeMode, Body, Message, SendOptions};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use super::listeners::state_name;
+use super::listeners::{Totals, state_name};
 use super::{ListenerPath, WithCaller, WithService};
 use crate::error::{ApiError, ApiResult};
 use crate::meters::millis;
@@ -34,12 +34,13 @@ pub(super) async fn list(Extension(service): WithService) -> Json<Vec<Value>> {
 async fn describe(service: &Service, container: &ListenerContainer, job: &Job) -> Value {
     let refreshed = tokio::time::timeout(REFRESH_TIMEOUT, job.refresh()).await;
     let outage = refreshed.ok().and_then(Result::err).map(|error| error.to_string());
-    let (status, listener) = (job.status(), container.status());
+    let fleet = service.fleet().await;
+    let status = job.status();
     json!({
         "id": container.listener().id,
         "schedule": job.schedule_text(),
-        "state": state_name(listener.state),
-        "is_running": status.is_running || listener.busy > 0,
+        "state": state_name(fleet.state(container)),
+        "is_running": status.is_running || Totals::of(service, &fleet, container).busy > 0,
         "is_failing": status.is_failing,
         "problem": status.problem.or(outage),
         "last_run": status.last_run.map(|time| time.0),

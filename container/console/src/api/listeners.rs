@@ -1,15 +1,21 @@
-//! The state of the listeners in this process.
+//! The state of the listeners in all instances.
+
+use std::cmp::Reverse;
+use std::time::Duration;
 
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
-use corriere_container::listener_container::inspection::{PendingRetry, RecentFailure, WorkerActivity};
+use corriere_container::listener_container::inspection::{PendingRetry, RecentFailure};
 use corriere_container::listener_container::{ContainerState, DeliveryOutcome, ListenerContainer};
+use corriere_container::service::Instance;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{ListenerPath, WithCaller, WithService};
-use crate::counts::Counts;
+use crate::counts::{Amount, Counts};
 use crate::error::ApiResult;
+use crate::fleet::Fleet;
 use crate::meters::millis;
 use crate::service::Service;
 
@@ -17,25 +23,70 @@ use crate::service::Service;
 const TREND_POINTS: usize = 60;
 /// The number of errors in a listener's summary. Its details have all that are remembered.
 const LATEST_ERRORS: usize = 6;
+/// The number of pending retries that a container remembers.
+const REMEMBERED_RETRIES: u64 = 200;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RunningId {
+    id: String,
+}
+
+/// The figures of a listener, added up over the instances.
+pub(super) struct Totals {
+    workers: usize,
+    pub(super) busy: usize,
+    pub(super) handled: u64,
+    pub(super) failed: u64,
+    pub(super) handled_per_s: f64,
+    pub(super) failed_per_s: f64,
+}
+
+impl Totals {
+    pub(super) fn of(service: &Service, fleet: &Fleet, container: &ListenerContainer) -> Self {
+        let (status, current) = (container.status(), service.meters.lock().current(container));
+        let mut totals = Self {
+            workers: status.workers,
+            busy: status.busy,
+            handled: status.handled,
+            failed: status.failed,
+            handled_per_s: current.handled_per_s,
+            failed_per_s: current.failed_per_s,
+        };
+        for (_, other) in fleet.others(container) {
+            totals.workers += other.workers;
+            totals.busy += other.busy;
+            totals.handled += other.handled;
+            totals.failed += other.failed;
+            totals.handled_per_s += other.handled_per_s;
+            totals.failed_per_s += other.failed_per_s;
+        }
+        totals
+    }
+}
+
+pub(super) async fn instances(Extension(service): WithService) -> Json<Vec<Instance>> {
+    Json(service.fleet().await.instances.clone())
+}
 
 pub(super) async fn list(Extension(service): WithService) -> Json<Vec<Value>> {
-    let counts = service.counts().await;
-    Json(service.registry.all().iter().map(|container| summary(&service, &counts, container)).collect())
+    let (counts, fleet) = (service.counts().await, service.fleet().await);
+    let containers = service.registry.all();
+    Json(containers.iter().map(|it| summary(&service, &counts, &fleet, it)).collect())
 }
 
 pub(super) async fn show(
     Extension(service): WithService,
     Path(ListenerPath { listener: id }): Path<ListenerPath>,
 ) -> ApiResult<Json<Value>> {
-    let counts = service.counts().await;
+    let (counts, fleet) = (service.counts().await, service.fleet().await);
     let container = service.registry.get(&id)?;
     let (listener, settings) = (container.listener(), container.settings());
-    let mut details = summary(&service, &counts, &container);
+    let mut details = summary(&service, &counts, &fleet, &container);
     let history = service.meters.lock().listener(&container).map(|meter| meter.history.clone());
     details["history"] = json!(history.unwrap_or_default());
-    details["activities"] = container.worker_activities().iter().map(describe_worker).collect();
     details["retries"] = container.pending_retries().iter().map(describe_retry).collect();
-    details["errors"] = container.recent_failures().iter().map(describe_failure).collect();
+    details["errors"] = json!(errors(&service, &fleet, &container));
     details["settings"] = json!({
         "location": listener.location,
         "subscription": settings.subscription.name().map(|name| &**name),
@@ -44,7 +95,6 @@ pub(super) async fn show(
         "ack": settings.acknowledge.to_string(),
         "concurrency": settings.concurrency.to_string(),
         "timeout_ms": settings.options.timeout.map(millis),
-        "stall_threshold_ms": millis(settings.options.stall_threshold),
     });
     Ok(Json(details))
 }
@@ -55,7 +105,8 @@ pub(super) async fn pause(
     Path(ListenerPath { listener: id }): Path<ListenerPath>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("pause listener `{id}`"));
-    service.registry.pause(&id)?;
+    service.controls.pause(&id).await?;
+    service.forget_fleet().await;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -65,12 +116,36 @@ pub(super) async fn resume(
     Path(ListenerPath { listener: id }): Path<ListenerPath>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("resume listener `{id}`"));
-    service.registry.resume(&id)?;
+    service.controls.resume(&id).await?;
+    service.forget_fleet().await;
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(super) fn summary(service: &Service, counts: &Counts, container: &ListenerContainer) -> Value {
-    let (listener, status) = (container.listener(), container.status());
+pub(super) async fn cancel(
+    Extension(service): WithService,
+    Extension(caller): WithCaller,
+    Path(ListenerPath { listener }): Path<ListenerPath>,
+    Json(RunningId { id }): Json<RunningId>,
+) -> ApiResult<StatusCode> {
+    caller.audit(format!("cancel the handler of message `{id}` in listener `{listener}`"));
+    service.controls.cancel(&listener, &id).await?;
+    service.forget_fleet().await;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(super) fn summary(
+    service: &Service,
+    counts: &Counts,
+    fleet: &Fleet,
+    container: &ListenerContainer,
+) -> Value {
+    let (listener, totals) = (container.listener(), Totals::of(service, fleet, container));
+    let runs_elsewhere = fleet.runs_elsewhere(container);
+    let retrying =
+        counts.of(listener.id).retrying.filter(|it| it.is_complete || it.count > 0).unwrap_or_else(|| {
+            let count = container.pending_retries().len() as u64;
+            Amount { count, is_complete: !runs_elsewhere && count < REMEMBERED_RETRIES, is_shared: false }
+        });
     let (current, trend) = {
         let meters = service.meters.lock();
         let history = meters.listener(container).into_iter().flat_map(|meter| meter.history.iter().rev());
@@ -82,21 +157,26 @@ pub(super) fn summary(service: &Service, counts: &Counts, container: &ListenerCo
         "saga": listener.saga,
         "is_job": container.settings().job.is_some(),
         "destination": container.settings().destination.to_string(),
-        "state": state_name(status.state),
-        "problem": status.problem(),
-        "workers": status.workers,
-        "busy": status.busy,
-        "handled": status.handled,
-        "failed": status.failed,
-        "handled_per_s": current.handled_per_s,
-        "failed_per_s": current.failed_per_s,
+        "state": state_name(fleet.state(container)),
+        "runs_here": container.status().state != ContainerState::Stopped,
+        "runs_elsewhere": runs_elsewhere,
+        "problem": fleet.problem_of(container),
+        "workers": totals.workers,
+        "busy": totals.busy,
+        "handled": totals.handled,
+        "failed": totals.failed,
+        "handled_per_s": totals.handled_per_s,
+        "failed_per_s": totals.failed_per_s,
         "p50_ms": current.p50_ms,
         "p99_ms": current.p99_ms,
         "trend": trend.into_iter().rev().collect::<Vec<_>>(),
-        "retrying": container.pending_retries().len(),
+        "retrying": retrying,
+        "running": running(service, fleet, container),
+        "stall_threshold_ms": millis(container.settings().options.stall_threshold),
+        "queue": counts.of(listener.id).queue,
         "backlog": counts.of(listener.id).backlog,
         "dead_letters": counts.dead_letters_of(listener.id),
-        "errors": container.recent_failures().iter().take(LATEST_ERRORS).map(describe_failure).collect::<Vec<_>>(),
+        "errors": errors(service, fleet, container).into_iter().take(LATEST_ERRORS).collect::<Vec<_>>(),
     })
 }
 
@@ -109,17 +189,41 @@ pub(super) fn state_name(state: ContainerState) -> &'static str {
     }
 }
 
-fn describe_worker(activity: &WorkerActivity) -> Value {
-    let message = activity.message.as_ref().map(|message| {
-        json!({
-            "id": message.id,
-            "group": message.group.as_deref(),
-            "attempt": message.attempt,
-            "elapsed_ms": millis(message.elapsed),
-            "is_settling": message.is_settling,
-        })
-    });
-    json!({ "worker": activity.worker, "message": message })
+fn running(service: &Service, fleet: &Fleet, container: &ListenerContainer) -> Vec<Value> {
+    let mut running = Vec::new();
+    let mut add = |instance: &str, id: Option<&str>, group: Option<&str>, attempt: u32, elapsed: Duration| {
+        running.push(json!({
+            "instance": instance,
+            "id": id,
+            "group": group,
+            "attempt": attempt,
+            "elapsed_ms": millis(elapsed),
+        }));
+    };
+    for it in container.worker_activities().into_iter().filter_map(|worker| worker.message) {
+        add(&service.instance, it.id.as_deref(), it.group.as_deref(), it.attempt, it.elapsed);
+    }
+    for (instance, listener) in fleet.others(container) {
+        for it in &listener.running {
+            add(instance, it.id.as_deref(), it.group.as_deref(), it.attempt, it.elapsed);
+        }
+    }
+    running
+}
+
+/// Returns the errors of all instances, newest first.
+fn errors(service: &Service, fleet: &Fleet, container: &ListenerContainer) -> Vec<Value> {
+    let mut errors =
+        Vec::from_iter(container.recent_failures().iter().map(|it| describe_failure(&service.instance, it)));
+    for (instance, listener) in fleet.others(container) {
+        for error in &listener.errors {
+            let mut described = json!(error);
+            described["instance"] = json!(instance);
+            errors.push(described);
+        }
+    }
+    errors.sort_by_key(|error| Reverse(error["at"].as_u64()));
+    errors
 }
 
 fn describe_retry(retry: &PendingRetry) -> Value {
@@ -132,7 +236,7 @@ fn describe_retry(retry: &PendingRetry) -> Value {
     })
 }
 
-fn describe_failure(failure: &RecentFailure) -> Value {
+fn describe_failure(instance: &str, failure: &RecentFailure) -> Value {
     let outcome = match failure.outcome {
         DeliveryOutcome::Redelivered | DeliveryOutcome::Stored => "retried",
         DeliveryOutcome::DeadLettered => "dead_lettered",
@@ -141,6 +245,7 @@ fn describe_failure(failure: &RecentFailure) -> Value {
         _ => "unsettled",
     };
     json!({
+        "instance": instance,
         "at": failure.at.0,
         "message_id": failure.message_id,
         "attempt": failure.attempt,

@@ -6,6 +6,7 @@ mod dead_letters;
 mod flow;
 mod jobs;
 mod listeners;
+mod messages;
 #[cfg(feature = "sql")]
 mod outbox;
 mod overview;
@@ -39,9 +40,18 @@ pub(crate) fn routes() -> Router {
         .route("/listeners/{listener}", get(listeners::show))
         .route("/listeners/{listener}/pause", post(listeners::pause))
         .route("/listeners/{listener}/resume", post(listeners::resume))
+        .route("/listeners/{listener}/cancel", post(listeners::cancel))
+        .route("/instances", get(listeners::instances))
+        .route("/messages", get(messages::queues))
+        .route("/messages/{state}", get(messages::list))
+        .route("/messages/{state}/message", get(messages::show))
+        .route("/messages/{state}/run-now", post(messages::run_now))
+        .route("/messages/{state}/delete", post(messages::delete))
+        .route("/messages/{state}/purge", post(messages::purge))
         .route("/dead-letters", get(dead_letters::list))
         .route("/dead-letters/{listener}/causes", get(dead_letters::causes))
         .route("/dead-letters/{listener}/letters", get(dead_letters::letters))
+        .route("/dead-letters/{listener}/search", get(dead_letters::search))
         .route("/dead-letters/{listener}/letter", get(dead_letters::letter))
         .route("/dead-letters/{listener}/file", get(dead_letters::file))
         .route("/dead-letters/{listener}/retry", post(dead_letters::retry))

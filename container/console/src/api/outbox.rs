@@ -51,7 +51,7 @@ pub(super) async fn message(
     Path(RowPath { data_source: name, row }): Path<RowPath>,
 ) -> ApiResult<Json<MessageData>> {
     match outbox_of(&service, &name)?.failing_message(row).await.map_err(ApiError::unavailable)? {
-        Some(message) => Ok(Json(MessageData::from(&message))),
+        Some(message) => Ok(Json(MessageData::from(&service.viewer(None).view(&message).await))),
         None => {
             Err(ApiError::not_found(format!("row {row} of outbox `{name}` is corrupt or no longer failing")))
         }

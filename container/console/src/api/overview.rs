@@ -5,6 +5,7 @@ use corriere_container::listener_container::ListenerContainer;
 use serde_json::{Value, json};
 
 use super::{WithCaller, WithService};
+use crate::fleet::Fleet;
 
 /// The number of problems that are spelled out. An outage gives every listener one.
 const MAX_PROBLEMS: usize = 3;
@@ -13,7 +14,11 @@ pub(super) async fn overview(Extension(service): WithService, Extension(caller):
     let (containers, counts) = (service.registry.all(), service.counts().await);
     let jobs: Vec<_> =
         containers.iter().filter_map(|it| Some(it.settings().job.as_ref()?.status())).collect();
-    let mut problems = problems(&containers);
+    let fleet = service.fleet().await;
+    let mut problems = problems(&fleet, &containers);
+    if let Some(problem) = &fleet.problem {
+        problems.insert(0, format!("The figures of other instances are missing: {problem}"));
+    }
     if service.is_stopping() {
         problems.insert(0, "The application is stopping.".to_owned());
     }
@@ -24,6 +29,7 @@ pub(super) async fn overview(Extension(service): WithService, Extension(caller):
     Json(json!({
         "service": service.name,
         "instance": service.instance,
+        "is_shared": service.controls.is_shared(),
         "version": env!("CARGO_PKG_VERSION"),
         "now": service.clock.now().0,
         "uptime_seconds": service.started_at.elapsed().as_secs(),
@@ -41,8 +47,8 @@ pub(super) async fn overview(Extension(service): WithService, Extension(caller):
     }))
 }
 
-fn problems(containers: &[ListenerContainer]) -> Vec<String> {
-    let describe = |it: &ListenerContainer| Some(format!("{}: {}", it.listener().id, it.status().problem()?));
+fn problems(fleet: &Fleet, containers: &[ListenerContainer]) -> Vec<String> {
+    let describe = |it: &ListenerContainer| Some(format!("{}: {}", it.listener().id, fleet.problem_of(it)?));
     let mut problems: Vec<_> = containers.iter().filter_map(describe).collect();
     if problems.len() > MAX_PROBLEMS + 1 {
         let others = problems.split_off(MAX_PROBLEMS).len();

@@ -10,6 +10,7 @@ use std::time::Duration;
 use axum::extract::{Path, Query};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
+use corriere_core::Message;
 use corriere_sql::saga::{Event, InstanceSummary, SagaStore, Status};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -90,13 +91,15 @@ pub(super) async fn show(
         return Err(ApiError::not_found(format!("saga `{saga}` has no instance `{key}`")));
     };
     let describe = |it: &Event| json!({ "at": it.at, "method": it.method, "outcome": it.kind.name(), "state": it.state, "detail": it.detail });
+    let data = Message::from_text(String::from_utf8_lossy(&instance.state));
+    let data = service.viewer(None).view(&data).await;
     let record = &instance.record;
     let timeouts: BTreeMap<_, _> =
         record.timeouts.iter().map(|(method, (due_at, _))| (method, due_at)).collect();
     Ok(Json(json!({
         "status": instance.status().name(),
         "state": instance.state_name,
-        "data": String::from_utf8_lossy(&instance.state),
+        "data": data.text().unwrap_or_default(),
         "timeouts": timeouts,
         "queued": record.queued.len(),
         "traceparent": record.traceparent,

@@ -1,0 +1,68 @@
+//! What an operator sees of a message. Every payload passes through here.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::{Body, Message};
+use corriere_templates::MessageConverter;
+use serde_json::Value;
+use tokio::time::{Instant, timeout_at};
+
+use crate::redactor::{Redactor, bytes_of};
+
+/// The number of messages that one request of a search examines, if it has to look at their views.
+pub(crate) const SEARCHED_VIEWS: usize = 1_000;
+const PREVIEW_BYTES: usize = 200;
+/// How long one request waits for a schema registry in all. After that, it shows the bytes.
+const SCHEMA_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Presents the messages of one request.
+pub(crate) struct Viewer<'a> {
+    redactors: &'a [Redactor],
+    converter: Option<Arc<dyn MessageConverter>>,
+    deadline: Instant,
+}
+
+impl<'a> Viewer<'a> {
+    pub(crate) fn new(redactors: &'a [Redactor], converter: Option<Arc<dyn MessageConverter>>) -> Self {
+        Self { redactors, converter, deadline: Instant::now() + SCHEMA_TIMEOUT }
+    }
+
+    /// Returns whether each view is the message as it is stored.
+    pub(crate) fn is_verbatim(&self) -> bool {
+        self.redactors.is_empty() && self.converter.as_ref().is_none_or(|it| it.schemas().is_none())
+    }
+
+    pub(crate) async fn view(&self, message: &Message) -> Message {
+        if self.is_verbatim() {
+            return message.clone();
+        }
+        let body = self.decode(message).await.unwrap_or_else(|| message.body().clone());
+        // A clone would be read-only, and would also have the message in the form of its protocol.
+        let mut view = Message::new(body);
+        view.headers_mut().clone_from(message.headers());
+        view.properties_mut_unchecked().clone_from(message.properties());
+        for redactor in self.redactors {
+            redactor.apply(&mut view);
+        }
+        view
+    }
+
+    /// Returns the body as JSON, if only its schema makes it readable.
+    async fn decode(&self, message: &Message) -> Option<Body> {
+        let converter = self.converter.as_ref()?;
+        let schemas = converter.schemas()?;
+        if !matches!(message.body(), Body::Bytes(_)) {
+            return None;
+        }
+        timeout_at(self.deadline, schemas.fetch(message)).await.ok()?.ok()?;
+        let value: Value = converter.decode(message).ok()?;
+        Some(Body::text(value.to_string()))
+    }
+}
+
+/// Returns the beginning of a body, or `None` if it is neither text nor bytes.
+pub(crate) fn preview(body: &Body) -> Option<String> {
+    let bytes = bytes_of(body)?;
+    Some(String::from_utf8_lossy(&bytes[..bytes.len().min(PREVIEW_BYTES)]).into_owned())
+}

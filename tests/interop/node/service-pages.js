@@ -1,0 +1,57 @@
+// Opens the console of a service in Chromium, and finds things on its pages.
+
+const assert = require("node:assert/strict");
+const { execFileSync } = require("node:child_process");
+const { chromium } = require("playwright-core");
+
+/** The directory in which `check` saves screenshots, if any. */
+const screenshots = process.env.CONSOLE_SCREENSHOTS;
+let page;
+
+async function post(url, body) {
+  const response = await fetch(url, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) });
+  assert.ok(response.ok, `${url}: ${response.status}`);
+}
+
+const see = (text, within = page) => within.getByText(text).first().waitFor();
+const click = (name, within = page) => within.getByRole("button", { name, exact: true }).first().click();
+const follow = (name) => page.getByRole("main").getByRole("link", { name }).first().click();
+const row = (hasText) => page.getByRole("row").filter({ hasText });
+const card = (name) => page.locator(".card", { has: page.getByRole("heading", { name }) });
+const dialog = () => page.getByRole("dialog").last();
+
+async function open(section) {
+  await page.getByRole("navigation").getByRole("link", { name: section }).click();
+  await page.getByRole("heading", { name: section, exact: true, level: 1 }).waitFor();
+}
+
+/** Waits until the page shows `text`, and saves a screenshot if screenshots are enabled. */
+async function check(name, text) {
+  await see(text, page.locator("body > :not(aside)"));
+  assert.equal(await page.locator("#problems").textContent(), "");
+  if (screenshots) await page.screenshot({ path: `${screenshots}/${name}.png`, fullPage: (await page.getByRole("dialog").count()) === 0 });
+}
+
+/** Calls each step with the page, and fails if the browser reports an error. */
+async function drive(steps) {
+  const executablePath = execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim();
+  const browser = await chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"] });
+  const errors = [];
+  try {
+    page = await browser.newPage({ viewport: { width: 1360, height: 780 }, reducedMotion: "reduce" });
+    page.setDefaultTimeout(60_000);
+    page.on("pageerror", (error) => errors.push(error.stack));
+    page.on("dialog", (popup) => errors.push(`a script opened a ${popup.type()}`));
+    page.on("console", (line) => line.type() === "error" && !/status of 40[14]/.test(line.text()) && errors.push(line.text()));
+    for (const step of steps) await step(page);
+    assert.deepEqual(errors, []);
+    await assert.rejects(page.evaluate(() => (document.body.innerHTML = "<b>")), /TrustedHTML/);
+  } catch (error) {
+    console.error(errors, await page?.locator("body").innerText());
+    throw error;
+  } finally {
+    await browser.close();
+  }
+}
+
+module.exports = { card, check, click, dialog, drive, follow, open, post, row, screenshots, see };
