@@ -30,6 +30,8 @@ use crate::saga::SagaStore;
 
 /// The default of `outbox_poll_interval` if sends do not pass through the relay.
 const DIRECT_POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// Its default for sagas, and for a relay that rests.
+const RESTING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The size of the pool for collected dead letters.
 const DEAD_LETTER_CONNECTIONS: u32 = 2;
 
@@ -153,7 +155,7 @@ fn define_valid(
             wait_for_database(&source).await;
         }
         let (target, failover) = (target(), Arc::<Failover>::default());
-        let options = outbox_options(&table, target.queues.is_some());
+        let options = outbox_options(&table, target.queues.is_some(), is_test);
         let outbox =
             Outbox::start(source.clone(), target, Arc::clone(&failover), options.clone(), clock.clone());
         let outbox = Bean::new(outbox.await.map_err(BeanBuildError::Constructor)?);
@@ -203,14 +205,14 @@ fn define_valid(
     Ok((types, Box::new(|_| Box::pin(build))))
 }
 
-fn outbox_options(table: &DataSourceConfig, is_direct: bool) -> OutboxOptions {
+fn outbox_options(table: &DataSourceConfig, is_direct: bool, is_test: bool) -> OutboxOptions {
     let is_default = table.explicit.get("outbox_poll_interval").is_none();
+    let poll_interval = if is_direct && is_default { DIRECT_POLL_INTERVAL } else { table.outbox_poll_interval };
+    // A test's clock can make a row due at any moment.
+    let may_rest = is_default && !is_test;
     OutboxOptions {
-        poll_interval: if is_direct && is_default {
-            DIRECT_POLL_INTERVAL
-        } else {
-            table.outbox_poll_interval
-        },
+        poll_interval,
+        resting_poll_interval: if may_rest { poll_interval.max(RESTING_POLL_INTERVAL) } else { poll_interval },
         lease: table.outbox_lease,
         inbox_retention: table.inbox_retention,
     }

@@ -42,6 +42,7 @@ impl DelayStore for Relay {
                 });
             }
         };
+        self.route.sending.notify_one();
         let stored = in_time(self.insert_delayed(transaction, messages)).await;
         stored.map_err(|error| ProviderError::Store { reason: reason(error) })
     }

@@ -65,6 +65,9 @@ impl Recipient {
         if let Some(factory) = &self.factory {
             factory.check_send(message).map_err(corriere_core::Error::from)?;
         }
+        if let Some(route) = &self.route {
+            route.sending.notify_one();
+        }
         Ok(())
     }
 

@@ -26,12 +26,18 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// other destinations.
 const REJECTIONS_TO_SUSPEND: usize = 10;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
+/// The time without work after which the relay rests.
+const TIME_UNTIL_REST: Duration = Duration::from_secs(5);
+/// The time until the next search for expired inbox keys, if there were none.
+const KEY_SEARCH_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The settings of an [`Outbox`](crate::Outbox). An application reads them from `[data_sources.NAME]`.
 #[derive(Clone, Debug)]
 pub(crate) struct OutboxOptions {
     /// How often an idle relay checks for committed rows.
     pub(crate) poll_interval: Duration,
+    /// How often it checks while it rests. Only a delayed row, or one of another process, waits for that.
+    pub(crate) resting_poll_interval: Duration,
     /// How long other application instances wait before they take over the messages that a crashed relay was
     /// sending.
     pub(crate) lease: Duration,
@@ -68,7 +74,7 @@ struct PublisherState {
 
 impl Relay {
     pub(super) async fn run(self: Arc<Self>) {
-        let background = async { tokio::join!(self.maintain(), self.watch()) };
+        let background = async { tokio::join!(self.measure(), self.expire_keys(), self.watch()) };
         tokio::join!(self.publish_until_stopped(), self.stop.run_until_cancelled(background));
     }
 
@@ -94,6 +100,7 @@ impl Relay {
             // A provider may learn its broker's size limit by connecting, and sends are checked against that limit.
             _ = self.stop.run_until_cancelled(timeout(RESPONSE_TIMEOUT, self.session(&mut state))).await;
         }
+        let mut worked_at = Instant::now();
         while !self.stop.is_cancelled() {
             let limit = self.options.lease.saturating_add(RESPONSE_TIMEOUT);
             let result = timeout(limit, self.publish_batch(&mut state)).await;
@@ -107,8 +114,8 @@ impl Relay {
             }
             let pause = async {
                 match result {
-                    Ok(true) => {}
-                    Ok(false) => _ = timeout(self.options.poll_interval, self.wakeup.notified()).await,
+                    Ok(true) => worked_at = Instant::now(),
+                    Ok(false) => self.wait_for_rows(&mut worked_at).await,
                     Err(_) => sleep(RETRY_INTERVAL).await,
                 }
             };
@@ -116,6 +123,17 @@ impl Relay {
         }
         if let Some((connection, _)) = state.broker {
             _ = connection.close().await;
+        }
+    }
+
+    /// Waits until the next check is due. A send of this process counts as work, because its commit is likely to follow.
+    async fn wait_for_rows(&self, worked_at: &mut Instant) {
+        let OutboxOptions { poll_interval, resting_poll_interval, .. } = self.options;
+        let is_resting = resting_poll_interval > poll_interval && worked_at.elapsed() > TIME_UNTIL_REST;
+        tokio::select! {
+            () = sleep(if is_resting { resting_poll_interval } else { poll_interval }) => {}
+            () = self.wakeup.notified() => *worked_at = Instant::now(),
+            () = self.route.sending.notified(), if is_resting => *worked_at = Instant::now(),
         }
     }
 
@@ -201,19 +219,30 @@ impl Relay {
         }
     }
 
-    /// Periodically measures the outbox lag and deletes expired inbox keys. Runs independently of publishing, so
-    /// that it continues while the broker is unavailable.
-    async fn maintain(&self) {
+    /// Periodically measures the outbox lag. Runs independently of publishing, so that it continues while the broker is
+    /// unavailable.
+    async fn measure(&self) {
         loop {
-            let round = || async {
-                let status = self.tables.status().await?;
-                *self.last_status.lock() = status;
-                self.tables.delete_expired_keys(self.options.inbox_retention).await
-            };
-            if let Err(error) = self.failover.repeating(round).await {
-                tracing::warn!(database = %self.source, %error, "cannot measure the outbox lag or delete expired inbox keys");
+            match self.failover.repeating(|| self.tables.status()).await {
+                Ok(status) => *self.last_status.lock() = status,
+                Err(error) => tracing::warn!(database = %self.source, %error, "cannot measure the outbox lag"),
             }
             sleep(MAINTENANCE_INTERVAL).await;
+        }
+    }
+
+    async fn expire_keys(&self) {
+        let retention = self.options.inbox_retention;
+        loop {
+            let pause = match self.failover.repeating(|| self.tables.delete_expired_keys(retention)).await {
+                Ok(true) => MAINTENANCE_INTERVAL,
+                Ok(false) => KEY_SEARCH_INTERVAL,
+                Err(error) => {
+                    tracing::warn!(database = %self.source, %error, "cannot delete expired inbox keys");
+                    MAINTENANCE_INTERVAL
+                }
+            };
+            sleep(pause).await;
         }
     }
 }

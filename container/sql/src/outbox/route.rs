@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use corriere_core::{ConnectionFactory, Delivery, Destination, Message, Value};
 use corriere_database::{Dialect, Namespace};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::driver::Driver;
@@ -27,6 +28,8 @@ pub(crate) struct Route {
     /// Cancelled when the application's subscriptions exist, so that the relay may begin to publish.
     pub(super) opened: CancellationToken,
     pub(super) holds: Holds,
+    /// Notified when this process is about to write a message, which ends the relay's rest.
+    pub(super) sending: Notify,
     /// The factory of a test's own template, which leads to the same broker as `factory`.
     pub(crate) test_factory: OnceLock<ConnectionFactory>,
 }
@@ -34,8 +37,8 @@ pub(crate) struct Route {
 impl Route {
     /// Creates a route, which [`Route::running`] lists until it is dropped.
     pub(super) fn new(namespace: Namespace, factory: ConnectionFactory, queues: Option<Queues>) -> Arc<Self> {
-        let (opened, holds, test_factory) = Default::default();
-        let route = Arc::new(Self { namespace, factory, queues, opened, holds, test_factory });
+        let (opened, holds, sending, test_factory) = Default::default();
+        let route = Arc::new(Self { namespace, factory, queues, opened, holds, sending, test_factory });
         let mut running = RUNNING.lock();
         running.retain(|route| route.strong_count() > 0);
         running.push(Arc::downgrade(&route));

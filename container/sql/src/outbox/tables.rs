@@ -259,8 +259,8 @@ impl Tables {
         })
     }
 
-    /// Deletes up to about 100,000 expired inbox keys. The limit keeps the transaction short.
-    pub(super) async fn delete_expired_keys(&self, retention: Duration) -> sqlx::Result<()> {
+    /// Deletes up to about 100,000 expired inbox keys, and returns whether there were any. The limit keeps the transaction short.
+    pub(super) async fn delete_expired_keys(&self, retention: Duration) -> sqlx::Result<bool> {
         let select = "SELECT COALESCE(MAX(processed_at), 0) FROM (SELECT processed_at FROM corriere_inbox \
                       WHERE processed_at < {now} - ? ORDER BY processed_at LIMIT 100000) expired";
         let newest: i64 = sqlx::query_scalar(self.namespace.sql(select))
@@ -271,7 +271,7 @@ impl Tables {
             let delete = self.namespace.sql("DELETE FROM corriere_inbox WHERE processed_at <= ?");
             sqlx::query(delete).bind(newest).execute(&self.pool).await?;
         }
-        Ok(())
+        Ok(newest > 0)
     }
 
     /// Fails if the database user lacks a privilege that the outbox or the inbox needs. Changes no rows.

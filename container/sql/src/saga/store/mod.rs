@@ -94,7 +94,7 @@ impl SagaStore {
         let tables = Tables { pool, namespace: source.namespace().clone() };
         let failing = Mutex::new(sagas.iter().map(|&saga| (saga, 0)).collect());
         let (wakeup, ready, inputs, turns, counts) = Default::default();
-        let poll_interval = options.poll_interval;
+        let poll_interval = options.resting_poll_interval;
         let shared = Arc::new(Shared {
             source,
             tables,
