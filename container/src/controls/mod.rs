@@ -53,6 +53,7 @@ impl Controls {
 
     /// Waits until a handler may start on this many messages, however long the store is away. Cancel safe.
     pub(crate) async fn admit(&self, messages: usize) -> Option<Permit> {
+loop {
         let permit = match &self.permits {
             Some(permits) => Some(permits.acquire().await),
             None => None,
@@ -61,7 +62,9 @@ impl Controls {
         if let Some(rate) = &self.rate {
             rate.wait(messages.try_into().unwrap_or(u32::MAX)).await;
         }
-        permit
+            // An outage during that wait may have cost the permit.
+if permit.as_ref().is_none_or(Permit::is_valid) { return permit; }
+}
     }
 
     /// Waits until the store has the permits back. Call it when the handlers have returned.

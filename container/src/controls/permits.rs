@@ -74,6 +74,11 @@ pub(crate) struct Permit {
 }
 
 impl Permit {
+    /// Returns whether a handler may still start with this permit.
+    pub(super) fn is_valid(&self) -> bool {
+        self.local.state.lock().is_valid() && self.revoked.as_ref().is_some_and(|it| !it.is_cancelled())
+    }
+
     /// Waits until another instance has taken the permit. Cancel safe.
     pub(crate) async fn revoked(&self) {
         if let Some(revoked) = &self.revoked {

@@ -13,7 +13,9 @@ use super::store::{Kind, ServiceStore};
 /// How far ahead a slot can be reserved. A process that stops wastes its reservation.
 const HORIZON: Duration = Duration::from_millis(500);
 /// The length of a reservation, unless one message or batch needs more. It bounds the statements of a high rate.
-const RUN_LENGTH: Duration = Duration::from_millis(20);
+const RUN_LENGTH: Duration = Duration::from_millis(50);
+/// How far in the past a reservation can begin, so that the time which reserving takes is not lost.
+const CATCH_UP: Duration = Duration::from_millis(20);
 /// How late a slot can still be used.
 const MAX_LATENESS: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,28 +69,26 @@ impl SharedRate {
     }
 
     async fn reserve(&self, messages: u32) -> Result<Slots> {
-        let count = messages.max(RUN_LENGTH.div_duration_f64(self.interval) as u32);
+        let calls = RUN_LENGTH.div_duration_f64(self.interval.saturating_mul(messages)) as u32;
+        let count = messages.saturating_mul(calls.max(1));
         loop {
             let reading = self.store.read(Kind::Rate, &self.key).await?;
             let read_at = Instant::now();
             let latest: Reservation =
                 reading.content.and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
-            let wait = if latest.start > reading.now + 2 * HORIZON {
-                // The store's clock has been set back.
-                Duration::ZERO
-            } else {
-                latest
-                    .start
-                    .saturating_add(self.interval.saturating_mul(latest.count))
-                    .saturating_sub(reading.now)
-            };
-            if wait > HORIZON {
-                sleep(wait - HORIZON).await;
+            let now = reading.now;
+            let end = latest.start.saturating_add(self.interval.saturating_mul(latest.count));
+            let was_clock_set_back = latest.start > now + 2 * HORIZON;
+            let start = if was_clock_set_back || now.saturating_sub(end) > CATCH_UP { now } else { end };
+            if start > now + HORIZON {
+                sleep(start - now - HORIZON).await;
                 continue;
             }
-            let content = serde_json::to_string(&Reservation { start: reading.now + wait, count })?;
+            let content = serde_json::to_string(&Reservation { start, count })?;
             if self.store.swap(Kind::Rate, &self.key, reading.version, &content).await? {
-                return Ok(Slots { next: Instant::now().max(read_at + wait), count });
+                let next = if start > now { read_at + (start - now) } else { read_at - (now - start) };
+                // A slow store must not make every reservation lapse.
+                return Ok(Slots { next: next.max(Instant::now() - CATCH_UP), count });
             }
         }
     }

@@ -6,7 +6,7 @@
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use corriere_core::client::{LossWatch, Output};
 use corriere_core::provider::CauseKind;
@@ -24,6 +24,8 @@ use crate::controls::{Controls, Permit};
 use crate::listener::{HANDLED_MESSAGE, Invocation, ListenerError, ListenerThread, Outcome, Shutdown};
 use crate::middleware::Next;
 use crate::settlement::{Arrival, Ending};
+
+const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What the worker knows about a delivery or batch that is in its window.
 pub(super) struct Admitted {
@@ -157,7 +159,20 @@ pub(super) async fn handle(
     if settler.window.has_current() {
         settler.window.wait_until(|machine| !machine.has_current()).await;
     }
+    if let (Ok(Some(permit)), Some(thread)) = (admission, &admitted.thread)
+        && thread.is_running()
+    {
+        tokio::spawn(keep_permit(shared.listener.id, permit, Arc::clone(thread)));
+    }
     should_yield
+}
+
+/// Holds the permit of a blocking handler that runs on after its timeout.
+async fn keep_permit(listener: &'static str, _permit: Permit, thread: Arc<ListenerThread>) {
+    tracing::warn!(listener, "the handler's thread counts towards `shared_concurrency` until it returns");
+    while thread.is_running() {
+        tokio::time::sleep(THREAD_CHECK_INTERVAL).await;
+    }
 }
 
 /// Waits until the shared limits let the handler start. Fails if the listener is paused or stopped, or loses the message.

@@ -21,6 +21,10 @@ const FAILURE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 #[error("cannot send reply: {0}")]
 pub(super) struct ReplyError(#[source] pub(super) Error);
 
+#[derive(Debug, thiserror::Error)]
+#[error("an operator cancelled the handler")]
+pub(super) struct Cancelled;
+
 /// What the sender of a failed request may learn.
 #[derive(Default)]
 pub(super) struct Refusal {
@@ -51,7 +55,8 @@ pub(super) async fn resolve(
     if error.is_outage() && error.source().is::<ConversionError>() {
         return describe(error, false);
     }
-    if let Some(handler) = handler {
+    // An error handler that retries everything would restart what an operator has cancelled.
+    if let Some(handler) = handler && !error.source().is::<Cancelled>() {
         match catch_panic(|| handler.on_error(&error, invocation)).await {
             Ok(disposition) => error = error.with_disposition(disposition),
             Err(panic) => tracing::error!(listener = invocation.listener(), panic, "error handler panicked"),

@@ -18,6 +18,7 @@ use corriere_core::Delivery;
 use corriere_core::client::LossWatch;
 
 use super::chain::Chain;
+use super::failure::Cancelled;
 use super::settler::Settler;
 use super::shared::Shared;
 use crate::controls::Permit;
@@ -74,7 +75,7 @@ impl RunningCall<'_> {
             biased;
             () = message_lost => ListenerError::redeliver("the broker has taken the message back").into_interruption(),
             () = permit_lost => ListenerError::redeliver("another instance has taken the permit").into_interruption(),
-            () = self.settler.window.cancellation() => ListenerError::dead_letter("an operator cancelled the handler"),
+            () = self.settler.window.cancellation() => ListenerError::dead_letter(Cancelled),
         }
     }
 

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::orders::{self, Command, Order};
@@ -22,7 +22,10 @@ use crate::config::ListenerOptions;
 use crate::controls::{Controls, Kind, ServiceStore, key_of};
 use crate::listener_container::ListenerRegistry;
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the pauses and the orders are read.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a summary that changes is published.
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a summary that has not changed is published.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 const SUMMARY_LIFETIME: Duration = Duration::from_secs(15);
@@ -136,8 +139,11 @@ impl Member {
 
     async fn follow(self: &Arc<Self>, store: &Arc<dyn ServiceStore>) {
         let (mut taken, mut tasks) = (HashMap::<String, DropGuard>::new(), JoinSet::new());
+        // The first poll is due at once, because a pause during startup could not wait for this instance.
+        let mut polls = interval(POLL_INTERVAL);
+        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            sleep(POLL_INTERVAL).await;
+            polls.tick().await;
             let Ok(orders) = self.refresh(&**store).await else { continue };
             while tasks.try_join_next().is_some() {}
             taken.retain(|id, _| orders.iter().any(|order| order.id == *id));
@@ -183,7 +189,7 @@ impl Member {
             {
                 (published, published_at) = (summary, Instant::now());
             }
-            _ = timeout(POLL_INTERVAL, self.state_changed.notified()).await;
+            _ = timeout(SUMMARY_INTERVAL, self.state_changed.notified()).await;
         }
     }
 }

@@ -38,6 +38,7 @@ pub enum ServiceError {
     Container(#[from] ContainerError),
     /// The listener cannot do this now.
     #[error("listener `{listener}`: {reason}")]
+    #[non_exhaustive]
     Refused {
         /// The listener's id.
         listener: String,
@@ -150,7 +151,7 @@ impl Service {
             let order =
                 Order::new(recipient, listener, Command::Cancel { message_id: message_id.to_owned() });
             let answer = order.send(&**store, drop, &CancellationToken::new()).await.map_err(unavailable)?;
-            result = serde_json::from_value(answer).map_err(unavailable)?;
+            if let Some(answer) = answer { result = serde_json::from_value(answer).map_err(unavailable)?; }
         }
         let reason = match result {
             Ok(true) => return Ok(()),
@@ -168,12 +169,15 @@ impl Service {
         report: impl Fn(Value),
         stop: &CancellationToken,
     ) -> Result<Option<Value>, ServiceError> {
-        let recipient = self.find_other(listener, |it| it.state == ContainerState::Running).await?;
-        let (Some(recipient), Some(store)) = (recipient, self.member()?.store.clone()) else {
-            return Ok(None);
-        };
-        let order = Order::new(recipient, listener, Command::RetryDeadLetters(request));
-        order.send(&*store, report, stop).await.map(Some).map_err(unavailable)
+        let Some(store) = self.member()?.store.clone() else { return Ok(None) };
+        // An instance that has crashed stays listed for a while.
+        while let Some(recipient) = self.find_other(listener, |it| it.state == ContainerState::Running).await? {
+            let order = Order::new(recipient, listener, Command::RetryDeadLetters(request.clone()));
+            if let Some(answer) = order.send(&*store, &report, stop).await.map_err(unavailable)? {
+                return Ok(Some(answer));
+            }
+        }
+        Ok(None)
     }
 
     async fn set_paused(&self, listener: &str, is_paused: bool) -> Result<(), ServiceError> {

@@ -46,13 +46,14 @@ impl Order {
         Self { id: ConnectionId::unique().to_string(), recipient, listener: listener.to_owned(), command }
     }
 
-    /// Returns the recipient's result, also after `stop` has been cancelled.
+    /// Returns the recipient's result, also after `stop` has been cancelled. Returns `None` if the recipient has left the
+    /// service without taking the order.
     pub(super) async fn send(
         &self,
         store: &dyn ServiceStore,
         report: impl Fn(Value),
         stop: &CancellationToken,
-    ) -> Result<Value> {
+    ) -> Result<Option<Value>> {
         let (content, sent_at) = (serde_json::to_string(self)?, Instant::now());
         let result = async {
             let mut is_taken = false;
@@ -64,6 +65,9 @@ impl Order {
                 }
                 sleep(POLL_INTERVAL).await;
                 let Some(reply) = store.read(Kind::Reply, &self.id).await?.content else {
+                    if !is_taken && store.read(Kind::Instance, &self.recipient).await?.content.is_none() {
+                        return Ok(None);
+                    }
                     ensure!(
                         sent_at.elapsed() < LIFETIME,
                         "the instance that runs the listener does not answer"
@@ -73,11 +77,11 @@ impl Order {
                 is_taken = true;
                 match serde_json::from_str(&reply)? {
                     Reply::Progress(progress) => report(progress),
-                    Reply::Result(result) => return Ok(result),
+                    Reply::Result(result) => return Ok(Some(result)),
                 }
             }
         };
-        let result: Result<Value> = result.await;
+        let result: Result<Option<Value>> = result.await;
         // Otherwise it expires.
         _ = store.remove(Kind::Order, &self.id).await;
         result
@@ -100,9 +104,10 @@ pub(super) async fn answer(
             Ok(result) => Reply::Result(result),
             Err(_) => Reply::Progress(progress.borrow().clone()),
         };
-        store.put(Kind::Reply, id, &serde_json::to_string(&reply)?, Some(LIFETIME)).await?;
+        let written = store.put(Kind::Reply, id, &serde_json::to_string(&reply)?, Some(LIFETIME)).await;
+        // The next report replaces one that was lost.
         if matches!(reply, Reply::Result(_)) {
-            return Ok(());
+            return written;
         }
     }
 }

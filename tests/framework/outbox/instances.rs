@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use corriere::broker::Broker;
 use corriere::dead_letters::Edit;
@@ -11,6 +11,7 @@ use corriere::prelude::*;
 use corriere_tests::broker_helpers::wait_for_stats;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
 use corriere_tests::databases::Database;
+use sqlx::{AnyPool, AssertSqlSafe, Executor};
 
 use super::support::{broker, builder};
 
@@ -100,7 +101,7 @@ async fn instances_share_their_rate(service: Deployment) {
 }
 
 async fn web_process_cancels_a_handler_and_has_its_letter_retried(service: Deployment) {
-    let (web, _worker) = (service.start(&[("auto_start", "false")]).await, service.start(&[]).await);
+    let (web, worker) = (service.start(&[("auto_start", "false")]).await, service.start(&[]).await);
     send(&web, 3_600_000).await;
     let id = or_timeout(async {
         loop {
@@ -117,6 +118,16 @@ async fn web_process_cancels_a_handler_and_has_its_letter_retried(service: Deplo
     wait_for_stats(&service.broker, &queue("DLQ.work"), |stats| stats.pending == 1).await;
     let letter = web.dead_letters().list("work", None, None, 1).await.unwrap().letters.remove(0);
     assert!(letter.cause.contains("an operator cancelled"), "{letter:?}");
+
+    // A worker that has crashed stays listed, and this one sorts first.
+    let pool: AnyPool = web.bean("db").unwrap();
+    let mut crashed = worker.service().instances().await.unwrap().into_iter().find(|it| it.is_current).unwrap();
+    (crashed.id, crashed.name) = ("crashed".to_owned(), String::new());
+    let table = if service.url.starts_with("postgres") { "corriere_queues.corriere_service" } else { "corriere_service" };
+    let summary = serde_json::to_string(&crashed).unwrap();
+    let expiry = (UNIX_EPOCH.elapsed().unwrap() + secs(2)).as_millis();
+    let insert = format!("INSERT INTO {table} VALUES ('instance', 'crashed', 1, '{summary}', {expiry})");
+    pool.execute(AssertSqlSafe(insert)).await.unwrap();
 
     let body = Message::from_text("0").body().clone();
     let retry = web.dead_letters().retry_edited("work", &letter.id, Edit::default().body(body));
@@ -149,10 +160,55 @@ async fn controls_are_shared_on_database_servers() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn only_limited_listeners_wait_for_a_database_that_is_away() {
+    let mut database = Database::postgres();
+    let [free, permits, rate] = ["db_free", "db_permits", "db_rate"].map(|name| Deployment::new(database.create(name)));
+    let apps = [
+        permits.start(&[("shared_concurrency", "2")]).await,
+        rate.start(&[("rate_limit.messages", "10"), ("rate_limit.shared", "true")]).await,
+    ];
+    let unlimited = free.start(&[]).await;
+    database.stop();
+    for app in &apps {
+        send(app, 0).await;
+        wait_until("a worker has the message", || app.container("work").unwrap().status().busy == 1).await;
+    }
+    free.run(&unlimited, 1, 500).await;
+    for service in [&permits, &rate] {
+        assert_eq!(service.calls.most_at_once.load(Ordering::SeqCst), 0);
+    }
+    database.start();
+    permits.wait_for(1).await;
+    rate.wait_for(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn message_that_waits_for_a_limit_survives_a_pause_and_a_stop_without_an_attempt() {
+    let directory = tempfile::tempdir().unwrap();
+    let service = Deployment::new(format!("sqlite:{}/service.db", directory.path().display()));
+    let one_attempt = ("redelivery.maximum_redeliveries", "0");
+    let limit = [("rate_limit.messages", "1"), ("rate_limit.per", "1h"), ("rate_limit.shared", "true"), one_attempt];
+    let app = service.start(&limit).await;
+    let busy = || app.container("work").unwrap().status().busy;
+    service.run(&app, 1, 0).await;
+    send(&app, 0).await;
+    wait_until("the message waits", || busy() == 1).await;
+    app.service().pause("work").await.unwrap();
+    wait_until("the message is back in its queue", || busy() == 0).await;
+    app.service().resume("work").await.unwrap();
+    wait_until("the message waits again", || busy() == 1).await;
+    assert!(app.stop().await.is_clean());
+    assert_eq!(service.calls.finished.load(Ordering::SeqCst), 1);
+    let _successor = service.start(&[one_attempt]).await;
+    service.wait_for(2).await;
+}
+
 #[tokio::test]
 async fn shared_limit_needs_a_data_source() {
     for (key, value) in [("shared_concurrency", "2"), ("rate_limit.shared", "true")] {
-        let listener = ListenerDef::new("work", async || {}).queue("work").set(key, value);
+        let listener = ListenerDef::new("work", async || {}).queue("work").set("rate_limit.messages", "1").set(key, value);
         let error = Application::builder().listeners([listener]).start().await.unwrap_err().to_string();
         assert!(error.contains("[data_sources.NAME]"), "{error}");
     }

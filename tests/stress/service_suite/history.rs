@@ -163,6 +163,8 @@ pub(super) struct History {
     pub(super) lines: usize,
     /// The group of each job.
     pub(super) jobs: BTreeMap<u64, Option<u64>>,
+    /// The milliseconds at which the client began to send each job.
+    pub(super) sent_at: BTreeMap<u64, u64>,
     pub(super) resent: BTreeSet<u64>,
     /// In the order in which they began.
     pub(super) calls: Vec<Call>,
@@ -181,7 +183,7 @@ impl History {
         self.lines += 1;
         let now = Moment { line: self.lines, millis };
         match record {
-            Record::Sending { job, group } => _ = self.jobs.insert(job, group),
+            Record::Sending { job, group } => { self.jobs.insert(job, group); self.sent_at.insert(job, millis); }
             Record::Resending(job) => _ = self.resent.insert(job),
             Record::Began { instance, call, jobs } => {
                 self.calls.push(Call { instance, number: call, jobs, began: now, ended: None });

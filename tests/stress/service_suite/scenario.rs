@@ -44,6 +44,8 @@ pub(crate) struct Scenario {
     pub(super) delivery_limit: Option<i32>,
     /// The listener's limit on the calls of all instances together.
     pub(super) shared_concurrency: Option<usize>,
+    /// Its limit on the calls that they begin in a second.
+    pub(super) shared_rate: Option<u64>,
     pub(super) steps: Vec<Step>,
 }
 
@@ -54,6 +56,10 @@ impl Scenario {
 
     pub(super) fn output_queue(&self) -> String {
         format!("{}_outputs", self.name)
+    }
+
+    pub(super) fn has_shared_limit(&self) -> bool {
+        self.shared_concurrency.is_some() || self.shared_rate.is_some()
     }
 
     pub(super) fn has_circuit_breaker(&self) -> bool {

@@ -1,4 +1,6 @@
 //! Keeps what the instances of a service share in `corriere_service`.
+//!
+//! The contents are stored as bytes, because a database's encoding may lack the characters of an error or a group.
 
 use std::time::Duration;
 
@@ -37,7 +39,7 @@ impl ServiceStore for Outbox {
     }
 
     async fn read(&self, kind: Kind, name: &str) -> Result<Reading> {
-        let select = "SELECT {now}, COALESCE(s.version, 0), COALESCE(s.expires_at, 0), COALESCE(s.content, '') \
+        let select = "SELECT {now}, COALESCE(s.version, 0), COALESCE(s.expires_at, 0), s.content \
                       FROM (SELECT 1 AS one) always_a_row LEFT JOIN corriere_service s ON s.kind = ? AND s.name = ?";
         let fetch = || {
             sqlx::query(self.statement(select))
@@ -106,7 +108,7 @@ impl Outbox {
         name: &str,
     ) -> Result<bool> {
         let execute = || {
-            let query = sqlx::query(self.statement(statement)).bind(content).bind(number);
+            let query = sqlx::query(self.statement(statement)).bind(content.as_bytes()).bind(number);
             query.bind(kind.name()).bind(bounded(name.to_owned())).execute(&self.relay.writers)
         };
         match self.failover().repeating(execute).await {

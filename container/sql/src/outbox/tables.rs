@@ -33,7 +33,7 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
          processed_at BIGINT NOT NULL, PRIMARY KEY (listener, message_key))",
         "CREATE INDEX corriere_inbox_age ON corriere_inbox (processed_at)",
         "CREATE TABLE IF NOT EXISTS corriere_service (kind {key} NOT NULL, name {key} NOT NULL, version BIGINT NOT NULL, \
-         content {text} NOT NULL, expires_at BIGINT NOT NULL, PRIMARY KEY (kind, name))",
+         content {blob} NOT NULL, expires_at BIGINT NOT NULL, PRIMARY KEY (kind, name))",
         "CREATE TABLE IF NOT EXISTS corriere_jobs (job {key} PRIMARY KEY, claimed BIGINT NOT NULL, \
          completed BIGINT NOT NULL, failed BIGINT NOT NULL, holder {key} NOT NULL, expires_at BIGINT NOT NULL)",
     ]],

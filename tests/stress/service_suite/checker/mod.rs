@@ -22,7 +22,7 @@ pub(super) enum Rule {
     Order,
     /// Neither a group nor a job runs beside itself.
     NoOverlap,
-    /// No more calls run at once than `shared_concurrency` allows.
+    /// No more calls run at once or begin in a second than a shared limit allows.
     SharedLimit,
     /// An `Inbox` takes effect once.
     OneEffect,
@@ -51,6 +51,7 @@ pub(super) fn check(scenario: &Scenario, history: &History) -> Vec<Violation> {
     checker.check_order_of_calls();
     checker.check_order_of("output", &history.outputs);
     checker.check_overlaps();
+    checker.check_rate();
     checker.check_effects();
     for &job in history.jobs.keys().filter(|job| !history.resent.contains(job)) {
         checker.check_redeliveries(job);
@@ -199,6 +200,24 @@ impl Checker<'_> {
                     &running,
                     &format!("{} calls ran at once", running.len()),
                 );
+            }
+        }
+    }
+
+    /// Measures from the sends, because a busy machine can delay the record of one call and not that of the next.
+    fn check_rate(&mut self) {
+        /// A slot may be used somewhat late.
+        const TOLERANCE_MILLIS: u64 = 250;
+        let (Some(rate), history) = (self.scenario.shared_rate, self.history) else { return };
+        for (first, sent_at) in &history.sent_at {
+            let calls = history.calls.iter().filter(|call| call.jobs[0] >= *first);
+            let mut starts: Vec<_> = calls.map(|call| call.began.millis.saturating_sub(*sent_at)).collect();
+            starts.sort_unstable();
+            for (earlier, millis) in (0_u64..).zip(starts) {
+                if earlier * 1_000 / rate > millis + TOLERANCE_MILLIS {
+                    let description = format!("over {earlier} calls began within {millis} ms of job {first}");
+                    return self.report_at_end(Rule::SharedLimit, &description);
+                }
             }
         }
     }

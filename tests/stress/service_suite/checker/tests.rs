@@ -133,3 +133,17 @@ fn only_an_earlier_event_of_an_involved_instance_can_excuse_a_violation() {
     ];
     assert_eq!(check(&Scenario::default(), &history(&parts))[0].events, [Event::Pause]);
 }
+
+#[test]
+fn calls_must_keep_to_the_shared_limits() {
+    let mut history = History::default();
+    for job in [1, 2] {
+        history.push(0, Record::Sending { job, group: None });
+        history.push(0, Record::Began { instance: 1, call: job, jobs: vec![job] });
+    }
+    let exceeds = |concurrency, rate| {
+        let scenario = Scenario { shared_concurrency: Some(concurrency), shared_rate: Some(rate), ..Scenario::default() };
+        check(&scenario, &history).iter().any(|violation| violation.rule == Rule::SharedLimit)
+    };
+    assert_eq!([exceeds(2, 100), exceeds(1, 100), exceeds(2, 1)], [false, true, true]);
+}
