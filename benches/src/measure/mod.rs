@@ -6,6 +6,7 @@ mod cluster;
 mod console;
 mod faults;
 mod framework;
+mod idle_statements;
 mod instructions;
 mod job_queue;
 mod load;
@@ -84,6 +85,12 @@ pub(crate) enum Workload {
     Outbox(Shape),
     /// Run three instances under a shared rate limit, and under a shared limit on their handlers.
     SharedLimits,
+    /// Count the statements that an idle instance runs on PostgreSQL.
+    IdleStatements {
+        /// The broker. By default, the queues are in the database.
+        #[arg(long)]
+        url: Option<String>,
+    },
     /// Measure the queues in PostgreSQL, or another job queue.
     JobQueue(job_queue::Options),
     /// Time the first page of the messages API behind a backlog in PostgreSQL.
@@ -178,6 +185,7 @@ impl Workload {
                 let duration = Duration::from_secs_f64(shape.seconds);
                 Ok(summarize(disk::paced(directory, shape.rate.unwrap_or(1_000.0), duration)?, duration))
             }
+            Self::IdleStatements { url } => Box::pin(idle_statements::measure(url)).await,
             Self::SharedLimits => shared_limits::measure().await,
             Self::Outbox(shape) => outbox::measure(&shape, directory).await,
             Self::JobQueue(options) => job_queue::measure(&options).await,

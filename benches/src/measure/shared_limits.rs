@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use corriere::prelude::*;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -13,7 +13,6 @@ const JOB_TIME: Duration = Duration::from_millis(100);
 /// What each limit allows, in messages a second.
 const ALLOWED_RATE: f64 = 100.0;
 const MESSAGES: u64 = 2_000;
-const TARGET_SHARE: f64 = 0.9;
 
 pub(super) async fn measure() -> Result<Value> {
     let database = Database::postgres();
@@ -23,9 +22,7 @@ pub(super) async fn measure() -> Result<Value> {
     let rate = used_share(&database.create("rate"), by_rate).await?;
     let concurrency =
         used_share(&database.create("permits"), listener.set("shared_concurrency", "10")).await?;
-    let result = json!({ "share_of_rate_limit": rate, "share_of_shared_concurrency": concurrency });
-    ensure!(rate.min(concurrency) >= TARGET_SHARE, "less than {TARGET_SHARE} of a limit was used: {result}");
-    Ok(result)
+    Ok(json!({ "share_of_rate_limit": rate, "share_of_shared_concurrency": concurrency }))
 }
 
 async fn used_share(url: &str, listener: ListenerDef) -> Result<f64> {

@@ -53,18 +53,20 @@ impl Controls {
 
     /// Waits until a handler may start on this many messages, however long the store is away. Cancel safe.
     pub(crate) async fn admit(&self, messages: usize) -> Option<Permit> {
-loop {
-        let permit = match &self.permits {
-            Some(permits) => Some(permits.acquire().await),
-            None => None,
-        };
-        // The rate comes last, so that nothing can bunch the starts up again.
-        if let Some(rate) = &self.rate {
-            rate.wait(messages.try_into().unwrap_or(u32::MAX)).await;
-        }
+        loop {
+            let permit = match &self.permits {
+                Some(permits) => Some(permits.acquire().await),
+                None => None,
+            };
+            // The rate comes last, so that nothing can bunch the starts up again.
+            if let Some(rate) = &self.rate {
+                rate.wait(messages.try_into().unwrap_or(u32::MAX)).await;
+            }
             // An outage during that wait may have cost the permit.
-if permit.as_ref().is_none_or(Permit::is_valid) { return permit; }
-}
+            if permit.as_ref().is_none_or(Permit::is_valid) {
+                return permit;
+            }
+        }
     }
 
     /// Waits until the store has the permits back. Call it when the handlers have returned.

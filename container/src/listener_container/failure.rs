@@ -56,7 +56,9 @@ pub(super) async fn resolve(
         return describe(error, false);
     }
     // An error handler that retries everything would restart what an operator has cancelled.
-    if let Some(handler) = handler && !error.source().is::<Cancelled>() {
+    if let Some(handler) = handler
+        && !error.source().is::<Cancelled>()
+    {
         match catch_panic(|| handler.on_error(&error, invocation)).await {
             Ok(disposition) => error = error.with_disposition(disposition),
             Err(panic) => tracing::error!(listener = invocation.listener(), panic, "error handler panicked"),

@@ -151,7 +151,9 @@ impl Service {
             let order =
                 Order::new(recipient, listener, Command::Cancel { message_id: message_id.to_owned() });
             let answer = order.send(&**store, drop, &CancellationToken::new()).await.map_err(unavailable)?;
-            if let Some(answer) = answer { result = serde_json::from_value(answer).map_err(unavailable)?; }
+            if let Some(answer) = answer {
+                result = serde_json::from_value(answer).map_err(unavailable)?;
+            }
         }
         let reason = match result {
             Ok(true) => return Ok(()),
@@ -171,7 +173,9 @@ impl Service {
     ) -> Result<Option<Value>, ServiceError> {
         let Some(store) = self.member()?.store.clone() else { return Ok(None) };
         // An instance that has crashed stays listed for a while.
-        while let Some(recipient) = self.find_other(listener, |it| it.state == ContainerState::Running).await? {
+        while let Some(recipient) =
+            self.find_other(listener, |it| it.state == ContainerState::Running).await?
+        {
             let order = Order::new(recipient, listener, Command::RetryDeadLetters(request.clone()));
             if let Some(answer) = order.send(&*store, &report, stop).await.map_err(unavailable)? {
                 return Ok(Some(answer));

@@ -121,9 +121,14 @@ async fn web_process_cancels_a_handler_and_has_its_letter_retried(service: Deplo
 
     // A worker that has crashed stays listed, and this one sorts first.
     let pool: AnyPool = web.bean("db").unwrap();
-    let mut crashed = worker.service().instances().await.unwrap().into_iter().find(|it| it.is_current).unwrap();
+    let mut crashed =
+        worker.service().instances().await.unwrap().into_iter().find(|it| it.is_current).unwrap();
     (crashed.id, crashed.name) = ("crashed".to_owned(), String::new());
-    let table = if service.url.starts_with("postgres") { "corriere_queues.corriere_service" } else { "corriere_service" };
+    let table = if service.url.starts_with("postgres") {
+        "corriere_queues.corriere_service"
+    } else {
+        "corriere_service"
+    };
     let summary = serde_json::to_string(&crashed).unwrap();
     let expiry = (UNIX_EPOCH.elapsed().unwrap() + secs(2)).as_millis();
     let insert = format!("INSERT INTO {table} VALUES ('instance', 'crashed', 1, '{summary}', {expiry})");
@@ -164,7 +169,8 @@ async fn controls_are_shared_on_database_servers() {
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn only_limited_listeners_wait_for_a_database_that_is_away() {
     let mut database = Database::postgres();
-    let [free, permits, rate] = ["db_free", "db_permits", "db_rate"].map(|name| Deployment::new(database.create(name)));
+    let [free, permits, rate] =
+        ["db_free", "db_permits", "db_rate"].map(|name| Deployment::new(database.create(name)));
     let apps = [
         permits.start(&[("shared_concurrency", "2")]).await,
         rate.start(&[("rate_limit.messages", "10"), ("rate_limit.shared", "true")]).await,
@@ -189,7 +195,8 @@ async fn message_that_waits_for_a_limit_survives_a_pause_and_a_stop_without_an_a
     let directory = tempfile::tempdir().unwrap();
     let service = Deployment::new(format!("sqlite:{}/service.db", directory.path().display()));
     let one_attempt = ("redelivery.maximum_redeliveries", "0");
-    let limit = [("rate_limit.messages", "1"), ("rate_limit.per", "1h"), ("rate_limit.shared", "true"), one_attempt];
+    let limit =
+        [("rate_limit.messages", "1"), ("rate_limit.per", "1h"), ("rate_limit.shared", "true"), one_attempt];
     let app = service.start(&limit).await;
     let busy = || app.container("work").unwrap().status().busy;
     service.run(&app, 1, 0).await;
@@ -208,7 +215,10 @@ async fn message_that_waits_for_a_limit_survives_a_pause_and_a_stop_without_an_a
 #[tokio::test]
 async fn shared_limit_needs_a_data_source() {
     for (key, value) in [("shared_concurrency", "2"), ("rate_limit.shared", "true")] {
-        let listener = ListenerDef::new("work", async || {}).queue("work").set("rate_limit.messages", "1").set(key, value);
+        let listener = ListenerDef::new("work", async || {})
+            .queue("work")
+            .set("rate_limit.messages", "1")
+            .set(key, value);
         let error = Application::builder().listeners([listener]).start().await.unwrap_err().to_string();
         assert!(error.contains("[data_sources.NAME]"), "{error}");
     }

@@ -62,7 +62,10 @@ async fn service_starts_with_the_script_and_grants_of_the_guide(database: &Datab
     assert_eq!(psql("SELECT to_regnamespace('corriere_queues')"), "");
     psql(&script);
     psql(sql_of_the_guide("GRANT"));
-    let job = ListenerDef::new("tick", async |_: Inbox| 7).set("every", "1s").set("send_to", "ticks").set("shared_concurrency", "1");
+    let job = ListenerDef::new("tick", async |_: Inbox| 7)
+        .set("every", "1s")
+        .set("send_to", "ticks")
+        .set("shared_concurrency", "1");
     let builder = configured(&url).listeners([Meter::DEFS, job]);
     let app = builder.set("data_sources.database.collect_dead_letters", true).start().await.unwrap();
     let template = app.template().unwrap().with_receive_timeout(secs(60));

@@ -183,7 +183,10 @@ impl History {
         self.lines += 1;
         let now = Moment { line: self.lines, millis };
         match record {
-            Record::Sending { job, group } => { self.jobs.insert(job, group); self.sent_at.insert(job, millis); }
+            Record::Sending { job, group } => {
+                self.jobs.insert(job, group);
+                self.sent_at.insert(job, millis);
+            }
             Record::Resending(job) => _ = self.resent.insert(job),
             Record::Began { instance, call, jobs } => {
                 self.calls.push(Call { instance, number: call, jobs, began: now, ended: None });

@@ -58,7 +58,9 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
         }
     }
     lines.extend(scenario.shared_concurrency.map(|limit| format!("shared_concurrency = {limit}")));
-    lines.extend(scenario.shared_rate.map(|rate| format!("rate_limit = {{ messages = {rate}, shared = true }}")));
+    lines.extend(
+        scenario.shared_rate.map(|rate| format!("rate_limit = {{ messages = {rate}, shared = true }}")),
+    );
     lines.extend_from_slice(&scenario.settings);
     Process::start("service_suite::service::child", &lines.join("\n"), directory)
 }

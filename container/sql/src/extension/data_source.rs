@@ -207,12 +207,17 @@ fn define_valid(
 
 fn outbox_options(table: &DataSourceConfig, is_direct: bool, is_test: bool) -> OutboxOptions {
     let is_default = table.explicit.get("outbox_poll_interval").is_none();
-    let poll_interval = if is_direct && is_default { DIRECT_POLL_INTERVAL } else { table.outbox_poll_interval };
+    let poll_interval =
+        if is_direct && is_default { DIRECT_POLL_INTERVAL } else { table.outbox_poll_interval };
     // A test's clock can make a row due at any moment.
     let may_rest = is_default && !is_test;
     OutboxOptions {
         poll_interval,
-        resting_poll_interval: if may_rest { poll_interval.max(RESTING_POLL_INTERVAL) } else { poll_interval },
+        resting_poll_interval: if may_rest {
+            poll_interval.max(RESTING_POLL_INTERVAL)
+        } else {
+            poll_interval
+        },
         lease: table.outbox_lease,
         inbox_retention: table.inbox_retention,
     }

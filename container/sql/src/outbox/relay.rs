@@ -225,7 +225,9 @@ impl Relay {
         loop {
             match self.failover.repeating(|| self.tables.status()).await {
                 Ok(status) => *self.last_status.lock() = status,
-                Err(error) => tracing::warn!(database = %self.source, %error, "cannot measure the outbox lag"),
+                Err(error) => {
+                    tracing::warn!(database = %self.source, %error, "cannot measure the outbox lag")
+                }
             }
             sleep(MAINTENANCE_INTERVAL).await;
         }

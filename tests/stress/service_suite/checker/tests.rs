@@ -142,7 +142,11 @@ fn calls_must_keep_to_the_shared_limits() {
         history.push(0, Record::Began { instance: 1, call: job, jobs: vec![job] });
     }
     let exceeds = |concurrency, rate| {
-        let scenario = Scenario { shared_concurrency: Some(concurrency), shared_rate: Some(rate), ..Scenario::default() };
+        let scenario = Scenario {
+            shared_concurrency: Some(concurrency),
+            shared_rate: Some(rate),
+            ..Scenario::default()
+        };
         check(&scenario, &history).iter().any(|violation| violation.rule == Rule::SharedLimit)
     };
     assert_eq!([exceeds(2, 100), exceeds(1, 100), exceeds(2, 1)], [false, true, true]);
