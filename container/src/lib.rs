@@ -17,6 +17,8 @@ pub mod messages;
 pub mod middleware;
 pub mod observability;
 pub mod service;
+#[doc(hidden)]
+pub mod retry_table;
 pub mod settlement;
 
 #[doc(hidden)]

@@ -28,6 +28,7 @@ mod durable;
 mod durable_reconnect;
 mod failover;
 mod histories;
+mod long_waits;
 mod lost_messages;
 mod network_failure;
 mod peer;

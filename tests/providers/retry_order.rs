@@ -162,6 +162,8 @@ async fn only_the_size_of_the_waiting_retries_holds_up_other_messages(peer: &Pee
         let is_reported =
             || container.status().problem().is_some_and(|it| it.contains("filled the provider's window"));
         wait_until("the status reports the window", is_reported).await;
+        let names_group = || container.status().problem().is_some_and(|it| it.contains("group `do`"));
+        wait_until("the status names the cause", names_group).await;
     }
     or_timeout(container.stop()).await;
 }

@@ -25,6 +25,10 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "rollback_stays_fast_when_many_unrelated_sends_are_blocked",
     "scheduled_messages_arrive_in_delivery_time_order_from_many_index_pages",
     "transaction_of_100k_messages_is_atomic",
+    // Stored retries at scale, and on further peers.
+    "fifty_thousand_failures_stop_no_healthy_message",
+    "retries_of_kafka_wait_in_postgres",
+    "retries_of_nats_wait_in_mariadb",
     // Repetitions, bounds and timeouts of tests with `faults`.
     "checkout_passes_with_faults_100_times",
     "correct_services_of_every_kind_pass_with_faults_100_times",

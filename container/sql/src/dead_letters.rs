@@ -226,7 +226,7 @@ fn listener(owner: &str) -> String {
     keys::bounded(owner.to_owned())
 }
 
-fn id_column(id: u64) -> i64 {
+pub(crate) fn id_column(id: u64) -> i64 {
     i64::try_from(id).unwrap_or(i64::MAX)
 }
 

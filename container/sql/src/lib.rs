@@ -10,6 +10,7 @@ mod inbox;
 #[cfg(feature = "postgres")]
 mod migrations;
 mod outbox;
+mod retries;
 pub mod saga;
 
 pub use corriere_database::{DEFAULT_SCHEMA, DataSource, Dialect, SqlError};

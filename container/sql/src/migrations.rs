@@ -2,7 +2,7 @@
 
 use corriere_database::{Namespace, Schema, SqlError};
 
-use crate::{dead_letters, outbox, saga};
+use crate::{dead_letters, outbox, retries, saga};
 
 /// Returns the SQL that creates or upgrades all of Corriere's tables and functions in `schema`, for an administrator or
 /// a migration tool. It is one atomic statement, which applies only what is missing, so it can be run again.
@@ -20,6 +20,12 @@ use crate::{dead_letters, outbox, saga};
 /// # Errors
 /// Fails unless `schema` has 1 to 63 lower-case letters, digits and `_`, and starts with no digit.
 pub fn migrations(schema: &str) -> Result<String, SqlError> {
-    let components = [corriere_postgres::SCHEMA, outbox::tables::SCHEMA, saga::SCHEMA, dead_letters::SCHEMA];
+    let components = [
+        corriere_postgres::SCHEMA,
+        outbox::tables::SCHEMA,
+        saga::SCHEMA,
+        dead_letters::SCHEMA,
+        retries::SCHEMA,
+    ];
     Ok(Schema::postgres_script(&components, &Namespace::postgres(schema)?))
 }

@@ -61,11 +61,7 @@ impl Owner {
             factory: factory.clone().without_client_id(),
             destination: destination.clone(),
             selector: settings.selector.clone(),
-            subscriber: Subscriber::new(
-                subscription,
-                factory.client_id(),
-                log_group.as_deref().or(cursor.group.as_deref()),
-            ),
+            subscriber: settings.subscriber(),
             log_group,
             queues,
             owns_queues: settings.options.owns_dead_letter_queue.unwrap_or(is_named_after_source),

@@ -8,6 +8,7 @@ use corriere_core::panic::catch_panic_sync;
 
 use super::ContainerSettings;
 use super::brake::Brake;
+use super::long_waits::LongWaits;
 use crate::beans::{Bean, BeanError, Beans};
 use crate::middleware::{
     ApplicationMiddleware, CircuitBreaker, DEFAULT_ERROR_HANDLER, ErrorHandler, FetchSchemas,
@@ -22,6 +23,7 @@ pub(super) struct Chain {
     pub(super) layers: Vec<Arc<dyn Middleware>>,
     pub(super) error_handler: Option<Bean<dyn ErrorHandler>>,
     pub(super) brake: Brake,
+    pub(super) long_waits: Option<Arc<LongWaits>>,
 }
 
 impl Chain {
@@ -62,7 +64,8 @@ impl Chain {
             Err(BeanError::NoSuchName { .. }) if options.error_handler.is_none() => None,
             result => Some(result?),
         };
-        Ok(Self { beans, layers, error_handler, brake: Brake::default() })
+        let long_waits = LongWaits::of(settings, &beans).map(Arc::new);
+        Ok(Self { beans, layers, error_handler, brake: Brake::default(), long_waits })
     }
 
     /// Returns the pause that the middleware or the brake requests, if any. If several layers request a pause, a

@@ -7,18 +7,31 @@ use std::time::Duration;
 use corriere_core::provider::{Capability, ConsumerProblem};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::chain::Chain;
 use super::shared::Shared;
 use super::window::Window;
 use super::{
-    ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, drain, watchdog,
+    ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, drain, due_retries,
+    watchdog,
 };
 use crate::listener::current::ContainerId;
 use crate::listener::{AckMode, Concurrency, ListenerDef, Shutdown};
+use crate::retry_table::RetryTable;
 
 const FULL_OF_RETRIES: &str = "messages that wait for a retry have filled the provider's window, so healthy ones wait \
-    behind them; repair what fails, or lower `redelivery.maximum_redeliveries` or its delays";
+    behind them; repair what fails, or lower `redelivery.maximum_redeliveries` or its delays, or let those without a \
+    group wait in a data source (`store_retries`)";
+
+/// Adds to `problem` the group whose waiting retry has failed most often, if there is one.
+fn with_failing_group(problem: &str, shared: &Shared) -> String {
+    let retries = shared.recorder.retries().into_iter();
+    match retries.filter_map(|retry| Some((retry.attempt, retry.group?))).max() {
+        Some((attempt, group)) => format!("{problem}; the key or group `{group}` has failed most often (attempt {attempt})"),
+        None => problem.to_owned(),
+    }
+}
 
 /// A handle to the container that runs one listener. Clones refer to the same container. Dropping the last
 /// handle starts a graceful stop in the background.
@@ -132,7 +145,19 @@ impl ListenerContainer {
         }
         shared.connection_failures.store(0, Ordering::Relaxed);
         shared.runtime().spawn(watchdog::watch(Arc::clone(shared)));
+        if let Some(waits) = shared.chain().long_waits.clone() {
+            let task = shared.runtime().spawn(due_retries::feed(Arc::clone(shared), waits));
+            *shared.stored_retry_task.lock() = Some(AbortOnDropHandle::new(task));
+        }
         shared.fill();
+    }
+
+    /// Returns the table in which the listener's long retries wait, and their owner there.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stored_retries(&self) -> Option<(Arc<dyn RetryTable>, String)> {
+        let waits = self.shared().chain().long_waits.clone()?;
+        Some((Arc::clone(&waits.table), waits.owner.clone()))
     }
 
     /// Returns the settings that the container was created with, except that their `beans` field is empty.
@@ -297,7 +322,8 @@ impl ListenerContainer {
             None => windows
                 .iter()
                 .any(|(_, window)| window.is_full_of_retries())
-                .then(|| FULL_OF_RETRIES.to_owned()),
+                .then(|| with_failing_group(FULL_OF_RETRIES, shared))
+                .or_else(|| shared.chain().long_waits.as_ref()?.problem()),
         };
         let problem = match shared.state() {
             ContainerState::Running => windows
@@ -310,7 +336,7 @@ impl ListenerContainer {
             Some(ConsumerProblem::Down(reason) | ConsumerProblem::Suspended(reason)) => {
                 (Some(reason.to_string()), None)
             }
-            Some(ConsumerProblem::Degraded(reason)) => (None, Some(reason.to_string())),
+            Some(ConsumerProblem::Degraded(reason)) => (None, Some(with_failing_group(&reason, shared))),
             None => (None, None),
         };
         ContainerStatus {

@@ -67,6 +67,7 @@ pub(super) fn leave_session(shared: &Shared, session: &OwnedSession) {
 /// returned future completes the cleanup.
 pub(super) fn kill(shared: &Arc<Shared>) -> impl Future<Output = ()> + use<> {
     shared.is_closed.store(true, Ordering::SeqCst);
+    shared.stored_retry_task.lock().take();
     shared.state.send_replace(ContainerState::Stopping);
     for task in shared.pool().tasks() {
         task.abort();
@@ -92,8 +93,17 @@ async fn drain(shared: Arc<Shared>, timeout: Duration) {
     // On a log, only the last commit keeps finished messages from running again, and a rebalance can delay it.
     let time_left =
         if shared.settings.reads_log() { timeout.saturating_sub(began.elapsed()) } else { Duration::ZERO };
-    close_connection(&shared, time_left.max(STEP_TIMEOUT)).await;
+    tokio::join!(close_connection(&shared, time_left.max(STEP_TIMEOUT)), record_stored_retries(&shared));
     finish(&shared, StopReport { deferred: false, abandoned });
+}
+
+/// Waits until the outcomes of the last stored retries are in the data source. After a timeout, their leases lapse.
+async fn record_stored_retries(shared: &Shared) {
+    let task = shared.stored_retry_task.lock().take();
+    if let Some(task) = task {
+        _ = tokio::time::timeout(STEP_TIMEOUT, task).await;
+    }
+    shared.offers.withdraw_stored();
 }
 
 fn finish(shared: &Shared, report: StopReport) {

@@ -37,13 +37,19 @@ pub(super) struct Loopback {
 #[derive(Debug, Default)]
 struct State {
     /// The attempts whose consumers are being opened, by the queue that each will ask for.
-    expected: HashMap<Destination, Attempt>,
+    expected: HashMap<Destination, Vec<Attempt>>,
     subscriptions: HashMap<SubscriptionId, Local>,
 }
 
 #[derive(Debug)]
 struct Local {
     session: SessionId,
+    /// The deliveries, in the order of their numbers, which start at 1.
+    deliveries: Vec<Pending>,
+}
+
+#[derive(Debug)]
+struct Pending {
     /// `None` once the delivery is settled.
     verdict: Option<oneshot::Sender<AckKind>>,
     /// The open transaction that has acknowledged the delivery.
@@ -60,11 +66,16 @@ impl Loopback {
         Ok(Self { connection, state })
     }
 
-    /// Opens a consumer whose buffer holds the message of `attempt`. The broker never learns of its queue.
-    pub(super) async fn consumer(&self, session: &Session, attempt: Attempt) -> Result<Consumer, Error> {
+    /// Opens a consumer whose buffer holds the messages of `attempts`. The broker never learns of its queue.
+    pub(super) async fn consumer(
+        &self,
+        session: &Session,
+        attempts: Vec<Attempt>,
+    ) -> Result<Consumer, Error> {
         let queue = Destination::queue(&format!("retry.{}", ConnectionId::unique()))?;
-        self.state.lock().expected.insert(queue.clone(), attempt);
-        let consumer = session.create_consumer_with_prefetch(&queue, 1).await;
+        let prefetch = u32::try_from(attempts.len()).unwrap_or(u32::MAX);
+        self.state.lock().expected.insert(queue.clone(), attempts);
+        let consumer = session.create_consumer_with_prefetch(&queue, prefetch).await;
         self.state.lock().expected.remove(&queue);
         consumer
     }
@@ -134,33 +145,45 @@ impl ProviderConnection for LoopbackConnection {
 }
 
 impl LoopbackConnection {
-    /// Delivers the message that `subscribe` asks for. Returns `false` if it asks for a queue of the broker.
+    /// Delivers the messages that `subscribe` asks for. Returns `false` if it asks for a queue of the broker.
     fn open(&self, subscribe: &Subscribe) -> bool {
         let Subscribe { subscription, session, .. } = *subscribe;
         let mut state = self.state.lock();
-        let Some(attempt) = state.expected.remove(&subscribe.destination) else { return false };
-        let Attempt { message, delivery_count, is_last: is_last_attempt, verdict } = attempt;
-        state
-            .subscriptions
-            .insert(subscription, Local { session, verdict: Some(verdict), transaction: None });
+        let Some(attempts) = state.expected.remove(&subscribe.destination) else { return false };
+        let (mut deliveries, mut dispatches) = (Vec::new(), Vec::new());
+        for (number, attempt) in (1..).zip(attempts) {
+            let Attempt { message, delivery_count, is_last: is_last_attempt, verdict } = attempt;
+            deliveries.push(Pending { verdict: Some(verdict), transaction: None });
+            dispatches.push(Dispatch {
+                subscription,
+                number,
+                epoch: 0,
+                message,
+                delivery_count,
+                is_last_attempt,
+            });
+        }
+        state.subscriptions.insert(subscription, Local { session, deliveries });
         drop(state);
-        let dispatch =
-            Dispatch { subscription, number: 1, epoch: 0, message, delivery_count, is_last_attempt };
-        self.sink.deliver(vec![dispatch]);
+        self.sink.deliver(dispatches);
         true
     }
 
     /// Commits the sends of a transaction, and only then lets its ack count.
-    fn commit(&self, command: Command, acknowledged: Option<SubscriptionId>) -> Receipt {
+    fn commit(&self, command: Command, acknowledged: Vec<(SubscriptionId, usize)>) -> Receipt {
         let committed = self.broker.submit(command);
-        let Some(subscription) = acknowledged else { return committed };
+        if acknowledged.is_empty() {
+            return committed;
+        }
         let (state, (confirmer, receipt)) = (Arc::clone(&self.state), Receipt::pending());
         tokio::spawn(async move {
             let outcome = committed.await;
-            if outcome.is_ok()
-                && let Some(local) = state.lock().subscriptions.get_mut(&subscription)
-            {
-                local.settle(AckKind::Standard);
+            for (subscription, index) in acknowledged {
+                if outcome.is_ok()
+                    && let Some(local) = state.lock().subscriptions.get_mut(&subscription)
+                {
+                    local.deliveries[index].settle(AckKind::Standard);
+                }
             }
             confirmer.confirm(outcome);
         });
@@ -172,24 +195,32 @@ impl State {
     /// Returns `false` if `ack` is for a subscription of the broker.
     fn acknowledge(&mut self, ack: &Ack) -> bool {
         let Some(local) = self.subscriptions.get_mut(&ack.subscription) else { return false };
-        match &ack.kind {
-            AckKind::Delivered | AckKind::Retained | AckKind::PossiblyDelivered => {}
-            _ if ack.transaction.is_some() => local.transaction.clone_from(&ack.transaction),
-            kind => local.settle(kind.clone()),
+        for (number, delivery) in (1..).zip(&mut local.deliveries) {
+            match &ack.kind {
+                _ if !(ack.first..=ack.last).contains(&number) => {}
+                AckKind::Delivered | AckKind::Retained | AckKind::PossiblyDelivered => {}
+                _ if ack.transaction.is_some() => delivery.transaction.clone_from(&ack.transaction),
+                kind => delivery.settle(kind.clone()),
+            }
         }
         true
     }
 
-    /// Returns the subscription whose delivery `transaction` has acknowledged.
-    fn end_transaction(&mut self, transaction: &TransactionId) -> Option<SubscriptionId> {
-        let mut subscriptions = self.subscriptions.iter_mut();
-        let (id, local) = subscriptions.find(|(_, local)| local.transaction.as_ref() == Some(transaction))?;
-        local.transaction = None;
-        Some(*id)
+    /// Returns the subscription and the index of each delivery that `transaction` has acknowledged.
+    fn end_transaction(&mut self, transaction: &TransactionId) -> Vec<(SubscriptionId, usize)> {
+        let mut acknowledged = Vec::new();
+        for (id, local) in &mut self.subscriptions {
+            for (index, delivery) in local.deliveries.iter_mut().enumerate() {
+                if delivery.transaction.take_if(|it| *it == *transaction).is_some() {
+                    acknowledged.push((*id, index));
+                }
+            }
+        }
+        acknowledged
     }
 }
 
-impl Local {
+impl Pending {
     fn settle(&mut self, kind: AckKind) {
         if let Some(verdict) = self.verdict.take() {
             // The retry may have been given up, and then keeps the dead letter.

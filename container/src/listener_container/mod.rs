@@ -15,11 +15,13 @@ mod connector;
 mod container;
 mod dispatch;
 mod drain;
+mod due_retries;
 mod error;
 mod failure;
 #[doc(hidden)]
 pub mod inspection;
 mod lanes;
+mod long_waits;
 mod loopback;
 mod loss;
 mod loss_record;

@@ -1,4 +1,4 @@
-//! The dead letters that wait for a listener's workers during a retry.
+//! The dead letters and the stored retries that wait for a listener's workers.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -18,8 +18,18 @@ pub(super) struct Offers {
     group_left: Notify,
 }
 
+/// The messages of one handler call.
+#[derive(Debug)]
+pub(super) struct Offer {
+    pub(super) loopback: Loopback,
+    pub(super) attempts: Vec<Attempt>,
+    pub(super) is_dead_letter: bool,
+}
+
 #[derive(Debug, Default)]
 struct State {
+    /// The due retries from the data source, which have no groups.
+    stored: VecDeque<Offer>,
     /// The connection of the running retry.
     loopback: Option<Loopback>,
     waiting: VecDeque<Attempt>,
@@ -50,22 +60,42 @@ impl Offers {
         self.state.lock().waiting.clear();
     }
 
-    pub(super) fn has_waiting(&self) -> bool {
-        !self.state.lock().waiting.is_empty()
+    pub(super) fn add_stored(&self, offer: Offer) {
+        self.state.lock().stored.push_back(offer);
     }
 
-    /// Returns whether a retry is running. If so, `worker` must enter the group of each message from now on.
+    /// Drops the stored retries that no worker has taken.
+    pub(super) fn withdraw_stored(&self) {
+        let withdrawn = std::mem::take(&mut self.state.lock().stored);
+        // An offer can have the last handle of its connection, which must not close under the lock.
+        drop(withdrawn);
+    }
+
+    pub(super) fn has_waiting(&self) -> bool {
+        let state = self.state.lock();
+        !state.waiting.is_empty() || !state.stored.is_empty()
+    }
+
+    /// Returns whether there can be offers. If so, `worker` must enter the group of each message from now on.
     pub(super) fn inform(&self, worker: u64) -> bool {
         let mut state = self.state.lock();
         let is_running = state.loopback.is_some();
         if is_running {
             state.aware.insert(worker);
         }
-        is_running
+        is_running || !state.stored.is_empty()
     }
 
     /// Takes the oldest attempt that can start, and enters its group. `workers` are those that have a session.
-    pub(super) fn take(&self, workers: &[u64]) -> Option<(Loopback, Attempt, Entered<'_>)> {
+    pub(super) fn take(&self, workers: &[u64]) -> Option<(Offer, Entered<'_>)> {
+        if let Some(letter) = self.take_letter(workers) {
+            return Some(letter);
+        }
+        let offer = self.state.lock().stored.pop_front()?;
+        Some((offer, Entered { offers: self, groups: Vec::new() }))
+    }
+
+    fn take_letter(&self, workers: &[u64]) -> Option<(Offer, Entered<'_>)> {
         let mut state = self.state.lock();
         let loopback = state.loopback.clone()?;
         let are_aware = workers.iter().all(|worker| state.aware.contains(worker));
@@ -76,7 +106,10 @@ impl Offers {
         let attempt = state.waiting.remove(position)?;
         let groups = Vec::from_iter(attempt.message.group_id().map(str::to_owned));
         state.entered.extend(groups.iter().cloned());
-        Some((loopback, attempt, Entered { offers: self, groups }))
+        Some((
+            Offer { loopback, attempts: vec![attempt], is_dead_letter: true },
+            Entered { offers: self, groups },
+        ))
     }
 
     /// Waits until no handler has a message of the groups of `deliveries`. Cancel safe.

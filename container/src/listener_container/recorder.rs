@@ -53,6 +53,8 @@ pub struct PendingRetry {
     pub error: String,
     /// The time of the next attempt, without jitter, or `None` if the broker's own policy decides.
     pub due_at: Option<Timestamp>,
+    /// The group that waits for the message.
+    pub group: Option<String>,
 }
 
 /// A listener's counters, and the latencies since the previous collection.
@@ -150,6 +152,7 @@ impl Recorder {
             attempt: delivery.delivery_count(),
             error: shorten(error),
             due_at: delay.map(|delay| failed_at.saturating_add(delay)),
+            group: delivery.group_id().map(shorten),
         };
         let retries = &mut self.failures.lock().retries;
         retries.insert(id, retry);

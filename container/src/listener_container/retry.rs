@@ -10,11 +10,12 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use corriere_core::provider::AckKind;
-use corriere_core::{Error, Message, with_session};
+use corriere_core::{Delivery, Error, Message, with_session};
 use tokio::sync::oneshot;
 
 use super::chain::Chain;
 use super::loopback::{Attempt, Loopback};
+use super::offers::Offer;
 use super::settler::Settler;
 use super::shared::Shared;
 use super::{ContainerState, ListenerContainer, dispatch};
@@ -82,27 +83,31 @@ impl Drop for Retry {
     }
 }
 
-/// Handles `attempt` as `worker`, whose own window is empty. The caller must give that window back to the pool.
+/// Handles an offer as `worker`, whose own window is empty. The caller must give that window back to the pool.
 pub(super) async fn handle(
     shared: &Arc<Shared>,
     chain: &Chain,
     shutdown: &Shutdown,
     worker: u64,
-    loopback: Loopback,
-    attempt: Attempt,
+    Offer { loopback, attempts, is_dead_letter }: Offer,
 ) -> Result<(), Error> {
     let session = loopback.connection.create_session(shared.settings.acknowledge.session_mode()).await?;
-    let consumer = loopback.consumer(&session, attempt).await?;
-    let Some(delivery) = consumer.try_receive_unacked() else { return Ok(()) };
-    let delivery = delivery.with_pipelined_ack();
-    let settler = Settler::new(shared, chain, worker, &session);
+    let consumer = loopback.consumer(&session, attempts).await?;
+    let received = std::iter::from_fn(|| consumer.try_receive_unacked());
+    let deliveries = Vec::from_iter(received.map(Delivery::with_pipelined_ack));
+    let Some(delivery) = deliveries.first().cloned() else { return Ok(()) };
+    let batch = (deliveries.len() > 1).then(|| Arc::new(deliveries));
+    let mut settler = Settler::new(shared, chain, worker, &session);
+    // Whoever has made the offer keeps the message for its next attempt.
+    settler.long_waits = None;
+    chain.brake.on_call(&shared.settings.clock);
     let handled = async {
-        let mut admitted = dispatch::admit(shared, &settler.window, &delivery, &None);
-        admitted.is_dead_letter = true;
+        let mut admitted = dispatch::admit(shared, &settler.window, &delivery, &batch);
+        admitted.is_dead_letter = is_dead_letter;
         if shared.offers.has_waiting() {
             shared.grow();
         }
-        dispatch::handle(shared, chain, &settler, shutdown, &admitted, delivery, None).await;
+        dispatch::handle(shared, chain, &settler, shutdown, &admitted, delivery, batch).await;
         settler.window.flush().await;
     };
     let handled = pin!(with_session(session.clone(), handled));

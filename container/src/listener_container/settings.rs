@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::dead_letter::Subscriber;
 use corriere_core::provider::{Cursor, StartPosition, SubscriptionKind};
 use corriere_core::redelivery::RetryScope;
 use corriere_core::{
@@ -91,6 +92,9 @@ pub struct ContainerSettings {
     /// The pause and the limits that the listener shares with other instances, if there is a data source.
     #[doc(hidden)]
     pub controls: Option<Arc<Controls>>,
+    /// The data source in which long retries wait. Default: none.
+    #[doc(hidden)]
+    pub retry_data_source: Option<String>,
 }
 
 impl ContainerSettings {
@@ -130,6 +134,7 @@ impl ContainerSettings {
             layers: Vec::new(),
             job: None,
             controls: None,
+            retry_data_source: None,
         }
     }
 
@@ -155,6 +160,16 @@ impl ContainerSettings {
         } else {
             None
         }
+    }
+
+    /// Returns what tells the listener from the other readers of its destination.
+    pub(crate) fn subscriber(&self) -> Subscriber {
+        let Self { factory, destination, subscription, cursor, .. } = self;
+        let log_group = factory
+            .provider()
+            .ok()
+            .and_then(|it| it.consumer_group(destination, subscription, factory.client_id(), cursor));
+        Subscriber::new(subscription, factory.client_id(), log_group.as_deref().or(cursor.group.as_deref()))
     }
 
     /// Returns whether the listener handles one message at a time.

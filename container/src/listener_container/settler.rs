@@ -21,6 +21,7 @@ use tracing::{Instrument, Span};
 
 use super::chain::Chain;
 use super::failure::{self, ReplyError};
+use super::long_waits::LongWaits;
 use super::shared::Shared;
 use super::window::{Call, Job, Window, WorkerMachine};
 use super::{ContainerState, report};
@@ -36,6 +37,7 @@ pub(super) struct Settler<'a> {
     chain: &'a Chain,
     pub(super) worker: u64,
     pub(super) window: Arc<Window>,
+    pub(super) long_waits: Option<&'a LongWaits>,
     clock: Clock,
     /// Whether the pool may take the worker to be waiting for a redelivery.
     has_released: AtomicBool,
@@ -52,6 +54,7 @@ impl<'a> Settler<'a> {
             chain,
             worker,
             window,
+            long_waits: chain.long_waits.as_deref(),
             clock: session.connection().clock().clone(),
             // The worker's previous session may have released one.
             has_released: AtomicBool::new(true),
@@ -337,8 +340,21 @@ impl<'a> Settler<'a> {
             job.delivery.clone()
         };
         let Some(delivery) = self.with_oldest(note) else { return };
-        report::note_local_delay(self.shared, self.worker, &delivery, kind);
         report::note_retry(self.shared, &delivery, kind, is_final);
+    }
+
+    /// Returns those of `deliveries` that now wait in the data source, and need an ack instead of the `release`.
+    async fn store<'d>(&self, deliveries: &'d [Delivery], release: &AckKind) -> Vec<&'d Delivery> {
+        let stored = match (self.long_waits, release) {
+            (Some(waits), AckKind::Redelivered { delay, cause }) => {
+                waits.store(deliveries, *delay, cause).await
+            }
+            _ => Vec::new(),
+        };
+        if stored.len() < deliveries.len() {
+            report::note_local_delay(self.shared, self.worker, &deliveries[0], release);
+        }
+        stored
     }
 
     async fn back_off(&self, delay: Duration, error: Box<Error>) {
@@ -351,13 +367,16 @@ impl<'a> Settler<'a> {
         self.window.lock().on_backed_off();
     }
 
-    async fn release(&self, Release { kind, rolls_back, is_final }: Release) {
+    async fn release(&self, Release { mut kind, rolls_back, is_final }: Release) {
         let parts = |job: &mut Job| {
             let refusal = job.call.as_mut().map(|call| take(&mut call.refusal)).unwrap_or_default();
             (job.delivery.clone(), job.span.clone(), refusal)
         };
         let Some((delivery, span, refusal)) = self.with_oldest(parts) else { return };
         self.note_release(&kind, is_final);
+        if !self.store(std::slice::from_ref(&delivery), &kind).await.is_empty() {
+            kind = AckKind::Standard;
+        }
         let result = self.session().release(&delivery, kind, rolls_back).await;
         match &result {
             Ok(()) if is_final => {
@@ -374,7 +393,14 @@ impl<'a> Settler<'a> {
 
     async fn recover(&self, cause: Cause, delay: Duration) {
         if cause.kind == CauseKind::Postponed {
-            self.note_release(&AckKind::Redelivered { delay: Some(delay), cause: cause.clone() }, false);
+            let kind = AckKind::Redelivered { delay: Some(delay), cause: cause.clone() };
+            self.note_release(&kind, false);
+            let batch = self.with_oldest(|job| job.deliveries().to_vec()).unwrap_or_default();
+            for delivery in self.store(&batch, &kind).await {
+                if let Err(error) = self.session().release(delivery, AckKind::Standard, false).await {
+                    return self.window.lock().on_released(Err(error));
+                }
+            }
         }
         let result = self.session().recover_after(cause, delay).await;
         self.window.lock().on_released(result);

@@ -10,6 +10,7 @@ use corriere_core::panic::catch_panic_sync;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::chain::Chain;
 use super::connector::Connector;
@@ -30,6 +31,8 @@ pub(super) struct Shared {
     pub(super) counters: Counters,
     pub(super) recorder: Recorder,
     pub(super) offers: Offers,
+    /// The task that offers the stored retries, while the container runs.
+    pub(super) stored_retry_task: Mutex<Option<AbortOnDropHandle<()>>>,
     pub(super) losses: LossRecord,
     #[cfg(feature = "metrics")]
     pub(super) metrics: super::metrics::ListenerMetrics,
@@ -89,6 +92,7 @@ impl Shared {
             counters: Counters::default(),
             recorder: Recorder::new(settings.clock.clone()),
             offers: Offers::default(),
+            stored_retry_task: Mutex::default(),
             losses: LossRecord::default(),
             state: watch::Sender::new(ContainerState::Stopped),
             summary: watch::Sender::new(Summary::default()),

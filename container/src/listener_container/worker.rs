@@ -89,7 +89,7 @@ enum State {
     Gathering(Delivery),
     /// Handles this message, or the batch that begins with it.
     Handling(Delivery, Gathered),
-    /// Handles a dead letter that is being retried, if one can start.
+    /// Handles a retried dead letter or a stored retry, if one can start.
     Retrying,
     /// No message has arrived for the idle timeout.
     Idle,
@@ -116,8 +116,16 @@ struct ReceiveLoop<'a> {
     is_container_paused: bool,
     /// Whether the pool could shrink at the last review.
     is_pool_elastic: bool,
-    /// Whether dead letters were being retried at the last review.
+    /// Whether dead letters or stored retries were on offer at the last review.
     is_retrying: bool,
+    /// Offers and new messages take turns, so that neither backlog stops the other.
+    turn: Turn,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Turn {
+    Offer,
+    Consumer,
 }
 
 /// Waits until `state` has an unseen change, and leaves it unseen.
@@ -213,7 +221,7 @@ impl ReceiveLoop<'_> {
             {
                 State::Subscribing
             }
-            Some(_) if self.is_retrying && !is_paused => State::Retrying,
+            Some(open) if self.is_retrying && !is_paused && (self.turn == Turn::Offer || !open.consumer.has_buffered()) => State::Retrying,
             // With an empty buffer, `receive` does everything that this attempt would do.
             Some(open) if !is_paused && open.consumer.has_buffered() => {
                 match open.consumer.try_receive_unacked() {
@@ -296,22 +304,23 @@ impl ReceiveLoop<'_> {
     async fn retry(&mut self) -> State {
         let Worker { shared, id } = self.worker;
         if !shared.offers.has_waiting() {
+            self.is_retrying = shared.offers.inform(*id);
             return State::Receiving;
         }
         // The pool knows one window for each worker, and the letter needs its own.
         self.window.flush().await;
         let workers: Vec<_> = shared.pool().windows().into_iter().map(|(worker, _)| worker).collect();
-        let Some((loopback, attempt, _entered)) = shared.offers.take(&workers) else {
+        let Some((offer, _entered)) = shared.offers.take(&workers) else {
             return State::Receiving;
         };
-        if let Err(error) = retry::handle(shared, self.chain, &self.shutdown, *id, loopback, attempt).await {
-            tracing::warn!(listener = shared.listener.id, %error, "cannot give a dead letter to its listener");
+        if let Err(error) = retry::handle(shared, self.chain, &self.shutdown, *id, offer).await {
+            tracing::warn!(listener = shared.listener.id, %error, "cannot give a retried message to its listener");
         }
         shared.pool().set_window(*id, Some(Arc::clone(&self.settler.window)));
         // The letter waits for its next attempt elsewhere.
         shared.pool().on_received(*id);
         shared.pool().on_handled(*id);
-        // Letters and new messages take turns.
+        self.turn = Turn::Consumer;
         let may_continue = !self.container_state.has_changed().unwrap_or(true)
             && self.chain.pause(&shared.settings.clock).is_none();
         if !may_continue {
@@ -369,6 +378,7 @@ impl ReceiveLoop<'_> {
         let Worker { shared, id } = self.worker;
         // The worker has not suspended since it received the message, so no earlier one can have gone back unnoticed.
         let admitted = dispatch::admit(shared, self.window, &delivery, &batch);
+        self.turn = Turn::Offer;
         let _entered = if self.is_retrying {
             Some(Box::pin(shared.offers.enter(deliveries_of(&delivery, &batch))).await)
         } else {
@@ -475,6 +485,7 @@ impl Worker {
             is_container_paused: false,
             is_pool_elastic: false,
             is_retrying: false,
+turn: Turn::Offer,
         };
         let receiving = pin!(receive_loop.run());
         // One scope for all handler calls saves entering it for each message.

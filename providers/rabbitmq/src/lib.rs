@@ -79,7 +79,8 @@ impl Driver for Endpoint {
         Err(format!(
             "`redelivery` makes a message wait beyond RabbitMQ's `consumer_timeout` of {timeout:?}; lower \
              `maximum_redeliveries` or `maximum_delay`, or raise the server's timeout and set it in the URL, as \
-             `rabbitmq.consumerTimeout=MILLISECONDS`"
+             `rabbitmq.consumerTimeout=MILLISECONDS`; retries that are `non_blocking` can wait in a data source instead \
+             (`store_retries`)"
         ))
     }
 

@@ -15,6 +15,8 @@ pub(super) struct Exception {
     after: Option<Vec<Event>>,
     #[serde(default)]
     needs_inbox: bool,
+    #[serde(default)]
+    needs_retry_in_process: bool,
     /// The beginning of a scenario's name.
     scenario: Option<String>,
     reason: String,
@@ -35,6 +37,7 @@ impl Exception {
         self.brokers.as_ref().is_none_or(|brokers| brokers.contains(&broker))
             && self.scenario.as_ref().is_none_or(|name| scenario.name.starts_with(name))
             && (!self.needs_inbox || scenario.handler == Handler::Inbox)
+            && !(self.needs_retry_in_process && scenario.stores_retries)
     }
 
     pub(super) fn excuses(&self, broker: Broker, scenario: &Scenario, violation: &Violation) -> bool {

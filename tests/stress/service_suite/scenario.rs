@@ -46,6 +46,8 @@ pub(crate) struct Scenario {
     pub(super) shared_concurrency: Option<usize>,
     /// Its limit on the calls that they begin in a second.
     pub(super) shared_rate: Option<u64>,
+    /// Whether its delays are long enough to wait in the data source, which it then has.
+    pub(super) stores_retries: bool,
     pub(super) steps: Vec<Step>,
 }
 

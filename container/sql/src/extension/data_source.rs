@@ -13,6 +13,7 @@ use corriere_container::dead_letters::LetterTable;
 use corriere_container::extension::{DataSourceBean, DataSourcePlan};
 use corriere_container::job::JobStores;
 use corriere_container::listener::ListenerDef;
+use corriere_container::retry_table::{RetryTable, stores_retries};
 use corriere_core::ConnectionFactory;
 use corriere_database::{DataSource, Dialect, SqlError};
 use sqlx::pool::PoolOptions;
@@ -26,6 +27,7 @@ use crate::dead_letters::DeadLetterTable;
 use crate::inbox::transaction_arguments;
 use crate::outbox::failover::Failover;
 use crate::outbox::{Outbox, OutboxOptions};
+use crate::retries::Retries;
 use crate::saga::SagaStore;
 
 /// The default of `outbox_poll_interval` if sends do not pass through the relay.
@@ -34,6 +36,8 @@ const DIRECT_POLL_INTERVAL: Duration = Duration::from_secs(3);
 const RESTING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The size of the pool for collected dead letters.
 const DEAD_LETTER_CONNECTIONS: u32 = 2;
+/// The size of the pool for stored retries.
+const RETRY_CONNECTIONS: u32 = 4;
 
 /// An `sqlx::Pool` type that a data source bean can be injected as.
 struct PoolType {
@@ -144,6 +148,7 @@ fn define_valid(
     };
     #[cfg(feature = "postgres")]
     let queue_factory = factory.clone();
+    let has_retries = !plan.is_test && stores_retries(table, &factory);
     let (table, target) = (table.clone(), target::describe(plan, source.clone(), factory));
     let is_test = plan.is_test;
     let build = async move {
@@ -182,6 +187,13 @@ fn define_valid(
             let pool = source.pool(options).map_err(build_error)?;
             let letters = DeadLetterTable::open(&source, pool, outbox.clone()).await.map_err(build_error)?;
             bean = bean.and_interface::<_, dyn LetterTable>(&Bean::new(letters), Some(|it| it));
+        }
+        if has_retries {
+            let options = PoolOptions::<Any>::new().max_connections(RETRY_CONNECTIONS);
+            let options = failover.guard(source.dialect(), options.acquire_timeout(table.acquire_timeout));
+            let pool = source.pool(options).map_err(build_error)?;
+            let retries = Retries::open(&source, pool, table.outbox_lease).await.map_err(build_error)?;
+            bean = bean.and_interface::<_, dyn RetryTable>(&Bean::new(retries), Some(|it| it));
         }
         let mut store = None;
         if !sagas.is_empty()

@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use corriere_core::nearest::nearest;
-use corriere_core::provider::SubscriptionKind;
+use corriere_core::provider::{CauseKind, SubscriptionKind};
 use corriere_core::{Destination, Selector};
 use corriere_templates::MessageConverter;
 
@@ -22,6 +22,7 @@ use crate::config::{ConfigError, DEFAULT_CONTAINER, ListenerConfig, Setting, kno
 use crate::job::JobSettings;
 use crate::listener::{Concurrency, ListenerDef};
 use crate::listener_container::ContainerSettings;
+use crate::retry_table::stores_retries;
 
 /// A listener with its effective settings.
 ///
@@ -156,16 +157,42 @@ impl Planner<'_> {
         (dependents, listeners)
     }
 
+    /// Returns the data source in which the listener's long retries wait.
+    fn retry_data_source(&self, planned: &PlannedListener) -> Option<String> {
+        let PlannedListener { listener, settings, connection_factory, .. } = planned;
+        // Only a message that is still unacknowledged can be rejected to an exchange.
+        if listener.saga.is_some() || !settings.outlives_connection() || settings.uses_dead_letter_exchange()
+        {
+            return None;
+        }
+        // Any instance runs a stored retry, also one that is only standing by.
+        if settings.destination.consumer_exclusive() {
+            return None;
+        }
+        for (name, source) in self.configuration.data_sources.iter() {
+            // The test kit may have replaced the database with SQLite.
+            let may_store_in_production = self.inputs.url.is_some() && source.store_retries != Some(false);
+            if source.connection_factory.as_ref().is_none_or(|named| named.value == *connection_factory)
+                && (may_store_in_production || stores_retries(source, &settings.factory))
+            {
+                return Some(name.to_owned());
+            }
+        }
+        None
+    }
+
     /// Reports an error if the provider does not support the listener's destination, selector or `send_to`
     /// destination, or its redelivery policy.
     fn check_provider(&mut self, planned: &PlannedListener, table: &ListenerConfig) {
         let ContainerSettings { factory, destination, selector, send_to, .. } = &planned.settings;
         // An invalid URL is reported with its factory, and the embedded broker has not started yet.
         let Ok(provider) = factory.provider() else { return };
-        // A saga's failed messages wait in its database.
-        if planned.listener.saga.is_none()
-            && let Err(reason) =
-                provider.check_redelivery(&planned.settings.redelivery_policy().for_message(false))
+        let policy = planned.settings.redelivery_policy();
+        let is_stored = planned.settings.retry_data_source.is_some() && !policy.blocks_consumer(CauseKind::Failure, false);
+        // A saga's failed messages wait in its database too.
+        if !is_stored
+            && planned.listener.saga.is_none()
+            && let Err(reason) = provider.check_redelivery(&policy.for_message(false))
         {
             let reason = format!("listener `{}`: {reason}", planned.listener.id);
             self.problems.push(ConfigError::Invalid { location: table.location.clone(), reason });
@@ -195,8 +222,9 @@ impl Planner<'_> {
         if let Some(PlannedConverter::Bean(named)) = &converter {
             dependencies.push(converter_dependency(named));
         }
-        let planned = self.enabled_listener(listener, table, container, converter);
-        if let Some(planned) = &planned {
+        let mut planned = self.enabled_listener(listener, table, container, converter);
+        if let Some(planned) = &mut planned {
+            planned.settings.retry_data_source = self.retry_data_source(planned);
             self.check_provider(planned, table);
             dependencies.extend(self.check_options(&planned.listener, table, &planned.settings));
         }

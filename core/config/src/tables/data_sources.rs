@@ -65,4 +65,7 @@ pub struct DataSourceConfig {
     /// `corriere_dead_letters`, where they can be listed, grouped and edited whatever the broker is. Set it on one data source.
     #[key(default = false)]
     pub collect_dead_letters: bool,
+    /// Whether ungrouped messages with a long redelivery delay wait in the table `corriere_retries`, on ActiveMQ, Kafka, NATS
+    /// and RabbitMQ. If unset, it is on except for SQLite, whose file may not outlast the process.
+    pub store_retries: Option<bool>,
 }

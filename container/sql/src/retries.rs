@@ -1,0 +1,333 @@
+//! The table in which messages wait for a retry that their broker cannot delay.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use async_trait::async_trait;
+use corriere_container::dead_letters::MAX_PAGE_BYTES;
+use corriere_container::retry_table::{POLL_INTERVAL, RetryTable, StoredRetry, Wait};
+use corriere_core::{Message, NativeRecord, Timestamp};
+use corriere_database::{DataSource, Namespace, Schema, SqlError};
+use corriere_provider_kit::plain::row::Stored;
+use futures_util::TryStreamExt;
+use serde::{Deserialize, Serialize};
+use sqlx::any::AnyRow;
+use sqlx::{Any, AnyPool, Row};
+use tokio::sync::Mutex;
+
+use crate::dead_letters::id_column;
+use crate::outbox::{keys, row};
+
+pub(crate) const SCHEMA: Schema<'_> = Schema {
+    component: "retries",
+    versions: &[&[
+        // `claims` counts the leases since the last outcome. `native_record` is a `Record` as JSON.
+        "CREATE TABLE IF NOT EXISTS corriere_retries (id {serial}, source {key} NOT NULL, due_at BIGINT NOT NULL, \
+         failures BIGINT NOT NULL, claims BIGINT NOT NULL, holder {key} NOT NULL, leased_until BIGINT NOT NULL, \
+         cause {blob} NOT NULL, native_record {blob} NOT NULL, headers {text} NOT NULL, body {blob} NOT NULL)",
+        "CREATE INDEX corriere_retries_due ON corriere_retries (source, due_at, id)",
+        "CREATE INDEX corriere_retries_source ON corriere_retries (source, id)",
+    ]],
+    routines: &[],
+    oldest_compatible: 1,
+};
+
+/// The columns that [`decode`] reads.
+const SELECT: &str =
+    "SELECT id, due_at, failures, claims, cause, native_record, headers, body FROM corriere_retries";
+/// Keeps a due time from overflowing.
+const MAX_DELAY: Duration = Duration::from_hours(100 * 365 * 24);
+const MAX_CAUSE_BYTES: usize = 4_096;
+/// How often a claim looks for messages while other instances are faster.
+const CLAIM_ATTEMPTS: usize = 4;
+/// How long a message must be overdue until startup suspects that it has no listener.
+const STRANDED_AFTER: Duration = Duration::from_hours(1);
+
+#[derive(Debug)]
+pub(crate) struct Retries {
+    pool: AnyPool,
+    namespace: Namespace,
+    lease: Duration,
+    outlook: Mutex<Outlook>,
+}
+
+/// The result of the one statement that polls for all listeners of the process.
+#[derive(Debug, Default)]
+struct Outlook {
+    read_at: Option<Instant>,
+    /// For each owner, the milliseconds from `read_at` until its first message is due.
+    delays: BTreeMap<String, i64>,
+}
+
+impl Retries {
+    /// Creates or upgrades the table. `pool` must not be the application's, whose connections the handlers can use up.
+    pub(crate) async fn open(source: &DataSource, pool: AnyPool, lease: Duration) -> Result<Self, SqlError> {
+        SCHEMA.migrate(source).await?;
+        let retries = Self { pool, namespace: source.namespace().clone(), lease, outlook: Mutex::default() };
+        if let Err(error) = retries.report_stranded().await {
+            tracing::warn!(%error, "cannot read the table `corriere_retries`");
+        }
+        Ok(retries)
+    }
+
+    async fn report_stranded(&self) -> Result<()> {
+        let select = self.namespace.sql("SELECT DISTINCT source FROM corriere_retries WHERE due_at < {now} - ?");
+        for row in sqlx::query(select).bind(millis(STRANDED_AFTER)).fetch_all(&self.pool).await? {
+            let source = keys::text(&row, 0)?;
+            tracing::warn!(
+                source,
+                "retries are long overdue; if their listener's destination, subscription, group or selector has changed, \
+                 update their `source` in `corriere_retries`"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns whether a message of `owner` is due, by an outlook that is at most a [`POLL_INTERVAL`] old.
+    async fn has_due(&self, owner: &str) -> Result<bool> {
+        const DELAY: &str = "COALESCE((SELECT MIN(due_at) FROM corriere_retries WHERE source = ?) - {now}, ?)";
+        let mut outlook = self.outlook.lock().await;
+        let delay = *outlook.delays.entry(owner.to_owned()).or_default();
+        if let Some(age) = outlook.read_at.map(|time| time.elapsed())
+            && age < POLL_INTERVAL
+        {
+            return Ok(delay <= millis(age));
+        }
+        let columns = vec![DELAY; outlook.delays.len()].join(", ");
+        let mut select = sqlx::query::<Any>(self.namespace.sql(&format!("SELECT {columns}")));
+        for known in outlook.delays.keys() {
+            select = select.bind(source(known)).bind(millis(MAX_DELAY));
+        }
+        let row = select.fetch_one(&self.pool).await?;
+        for (index, delay) in outlook.delays.values_mut().enumerate() {
+            *delay = row.try_get(index)?;
+        }
+        outlook.read_at = Some(Instant::now());
+        Ok(outlook.delays[owner] <= 0)
+    }
+
+    /// Leases those of `ids` that no other instance has taken meanwhile.
+    async fn take(&self, holder: &str, ids: &[u64]) -> Result<Vec<StoredRetry>> {
+        let ids = id_list(ids);
+        let update = self.namespace.sql(&format!(
+            "UPDATE corriere_retries SET holder = ?, leased_until = {{now}} + ?, claims = claims + 1 \
+             WHERE id IN ({ids}) AND due_at <= {{now}} AND leased_until < {{now}}"
+        ));
+        sqlx::query(update).bind(holder).bind(millis(self.lease)).execute(&self.pool).await?;
+        let select = self.namespace.sql(&format!("{SELECT} WHERE id IN ({ids}) AND holder = ? ORDER BY due_at, id"));
+        let rows = sqlx::query(select).bind(holder).fetch_all(&self.pool).await?;
+        rows.iter().map(decode).collect()
+    }
+
+    /// Returns the ids of the messages to claim.
+    async fn find_due(&self, owner: &str, limit: usize, for_batch: bool) -> Result<Vec<u64>> {
+        // As a subquery, the time is a constant, with which the index can be searched.
+        let select = format!(
+            "SELECT id, failures + claims FROM corriere_retries \
+             WHERE source = ? AND due_at <= (SELECT {{now}}) AND leased_until < {{now}} ORDER BY due_at, id LIMIT {limit}"
+        );
+        let select = sqlx::query_as::<Any, (i64, i64)>(self.namespace.sql(&select)).bind(source(owner));
+        let mut ids = Vec::new();
+        for (id, deliveries) in select.fetch_all(&self.pool).await? {
+            ids.push(id.unsigned_abs());
+            if for_batch && deliveries > 0 {
+                break;
+            }
+        }
+        Ok(ids)
+    }
+
+    /// Applies an operator's `change` to a message that is not leased. Returns whether there is one.
+    async fn change_waiting(&self, change: &str, owner: &str, id: u64) -> Result<bool> {
+        let statement =
+            self.namespace.sql(&format!("{change} WHERE source = ? AND id = ? AND leased_until < {{now}}"));
+        let statement = sqlx::query(statement).bind(source(owner)).bind(id_column(id));
+        Ok(statement.execute(&self.pool).await?.rows_affected() > 0)
+    }
+}
+
+#[async_trait]
+impl RetryTable for Retries {
+    async fn add(&self, owner: &str, messages: &[(&Message, Wait)]) -> Result<()> {
+        let values = vec!["(?, {now} + ?, ?, 0, '', 0, ?, ?, ?, ?)"; messages.len()].join(", ");
+        let mut insert = sqlx::query::<Any>(self.namespace.sql(&format!(
+            "INSERT INTO corriere_retries (source, due_at, failures, claims, holder, leased_until, cause, native_record, \
+             headers, body) VALUES {values}"
+        )));
+        for (message, wait) in messages {
+            let stored = Stored::of(message);
+            insert = insert
+                .bind(source(owner))
+                .bind(millis(wait.delay))
+                .bind(i64::from(wait.failures))
+                .bind(cause(wait))
+                .bind(serde_json::to_vec(&message.native_record().map(Record::of))?)
+                .bind(stored.headers)
+                .bind(stored.body.to_vec());
+        }
+        insert.execute(&self.pool).await?;
+        Ok(())
+    }
+
+    async fn claim(
+        &self,
+        owner: &str,
+        holder: &str,
+        limit: usize,
+        for_batch: bool,
+    ) -> Result<Vec<StoredRetry>> {
+        if !self.has_due(owner).await? {
+            return Ok(Vec::new());
+        }
+        for _ in 0..CLAIM_ATTEMPTS {
+            let ids = self.find_due(owner, limit, for_batch).await?;
+            if ids.is_empty() {
+                break;
+            }
+            let retries = self.take(holder, &ids).await?;
+            if !retries.is_empty() {
+                return Ok(retries);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    fn lease_duration(&self) -> Duration {
+        self.lease
+    }
+
+    async fn renew(&self, holder: &str, ids: &[u64]) -> Result<()> {
+        let ids = id_list(ids);
+        let update = format!(
+            "UPDATE corriere_retries SET leased_until = {{now}} + ? WHERE id IN ({ids}) AND holder = ?"
+        );
+        sqlx::query(self.namespace.sql(&update))
+            .bind(millis(self.lease))
+            .bind(holder)
+            .execute(&self.pool)
+            .await?;
+        Ok(())
+    }
+
+    async fn release(&self, holder: &str, id: u64, wait: Option<&Wait>) -> Result<()> {
+        let changes = if wait.is_some() {
+            "claims = 0, due_at = {now} + ?, failures = ?, cause = ?"
+        } else {
+            "claims = claims - 1"
+        };
+        let update = format!(
+            "UPDATE corriere_retries SET holder = '', leased_until = 0, {changes} WHERE id = ? AND holder = ?"
+        );
+        let mut update = sqlx::query(self.namespace.sql(&update));
+        if let Some(wait) = wait {
+            update = update.bind(millis(wait.delay)).bind(i64::from(wait.failures)).bind(cause(wait));
+        }
+        update.bind(id_column(id)).bind(holder).execute(&self.pool).await?;
+        Ok(())
+    }
+
+    async fn finish(&self, id: u64) -> Result<()> {
+        let delete = sqlx::query(self.namespace.sql("DELETE FROM corriere_retries WHERE id = ?"));
+        delete.bind(id_column(id)).execute(&self.pool).await?;
+        Ok(())
+    }
+
+    async fn count(&self, owner: &str) -> Result<u64> {
+        let select = self.namespace.sql("SELECT COUNT(*) FROM corriere_retries WHERE source = ?");
+        let count: i64 = sqlx::query_scalar(select).bind(source(owner)).fetch_one(&self.pool).await?;
+        Ok(count.unsigned_abs())
+    }
+
+    async fn list(&self, owner: &str, after: u64, limit: usize) -> Result<Vec<StoredRetry>> {
+        let select =
+            self.namespace.sql(&format!("{SELECT} WHERE source = ? AND id > ? ORDER BY id LIMIT {limit}"));
+        let mut rows = sqlx::query(select).bind(source(owner)).bind(id_column(after)).fetch(&self.pool);
+        let (mut retries, mut bytes) = (Vec::new(), 0);
+        while bytes < MAX_PAGE_BYTES
+            && let Some(row) = rows.try_next().await?
+        {
+            let retry = decode(&row)?;
+            bytes += retry.message.size();
+            retries.push(retry);
+        }
+        Ok(retries)
+    }
+
+    async fn run_now(&self, owner: &str, id: u64) -> Result<bool> {
+        self.change_waiting("UPDATE corriere_retries SET due_at = {now}", owner, id).await
+    }
+
+    async fn delete(&self, owner: &str, id: u64) -> Result<bool> {
+        self.change_waiting("DELETE FROM corriere_retries", owner, id).await
+    }
+}
+
+/// The stored form of a [`NativeRecord`].
+#[derive(Serialize, Deserialize)]
+struct Record {
+    topic: String,
+    partition: Option<i32>,
+    position: u64,
+    timestamp: Option<u64>,
+    key: Option<Vec<u8>>,
+    headers: Vec<(String, Option<Vec<u8>>)>,
+}
+
+impl Record {
+    fn of(record: &NativeRecord) -> Self {
+        Self {
+            topic: record.topic().to_owned(),
+            partition: record.partition(),
+            position: record.sequence().unwrap_or_default(),
+            timestamp: record.timestamp().map(|time| time.0),
+            key: record.key().map(<[u8]>::to_vec),
+            headers: record.headers().map(|(name, value)| (name.to_owned(), value.map(<[u8]>::to_vec))).collect(),
+        }
+    }
+
+    fn restore(self) -> NativeRecord {
+        let Self { topic, partition, position, timestamp, key, headers } = self;
+        let mut record = NativeRecord::new(topic.into(), partition, position, timestamp.map(Timestamp), key.as_deref());
+        for (name, value) in &headers {
+            record.push_header(name, value.as_deref());
+        }
+        record
+    }
+}
+
+fn decode(row: &AnyRow) -> Result<StoredRetry> {
+    let number = |index: usize| row.try_get::<i64, _>(index).map(i64::unsigned_abs);
+    let stored = row::stored(row, 6)?;
+    let decoded = stored.decode();
+    let is_damaged = decoded.is_none();
+    let mut message = decoded.unwrap_or_else(|| Message::from_bytes(stored.body));
+    if let Ok(record) = serde_json::from_slice::<Record>(&keys::blob(row, 5)?) {
+        message.set_native_record(record.restore());
+    }
+    Ok(StoredRetry {
+        id: number(0)?,
+        message,
+        is_damaged,
+        failures: u32::try_from(number(2)?).unwrap_or(u32::MAX),
+        crashes: u32::try_from(number(3)?.saturating_sub(1)).unwrap_or(u32::MAX),
+        error: String::from_utf8_lossy(&keys::blob(row, 4)?).into_owned(),
+        due_at: Timestamp(number(1)?),
+    })
+}
+
+fn source(owner: &str) -> String {
+    keys::bounded(owner.to_owned())
+}
+
+fn cause(wait: &Wait) -> Vec<u8> {
+    wait.error.as_bytes()[..wait.error.floor_char_boundary(MAX_CAUSE_BYTES)].to_vec()
+}
+
+fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.min(MAX_DELAY).as_millis()).unwrap_or(i64::MAX)
+}
+
+fn id_list(ids: &[u64]) -> String {
+    Vec::from_iter(ids.iter().map(u64::to_string)).join(", ")
+}

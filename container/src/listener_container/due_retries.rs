@@ -1,0 +1,300 @@
+//! Leases the stored retries that are due, and has the listener's workers handle them.
+//!
+//! Nothing is published again, which would reach other subscribers too. A message takes the way of a retried dead letter,
+//! through `offers` and a `loopback` connection, and the ack that settles it there decides about its row.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use corriere_core::provider::{AckKind, Cause, CauseKind};
+use corriere_core::{AcknowledgeMode, ConnectionId, DiscardReason, SendOptions, dead_letter, identity};
+use futures_util::future::join_all;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::ContainerState;
+use super::long_waits::{LongWaits, in_time};
+use super::loopback::{Attempt, Loopback};
+use super::offers::Offer;
+use super::shared::Shared;
+use crate::retry_table::{POLL_INTERVAL, StoredRetry, Wait};
+
+const CRASHED: &str = "its process ended repeatedly; it may crash its consumers";
+/// The delay of a message whose dead letter cannot be sent.
+const DEAD_LETTER_DELAY: Duration = Duration::from_secs(60);
+
+/// Runs until the listener stops and the outcomes of its last calls are recorded.
+pub(super) async fn feed(shared: Arc<Shared>, waits: Arc<LongWaits>) {
+    let mut feeder = Feeder { shared, waits, loopback: None, calls: JoinSet::new() };
+    while !feeder.shared.is_stopping() {
+        match feeder.start_calls().await {
+            Ok(true) => continue,
+            Ok(false) => {}
+            Err(error) => feeder.waits.report_outage(&error),
+        }
+        tokio::select! {
+            Some(_) = feeder.calls.join_next() => {}
+            () = sleep(POLL_INTERVAL) => {
+                // A worker may have gone on to wait for its consumer.
+                if feeder.shared.offers.has_waiting() {
+                    feeder.shared.state.send_modify(|_| {});
+                }
+            }
+            () = feeder.shared.wait_for_stop() => {}
+        }
+    }
+    feeder.shared.offers.withdraw_stored();
+    while feeder.calls.join_next().await.is_some() {}
+    if let Some(loopback) = feeder.loopback {
+        // Every send has been confirmed.
+        _ = loopback.connection.close().await;
+    }
+}
+
+struct Feeder {
+    shared: Arc<Shared>,
+    waits: Arc<LongWaits>,
+    /// Opened for the first due message.
+    loopback: Option<Loopback>,
+    /// One task for each handler call, and at most one for each worker.
+    calls: JoinSet<()>,
+}
+
+impl Feeder {
+    /// Claims as much as the workers can handle at once. Returns whether there was anything.
+    async fn start_calls(&mut self) -> Result<bool> {
+        while self.calls.try_join_next().is_some() {}
+        let Self { shared, waits, .. } = &*self;
+        let is_suspended = shared.chain().pause(&shared.settings.clock).is_some_and(|it| it.fault.is_some());
+        if shared.state() != ContainerState::Running || is_suspended || shared.connector.failure().is_some() {
+            // Another instance may be able to handle them.
+            shared.offers.withdraw_stored();
+            return Ok(false);
+        }
+        if waits.problem().is_some() {
+            // Leases lapse in an outage. Their holders get time to renew them and to record outcomes, so this only probes.
+            in_time(waits.table.list(&waits.owner, u64::MAX, 1)).await?;
+            return Ok(false);
+        }
+        let room = shared.pool().concurrency().upper().saturating_sub(self.calls.len());
+        if room == 0 {
+            return Ok(false);
+        }
+        let (holder, is_batch) = (ConnectionId::unique().to_string(), shared.listener.batch);
+        let limit = if is_batch { shared.settings.options.batch.size as usize } else { room };
+        let rows = in_time(waits.table.claim(&waits.owner, &holder, limit, is_batch)).await?;
+        if rows.is_empty() {
+            return Ok(false);
+        }
+        let (shared, waits) = (Arc::clone(shared), Arc::clone(waits));
+        let loopback = match in_time(self.connect()).await {
+            Ok(loopback) => loopback,
+            Err(error) => {
+                for row in &rows {
+                    in_time(waits.table.release(&holder, row.id, None)).await?;
+                }
+                return Err(error);
+            }
+        };
+        let claim = Arc::new(Claim { shared, waits, loopback, holder });
+        for rows in rows.chunks(if is_batch { limit } else { 1 }) {
+            self.calls.spawn(Arc::clone(&claim).run(rows.to_vec()));
+        }
+        Ok(true)
+    }
+
+    async fn connect(&mut self) -> Result<Loopback> {
+        if let Some(open) = self.loopback.as_ref().filter(|it| it.connection.is_open()) {
+            return Ok(open.clone());
+        }
+        let opened = Loopback::connect(&self.shared.settings.factory).await?;
+        Ok(self.loopback.insert(opened).clone())
+    }
+}
+
+/// The lease on some rows.
+struct Claim {
+    shared: Arc<Shared>,
+    waits: Arc<LongWaits>,
+    loopback: Loopback,
+    holder: String,
+}
+
+/// What becomes of a row.
+enum Fate {
+    Finished,
+    Waiting(Wait),
+    Untried,
+}
+
+impl Claim {
+    async fn run(self: Arc<Self>, rows: Vec<StoredRetry>) {
+        let (table, ids) = (&self.waits.table, Vec::from_iter(rows.iter().map(|row| row.id)));
+        let interval = table.lease_duration() / 4;
+        let renewals = async {
+            loop {
+                sleep(interval).await;
+                if !matches!(timeout(interval, table.renew(&self.holder, &ids)).await, Ok(Ok(()))) {
+                    tracing::warn!(listener = self.shared.listener.id, "cannot renew the lease on a stored retry");
+                }
+            }
+        };
+        tokio::select! {
+            () = self.handle(rows) => {}
+            () = renewals => {}
+        }
+    }
+
+    async fn handle(&self, rows: Vec<StoredRetry>) {
+        let mut deliverable = Vec::new();
+        for row in rows {
+            match self.fate_without_call(&row).await {
+                Some(fate) => self.record(&row, fate).await,
+                None => deliverable.push(row),
+            }
+        }
+        let mut batches = vec![deliverable];
+        while let Some(batch) = batches.pop() {
+            let (verdicts, is_divisible) = (self.call(&batch).await, batch.len() > 1);
+            if verdicts.iter().any(Option::is_none) {
+                // Such a row is due again at once, and whatever has left it unsettled may do so again.
+                _ = timeout(POLL_INTERVAL, self.shared.wait_for_stop()).await;
+            }
+            let mut undecided = Vec::new();
+            for (row, verdict) in batch.into_iter().zip(verdicts) {
+                match verdict {
+                    Some(AckKind::Redelivered { cause, .. })
+                        if is_divisible && cause.kind == CauseKind::Resource =>
+                    {
+                        undecided.push(row);
+                    }
+                    verdict => self.record(&row, self.fate_of(&row, verdict).await).await,
+                }
+            }
+            // A failed batch is halved until the failing message is alone.
+            if !undecided.is_empty() {
+                let second_half = undecided.split_off(undecided.len() / 2);
+                batches.extend([second_half, undecided]);
+            }
+        }
+    }
+
+    /// Returns `None` if the handler should get the message.
+    async fn fate_without_call(&self, row: &StoredRetry) -> Option<Fate> {
+        let (settings, headers) = (&self.shared.settings, row.message.headers());
+        let is_expired = headers.is_expired(settings.clock.now());
+        let fate = if row.is_damaged {
+            self.dead_letter(row, "the stored message cannot be decoded", row.failures).await
+        } else if is_expired && !headers.is_persistent() {
+            DiscardReason::Expired.record(&settings.destination, 1);
+            Fate::Finished
+        } else if is_expired {
+            self.dead_letter(row, "expired while it waited for a retry", row.failures).await
+        } else if self.waits.policy.is_exhausted(row.failures) {
+            self.dead_letter(row, &row.error, row.failures).await
+        } else if row.crashes > 1 {
+            // One lapse may be another message's fault. After a second, the delay's jitter separates the two.
+            self.fate_of(row, Some(AckKind::Redelivered { delay: None, cause: Cause::failure(CRASHED) })).await
+        } else {
+            return None;
+        };
+        Some(fate)
+    }
+
+    /// Has a worker handle `rows` in one call, and returns the ack of each, if it has got one.
+    async fn call(&self, rows: &[StoredRetry]) -> Vec<Option<AckKind>> {
+        if rows.is_empty() {
+            return Vec::new();
+        }
+        let (mut attempts, mut verdicts) = (Vec::new(), Vec::new());
+        for row in rows {
+            let (verdict, settled) = oneshot::channel();
+            attempts.push(Attempt {
+                message: Arc::new(row.message.clone()),
+                delivery_count: row.failures.max(row.crashes.min(1)).saturating_add(1),
+                is_last: self.waits.policy.is_exhausted(row.failures.saturating_add(1)),
+                verdict,
+            });
+            verdicts.push(settled);
+        }
+        let shared = &self.shared;
+        shared.offers.add_stored(Offer { loopback: self.loopback.clone(), attempts, is_dead_letter: false });
+        if shared.is_stopping() {
+            shared.offers.withdraw_stored();
+        }
+        shared.state.send_modify(|_| {});
+        shared.grow();
+        join_all(verdicts).await.into_iter().map(Result::ok).collect()
+    }
+
+    async fn fate_of(&self, row: &StoredRetry, verdict: Option<AckKind>) -> Fate {
+        match verdict {
+            Some(AckKind::Standard | AckKind::Individual | AckKind::Durable) => Fate::Finished,
+            Some(AckKind::Poison { cause }) => {
+                self.dead_letter(row, &cause.text, row.failures.saturating_add(1)).await
+            }
+            Some(AckKind::Redelivered { delay, cause }) => {
+                match self.waits.next_wait(&row.message, row.failures, delay, &cause) {
+                    Ok(wait) => Fate::Waiting(wait),
+                    Err(failures) => self.dead_letter(row, &cause.text, failures).await,
+                }
+            }
+            Some(_) | None => Fate::Untried,
+        }
+    }
+
+    async fn dead_letter(&self, row: &StoredRetry, reason: &str, failures: u32) -> Fate {
+        let listener = self.shared.listener.id;
+        if let Err(error) = in_time(self.send_letter(row, reason, failures)).await {
+            tracing::warn!(listener, %error, "cannot dead-letter a stored retry; retrying");
+            return Fate::Waiting(Wait { delay: DEAD_LETTER_DELAY, failures, error: reason.to_owned() });
+        }
+        tracing::warn!(listener, cause = reason, "moved a message to its dead-letter queue");
+        Fate::Finished
+    }
+
+    async fn send_letter(&self, row: &StoredRetry, reason: &str, failures: u32) -> Result<()> {
+        let Shared { settings, listener, .. } = &*self.shared;
+        let source = row.message.headers().destination.as_ref().unwrap_or(&settings.destination);
+        let queue = match &settings.dead_letter_queue {
+            Some(named) => named.clone(),
+            None => settings
+                .factory
+                .provider()?
+                .dead_letter_queues(source)
+                .pop()
+                .context("it has no dead-letter queue")?,
+        };
+        let (cause, now) =
+            (Cause::failure(reason).with_listener(Some(listener.id.into())), settings.clock.now());
+        let mut letter = dead_letter::build(&row.message, source, &cause, failures, now);
+        letter.headers_mut().destination = Some(queue.clone());
+        letter.properties_mut_unchecked().set_unchecked(dead_letter::QUEUE, queue.name().into());
+        settings.subscriber().sign(&mut letter);
+        // A send keeps only what a letter has that fails again in a retry.
+        dead_letter::record_retry(&mut letter, &self.holder, reason, failures, now);
+        identity::keep(&mut letter);
+        dead_letter::prepare_return(&mut letter);
+        let options = SendOptions::default().with_priority(letter.headers().priority);
+        let session = self.loopback.connection.create_session(AcknowledgeMode::Auto).await?;
+        session.send_owned(&queue, letter, &options).await?;
+        Ok(())
+    }
+
+    /// Tries until the listener has stopped, because giving up would run a finished handler again.
+    async fn record(&self, row: &StoredRetry, fate: Fate) {
+        let table = &self.waits.table;
+        loop {
+            let request = match &fate {
+                Fate::Finished => table.finish(row.id),
+                Fate::Waiting(wait) => table.release(&self.holder, row.id, Some(wait)),
+                Fate::Untried => table.release(&self.holder, row.id, None),
+            };
+            let Err(error) = in_time(request).await else { return };
+            self.waits.report_outage(&error);
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Moves messages that must wait for a long time from their broker to the data source.
+//!
+//! Most brokers cannot delay a redelivery, so the message would stay unacknowledged in this process, which bounds their
+//! number and forgets their delays. The row commits before the acknowledgement. `due_retries` takes it from there.
+
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow};
+use corriere_core::attempts::Attempts;
+use corriere_core::provider::{Capability, Cause, CauseKind};
+use corriere_core::{Clock, Delivery, Message, RedeliveryPolicy};
+use parking_lot::Mutex;
+
+use super::ContainerSettings;
+use crate::beans::Beans;
+use crate::retry_table::{RetryTable, Wait};
+
+/// How long a message waits in the process, in all. ActiveMQ's six quick retries fit, but no delay of `patient`.
+const MAX_LOCAL_WAIT: Duration = Duration::from_secs(8);
+/// Keeps a statement below every database's limit on parameters.
+const MAX_INSERTED_MESSAGES: usize = 1_000;
+/// Bounds [`LongWaits::failed_once`], which never learns of a success.
+const MAX_REMEMBERED_IDS: usize = 10_000;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the workers leave the database alone after it has failed, so that it does not slow them down.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(15);
+
+/// A listener's access to its stored retries.
+#[derive(Debug)]
+pub(super) struct LongWaits {
+    pub(super) table: Arc<dyn RetryTable>,
+    pub(super) owner: String,
+    pub(super) policy: RedeliveryPolicy,
+    clock: Clock,
+    /// The ids of the messages in the process with one failure. Their delivery count is that of one which is only flagged.
+    failed_once: Mutex<HashSet<String>>,
+    /// When and why the latest request has failed.
+    outage: Mutex<Option<(Instant, String)>>,
+}
+
+impl LongWaits {
+    /// Returns `None` if the listener stores no retries, as under the test kit, whose broker keeps them.
+    pub(super) fn of(settings: &ContainerSettings, beans: &Beans) -> Option<Self> {
+        let table = beans.named::<dyn RetryTable>(settings.retry_data_source.as_ref()?).ok()?.into_arc();
+        // The listener's id is no part of it, so that renaming a function strands nothing.
+        let mut owner = vec![settings.destination.to_string()];
+        owner.extend(settings.subscriber().properties().map(|(_, value)| value.to_owned()));
+        owner.extend(settings.selector.as_ref().map(ToString::to_string));
+        Some(Self {
+            table,
+            owner: owner.join(" "),
+            policy: settings.redelivery_policy(),
+            clock: settings.clock.clone(),
+            failed_once: Mutex::default(),
+            outage: Mutex::default(),
+        })
+    }
+
+    /// Stores those of `deliveries` that should not wait in the process, and returns them. The caller acknowledges these,
+    /// and releases the others.
+    pub(super) async fn store<'a>(
+        &self,
+        deliveries: &'a [Delivery],
+        delay: Option<Duration>,
+        cause: &Cause,
+    ) -> Vec<&'a Delivery> {
+        let mut stored = Vec::new();
+        for deliveries in deliveries.chunks(MAX_INSERTED_MESSAGES) {
+            let (mut chosen, mut rows) = (Vec::new(), Vec::<(&Message, Wait)>::new());
+            for delivery in deliveries {
+                if let Some(wait) = self.long_wait(delivery, delay, cause) {
+                    chosen.push(delivery);
+                    rows.push((delivery.message(), wait));
+                }
+            }
+            if rows.is_empty() {
+                continue;
+            }
+            match in_time(self.table.add(&self.owner, &rows)).await {
+                Ok(()) => stored.extend(chosen),
+                Err(error) => self.report_outage(&error),
+            }
+        }
+        stored
+    }
+
+    /// Returns the next wait of `delivery`, unless that stays in the process.
+    fn long_wait(&self, delivery: &Delivery, delay: Option<Duration>, cause: &Cause) -> Option<Wait> {
+        if !self.may_store(delivery, cause.kind) {
+            return None;
+        }
+        let id = delivery.headers().jms_message_id();
+        let mut failed_once = self.failed_once.lock();
+        let failures = match delivery.delivery_count() {
+            // In doubt, the message gets one attempt more instead of one fewer.
+            2 => u32::from(id.as_ref().is_some_and(|id| failed_once.remove(id))),
+            count => count.saturating_sub(1),
+        };
+        let wait = self.next_wait(delivery, failures, delay, cause).ok()?;
+        // Its earlier delays count too, because RabbitMQ limits how long it stays unacknowledged.
+        if wait.delay.saturating_mul(wait.failures.max(1)) > MAX_LOCAL_WAIT && self.problem().is_none() {
+            return Some(wait);
+        }
+        if wait.failures == 1 {
+            if failed_once.len() >= MAX_REMEMBERED_IDS {
+                failed_once.clear();
+            }
+            failed_once.extend(id);
+        }
+        None
+    }
+
+    fn may_store(&self, delivery: &Delivery, cause: CauseKind) -> bool {
+        let must_wait = match cause {
+            CauseKind::Postponed => true,
+            CauseKind::Failure => !delivery.is_last_attempt(),
+            // The first such failure is retried at once.
+            CauseKind::Conversion => delivery.delivery_count() > 1 && !delivery.is_last_attempt(),
+            _ => false,
+        };
+        let capabilities = delivery.session().connection().capabilities();
+        let is_grouped = delivery.group_id().is_some() && capabilities.has(Capability::MessageGroups);
+        let holds_back = is_grouped || self.policy.blocks_consumer(cause, false);
+        must_wait && !holds_back && !delivery.is_settled() && !capabilities.has(Capability::BrokerRedelivery)
+    }
+
+    /// Records that a request has failed. Messages wait in the process until none has for a while.
+    pub(super) fn report_outage(&self, error: &anyhow::Error) {
+        let problem = format!("cannot store or run the retries in the data source: {error}");
+        if self.problem().is_none() {
+            tracing::warn!(source = self.owner.as_str(), "{problem}");
+        }
+        *self.outage.lock() = Some((Instant::now(), problem));
+    }
+
+    /// Describes the present outage.
+    pub(super) fn problem(&self) -> Option<String> {
+        let (failed_at, problem) = self.outage.lock().clone()?;
+        (failed_at.elapsed() < OUTAGE_PAUSE).then_some(problem)
+    }
+
+    /// Returns the wait after another attempt of a message with earlier `failures`, or their final number if it was the last.
+    pub(super) fn next_wait(
+        &self,
+        message: &Message,
+        failures: u32,
+        delay: Option<Duration>,
+        cause: &Cause,
+    ) -> Result<Wait, u32> {
+        // A row does not record the one conversion failure that is free, so each counts.
+        let mut attempts = Attempts::resume(failures, true, false);
+        let seed = RandomState::new().hash_one(failures);
+        let outcome = attempts.record_failure(cause.kind, delay, &self.policy.for_message(false), seed);
+        let delay = outcome.delay().ok_or(attempts.failures())?;
+        let time_to_live =
+            message.headers().expiration.map_or(Duration::MAX, |it| it.since(self.clock.now()));
+        Ok(Wait {
+            delay: delay.min(time_to_live),
+            failures: attempts.failures(),
+            error: cause.text.to_string(),
+        })
+    }
+}
+
+/// Fails if a request to the database or the broker hangs.
+pub(super) async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
+    response.map_err(|_| anyhow!("no response within {REQUEST_TIMEOUT:?}"))?
+}

@@ -1,0 +1,92 @@
+//! The table of a data source in which messages wait for a long time, if their broker cannot keep them for that.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use anyhow::Result;
+use async_trait::async_trait;
+use corriere_config::DataSourceConfig;
+use corriere_core::{ConnectionFactory, Message, Timestamp};
+
+/// How often an idle process looks for due messages.
+pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The interface of a data source's bean that stores retries. `owner` stands for a queue or a subscription.
+#[async_trait]
+pub trait RetryTable: Debug + Send + Sync {
+    /// Stores all of `messages` or none.
+    async fn add(&self, owner: &str, messages: &[(&Message, Wait)]) -> Result<()>;
+
+    /// Leases up to `limit` due messages to `holder`, which must be new. If they are `for_batch`, a redelivery is the last.
+    async fn claim(
+        &self,
+        owner: &str,
+        holder: &str,
+        limit: usize,
+        for_batch: bool,
+    ) -> Result<Vec<StoredRetry>>;
+
+    /// Returns how long a lease lasts without a renewal.
+    fn lease_duration(&self) -> Duration;
+
+    /// Renews the leases on those of `ids` that `holder` still has.
+    async fn renew(&self, holder: &str, ids: &[u64]) -> Result<()>;
+
+    /// Ends the lease on a message, if `holder` still has it. Without a `wait`, it is as if it had not been claimed.
+    async fn release(&self, holder: &str, id: u64, wait: Option<&Wait>) -> Result<()>;
+
+    /// Deletes a message that has been handled or dead-lettered.
+    async fn finish(&self, id: u64) -> Result<()>;
+
+    /// Counts the messages.
+    async fn count(&self, owner: &str) -> Result<u64>;
+
+    /// Returns the messages with ids above `after`, in ascending order. It stops at `MAX_PAGE_BYTES`.
+    async fn list(&self, owner: &str, after: u64, limit: usize) -> Result<Vec<StoredRetry>>;
+
+    /// Ends a message's delay. Returns `false` if it is gone or leased.
+    async fn run_now(&self, owner: &str, id: u64) -> Result<bool>;
+
+    /// Deletes a message. Returns `false` if it is gone or leased.
+    async fn delete(&self, owner: &str, id: u64) -> Result<bool>;
+}
+
+/// Why and for how long a message waits.
+#[derive(Clone, Debug)]
+pub struct Wait {
+    /// The time until the next attempt.
+    pub delay: Duration,
+    /// The failures that count towards the redelivery limit.
+    pub failures: u32,
+    /// The latest error.
+    pub error: String,
+}
+
+/// A message in a [`RetryTable`].
+#[derive(Clone, Debug)]
+pub struct StoredRetry {
+    /// The row's id.
+    pub id: u64,
+    /// The message, or only its bytes if the row `is_damaged`.
+    pub message: Message,
+    /// Whether the row's headers cannot be read.
+    pub is_damaged: bool,
+    /// The failures that count towards the redelivery limit.
+    pub failures: u32,
+    /// The leases that have lapsed since the last outcome.
+    pub crashes: u32,
+    /// The latest error.
+    pub error: String,
+    /// The time of the next attempt, by the database's clock.
+    pub due_at: Timestamp,
+}
+
+/// Returns whether `source` stores the retries of the listeners of `factory`.
+#[must_use]
+pub fn stores_retries(source: &DataSourceConfig, factory: &ConnectionFactory) -> bool {
+    let is_enabled = source.store_retries.unwrap_or(!source.url.value.0.starts_with("sqlite:"));
+    // The embedded broker and PostgreSQL store delays themselves.
+    let is_postgres =
+        factory.provider().is_ok_and(|it| it.keeps_redelivery_delays() && it.has_atomic_transactions());
+    is_enabled && !is_postgres && factory.provider_address().0 != "vm"
+}

@@ -1,0 +1,381 @@
+//! Tests the retries that wait in a data source, because their broker cannot delay them.
+
+use std::collections::BTreeSet;
+use std::future::ready;
+use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use corriere::listener::ListenerDef;
+use corriere::prelude::*;
+use corriere_container::retry_table::{RetryTable, StoredRetry, Wait};
+use corriere_core::{Timestamp, identity};
+use corriere_tests::application_helpers::application_builder;
+use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
+use corriere_tests::databases::Database;
+use corriere_tests::kafka::Kafka;
+use corriere_tests::nats::Nats;
+use corriere_tests::process::KillOnDrop;
+
+use crate::peer::{Peer, shared_postgres};
+
+const CHILD_CONFIG: &str = "CORRIERE_TEST_WAITS_CONFIG";
+const HOUR: Duration = Duration::from_hours(1);
+
+/// A service whose listener `hooks` is `patient`, and has a queue of its own.
+struct Service {
+    config: String,
+    queue: String,
+}
+
+struct Running {
+    app: Application,
+    table: Arc<dyn RetryTable>,
+    owner: String,
+}
+
+impl Service {
+    fn new(broker: &str, create_database: &dyn Fn(&str) -> String) -> Self {
+        static NUMBER: AtomicU64 = AtomicU64::new(0);
+        let queue = format!("waits_{}", NUMBER.fetch_add(1, Ordering::Relaxed));
+        let database = create_database(&queue);
+        let request = if database.starts_with("sqlite:") { "store_retries = true" } else { "" };
+        let config = format!(
+            "connection_factories.default.url = '{broker}'\nlistener_containers.default.redelivery = 'patient'\n\
+             listeners.hooks.queue = '{queue}'\n[data_sources.db]\nurl = '{database}'\n{request}"
+        );
+        Self { config: config.replace("GROUP", &queue), queue }
+    }
+
+    async fn start(&self, listener: ListenerDef) -> Running {
+        let app = or_timeout(Box::pin(application_builder(&self.config).listeners([listener]).start()))
+            .await
+            .unwrap();
+        let (table, owner) = app.container("hooks").unwrap().stored_retries().unwrap();
+        Running { app, table, owner }
+    }
+
+    async fn send(&self, running: &Running, numbers: impl IntoIterator<Item = u64>) {
+        let template = running.app.template().unwrap();
+        for numbers in Vec::from_iter(numbers).chunks(1_000) {
+            or_timeout(template.to(&*self.queue).convert_and_send_batch(numbers)).await.unwrap();
+        }
+    }
+}
+
+impl Running {
+    /// Waits until the first rows meet `condition`, and returns them.
+    async fn rows_when(&self, condition: impl Fn(&[StoredRetry]) -> bool) -> Vec<StoredRetry> {
+        or_timeout(async {
+            loop {
+                let rows = self.table.list(&self.owner, 0, 100).await.unwrap();
+                if condition(&rows) {
+                    return rows;
+                }
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        })
+        .await
+    }
+
+    /// Waits for `count` rows, as long as their number grows.
+    async fn wait_for_count(&self, count: u64) {
+        for step in (0..count).step_by(500).chain([count]) {
+            or_timeout(async {
+                while self.table.count(&self.owner).await.unwrap() < step {
+                    tokio::time::sleep(Duration::from_millis(200)).await;
+                }
+            })
+            .await;
+        }
+    }
+
+    async fn add_due(&self, service: &Service, mut message: Message) {
+        message.headers_mut().destination = Some(queue(&service.queue));
+        let wait = Wait { delay: Duration::ZERO, failures: 1, error: "down".to_owned() };
+        self.table.add(&self.owner, &[(&message, wait)]).await.unwrap();
+    }
+
+    async fn end_delays(&self, rows: &[StoredRetry]) {
+        for row in rows {
+            assert!(self.table.run_now(&self.owner, row.id).await.unwrap());
+        }
+    }
+
+    async fn wait_for_dead_letter(&self, cause: &str) {
+        or_timeout(async {
+            let letters = self.app.dead_letters();
+            loop {
+                let summary = letters.summary("hooks").await.unwrap();
+                if summary.count > 0 {
+                    assert!(
+                        summary.count == 1 && summary.groups.iter().all(|it| it.cause.contains(cause)),
+                        "{summary:?}"
+                    );
+                    return;
+                }
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+        })
+        .await;
+    }
+}
+
+async fn message_keeps_its_schedule_attempts_and_identity_across_a_restart(service: Service) {
+    let calls = Arc::new(Mutex::new(Vec::new()));
+    let log = Arc::clone(&calls);
+    let listener = ListenerDef::new("hooks", move |delivery: Delivery| {
+        let (count, offset) =
+            (delivery.delivery_count(), delivery.native_record().and_then(|it| it.offset()));
+        log.lock()
+            .unwrap()
+            .push((count, (identity::of(&delivery), delivery.headers().jms_message_id(), offset)));
+        ready(Err::<(), _>(ListenerError::retry_after(
+            if count == 1 { Duration::ZERO } else { HOUR },
+            "down",
+        )))
+    });
+    let listener = listener.set("redelivery.maximum_redeliveries", "3");
+    let running = service.start(listener.clone()).await;
+    service.send(&running, [1]).await;
+    let stored = running.rows_when(|rows| rows.len() == 1).await;
+    or_timeout(running.app.stop()).await;
+
+    let running = service.start(listener).await;
+    running.rows_when(|rows| rows[0].due_at == stored[0].due_at).await;
+    for failures in 2..=3 {
+        running.end_delays(&running.rows_when(|rows| rows[0].failures == failures).await).await;
+    }
+    running.rows_when(<[_]>::is_empty).await;
+    running.wait_for_dead_letter("down").await;
+    or_timeout(running.app.stop()).await;
+    let calls = calls.lock().unwrap();
+    assert_eq!(*calls, Vec::from_iter((1..=4).map(|count| (count, calls[0].1.clone()))));
+}
+
+async fn postponed_batch_returns_as_one_and_is_halved_if_it_fails(service: Service, ack: &'static str) {
+    let batches = Arc::new(Mutex::new(Vec::new()));
+    let log = Arc::clone(&batches);
+    let listener = ListenerDef::new("hooks", move |batch: Batch<u64>| {
+        let mut batches = log.lock().unwrap();
+        batches.push(batch.to_vec());
+        ready(match batches.len() {
+            1 => Err(ListenerError::postpone(HOUR, "429")),
+            _ if batch.contains(&4) => Err(ListenerError::dead_letter("invalid")),
+            _ => Ok(()),
+        })
+    });
+    let listener = listener.set("ack", ack).set("batch.size", "4").set("batch.linger", "1h");
+    let running = service.start(listener).await;
+    service.send(&running, 1..=4).await;
+    let rows = running.rows_when(|rows| rows.len() == 4).await;
+    let registry = running.app.listener_registry();
+    or_timeout(registry.stop("hooks")).await.unwrap();
+    running.end_delays(&rows).await;
+    or_timeout(registry.start("hooks")).await.unwrap();
+    running.rows_when(<[_]>::is_empty).await;
+    running.wait_for_dead_letter("invalid").await;
+    or_timeout(running.app.stop()).await;
+    assert_eq!(
+        *batches.lock().unwrap(),
+        [&[1, 2, 3, 4][..], &[1, 2, 3, 4], &[1, 2], &[3, 4], &[3], &[4]],
+        "{ack}"
+    );
+}
+
+async fn stored_message_expires(service: Service) {
+    let listener =
+        ListenerDef::new("hooks", async |_: u64| Err::<(), _>(ListenerError::postpone(HOUR, "later")));
+    let running = service.start(listener).await;
+    let mut message = Message::from_text("1");
+    message.headers_mut().expiration = Some(Timestamp(1));
+    running.add_due(&service, message).await;
+    running.wait_for_dead_letter("expired").await;
+    or_timeout(running.app.stop()).await;
+}
+
+/// Fails every message for an hour, except 0.
+fn failing_listener() -> ListenerDef {
+    let listener = ListenerDef::new("hooks", async |number: u64| {
+        if number == 0 { Ok(()) } else { Err(ListenerError::retry_after(HOUR, "down")) }
+    });
+    listener.set("concurrency", "8-8")
+}
+
+/// The process that [`failures_stop_no_healthy_message_and_survive_a_kill`] kills.
+#[tokio::test(flavor = "multi_thread")]
+async fn failing_service() {
+    let Ok(config) = std::env::var(CHILD_CONFIG) else { return };
+    let _app = application_builder(&config).listeners([failing_listener()]).start().await.unwrap();
+    tokio::time::sleep(Duration::from_mins(10)).await;
+}
+
+async fn failures_stop_no_healthy_message_and_survive_a_kill(service: Service, count: u64) {
+    let running = service.start(failing_listener().set("auto_start", "false")).await;
+    service.send(&running, 1..=count).await;
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", "long_waits::failing_service"]).env(CHILD_CONFIG, &service.config);
+    let child = KillOnDrop(command.spawn().unwrap());
+    running.wait_for_count(count / 5).await;
+    let early = memory_kib(&child);
+    running.wait_for_count(count * 4 / 5).await;
+    let late = memory_kib(&child);
+    println!("the service has grown from {early} to {late} KiB");
+    // A short run ends before the process is warm.
+    assert!(count < 10_000 || late < early + 16 * 1024);
+    let before = running.rows_when(|rows| rows.len() >= 20).await;
+    drop(child);
+
+    // This stands for a process that has died in the first message's retry.
+    running.end_delays(&before[..1]).await;
+    assert_eq!(running.table.claim(&running.owner, "crashed", 10, false).await.unwrap().len(), 1);
+
+    service.send(&running, [0; 10]).await;
+    or_timeout(running.app.listener_registry().start("hooks")).await.unwrap();
+    let container = running.app.container("hooks").unwrap();
+    while container.status().handled < 10 {
+        let failed = container.status().failed;
+        wait_until("the listener advances", || {
+            container.status().handled >= 10 || container.status().failed > failed + 100
+        })
+        .await;
+    }
+    let after =
+        running.rows_when(|rows| rows.iter().any(|row| row.id == before[0].id && row.failures == before[0].failures + 1)).await;
+    for row in &before[1..20] {
+        assert!(after.iter().any(|it| (it.id, it.due_at) == (row.id, row.due_at)), "{row:?}");
+    }
+    or_timeout(async {
+        while (stored_numbers(&running).await.len() as u64) < count {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+    })
+    .await;
+    or_timeout(running.app.stop()).await;
+}
+
+fn memory_kib(process: &KillOnDrop) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", process.0.id())).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    line.trim_end_matches("kB").trim().parse().unwrap()
+}
+
+async fn stored_numbers(running: &Running) -> BTreeSet<String> {
+    let (mut numbers, mut after) = (BTreeSet::new(), 0);
+    loop {
+        let rows = running.table.list(&running.owner, after, 1_000).await.unwrap();
+        let Some(last) = rows.last() else { return numbers };
+        after = last.id;
+        numbers.extend(rows.iter().map(|row| row.message.as_text().unwrap().unwrap().to_owned()));
+    }
+}
+
+async fn retries_that_are_always_due_take_turns_with_new_messages(service: Service) {
+    let listener = ListenerDef::new("hooks", async |number: u64| {
+        if number == 0 { Ok(()) } else { Err(ListenerError::retry_after(Duration::ZERO, "down")) }
+    });
+    // Another retry is on offer whenever the limit allows a call.
+    let listener = listener.set("redelivery.maximum_redeliveries", "1000000");
+    let config = format!("listeners.hooks.rate_limit = {{ messages = 10 }}\n{}", service.config);
+    let service = Service { config, ..service };
+    let running = service.start(listener).await;
+    running.add_due(&service, Message::from_text("1")).await;
+    let container = running.app.container("hooks").unwrap();
+    wait_until("the retries have begun", || container.status().failed > 5).await;
+    service.send(&running, [0; 5]).await;
+    wait_until("the healthy messages have passed", || container.status().handled == 5).await;
+    or_timeout(running.app.stop()).await;
+}
+
+async fn run_scenarios(broker: &str, create_database: &dyn Fn(&str) -> String) {
+    let service = || Service::new(broker, create_database);
+    let in_turn = async {
+        Box::pin(message_keeps_its_schedule_attempts_and_identity_across_a_restart(service())).await;
+        for ack in ["auto", "transacted"] {
+            Box::pin(postponed_batch_returns_as_one_and_is_halved_if_it_fails(service(), ack)).await;
+        }
+        Box::pin(stored_message_expires(service())).await;
+        Box::pin(retries_that_are_always_due_take_turns_with_new_messages(service())).await;
+    };
+    tokio::join!(in_turn, Box::pin(failures_stop_no_healthy_message_and_survive_a_kill(service(), 1_200)));
+}
+
+fn in_postgres(name: &str) -> String {
+    shared_postgres().create(name)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS and PostgreSQL; run `cargo xtask interop`"]
+async fn database_outage_stops_no_healthy_message_and_repeats_no_stored_one() {
+    let (nats, mut database) = (Nats::start(1, ""), Database::postgres());
+    let service = Service::new(&nats.url(), &|name| database.create(name));
+    let (calls, may_end) = (Arc::new(AtomicU64::new(0)), Arc::new(tokio::sync::Notify::new()));
+    let shared = (Arc::clone(&calls), Arc::clone(&may_end));
+    let listener = ListenerDef::new("hooks", move |number: u64| {
+        let (calls, may_end) = shared.clone();
+        async move {
+            if number == 1 && calls.fetch_add(1, Ordering::SeqCst) == 0 {
+                may_end.notified().await;
+            }
+            if number == 2 { Err(ListenerError::retry_after(Duration::from_secs(9), "down")) } else { Ok(()) }
+        }
+    });
+    let running = service.start(listener.set("concurrency", "2-2")).await;
+    running.add_due(&service, Message::from_text("1")).await;
+    wait_until("the stored retry runs", || calls.load(Ordering::SeqCst) == 1).await;
+
+    database.stop();
+    may_end.notify_one();
+    service.send(&running, [2, 0]).await;
+    let container = running.app.container("hooks").unwrap();
+    wait_until("all three have run", || container.status().handled == 2 && container.status().failed > 0).await;
+    wait_until("health tells", || container.status().problem().is_some_and(|it| it.contains("data source"))).await;
+
+    database.start();
+    wait_until("the outage is over", || container.status().problem().is_none()).await;
+    running.rows_when(|rows| rows.len() == 1 && rows[0].message.as_text().unwrap() == Some("2")).await;
+    assert_eq!(calls.load(Ordering::SeqCst), 1);
+    or_timeout(running.app.stop()).await;
+}
+
+fn kafka_url() -> String {
+    format!("{}&kafka.partitions=1", Kafka::shared().url_for("GROUP"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ and PostgreSQL; run `cargo xtask interop`"]
+async fn retries_of_rabbitmq_wait_in_postgres() {
+    run_scenarios(Peer::rabbitmq().url(), &in_postgres).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn retries_of_activemq_wait_in_sqlite() {
+    let directory = tempfile::tempdir().unwrap();
+    run_scenarios(Peer::activemq().url(), &|name| format!("sqlite:{}/{name}.db", directory.path().display())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java, Kafka and PostgreSQL; run `cargo xtask soak`"]
+async fn retries_of_kafka_wait_in_postgres() {
+    run_scenarios(&kafka_url(), &in_postgres).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS and MariaDB; run `cargo xtask soak`"]
+async fn retries_of_nats_wait_in_mariadb() {
+    let (nats, database) = (Nats::start(1, ""), Database::mariadb());
+    run_scenarios(&nats.url(), &|name| database.create(name)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs every broker and PostgreSQL; run `cargo xtask soak`"]
+async fn fifty_thousand_failures_stop_no_healthy_message() {
+    let brokers = [kafka_url(), Peer::activemq().url().to_owned(), Peer::rabbitmq().url().to_owned()];
+    for broker in &brokers {
+        let service = Service::new(broker, &in_postgres);
+        Box::pin(failures_stop_no_healthy_message_and_survive_a_kill(service, 50_000)).await;
+        println!("{broker} has passed");
+    }
+}
