@@ -16,9 +16,9 @@ pub mod listener_container;
 pub mod messages;
 pub mod middleware;
 pub mod observability;
-pub mod service;
 #[doc(hidden)]
 pub mod retry_table;
+pub mod service;
 pub mod settlement;
 
 #[doc(hidden)]

@@ -241,8 +241,11 @@ async fn failures_stop_no_healthy_message_and_survive_a_kill(service: Service, c
         })
         .await;
     }
-    let after =
-        running.rows_when(|rows| rows.iter().any(|row| row.id == before[0].id && row.failures == before[0].failures + 1)).await;
+    let after = running
+        .rows_when(|rows| {
+            rows.iter().any(|row| row.id == before[0].id && row.failures == before[0].failures + 1)
+        })
+        .await;
     for row in &before[1..20] {
         assert!(after.iter().any(|it| (it.id, it.due_at) == (row.id, row.due_at)), "{row:?}");
     }
@@ -329,8 +332,10 @@ async fn database_outage_stops_no_healthy_message_and_repeats_no_stored_one() {
     may_end.notify_one();
     service.send(&running, [2, 0]).await;
     let container = running.app.container("hooks").unwrap();
-    wait_until("all three have run", || container.status().handled == 2 && container.status().failed > 0).await;
-    wait_until("health tells", || container.status().problem().is_some_and(|it| it.contains("data source"))).await;
+    wait_until("all three have run", || container.status().handled == 2 && container.status().failed > 0)
+        .await;
+    wait_until("health tells", || container.status().problem().is_some_and(|it| it.contains("data source")))
+        .await;
 
     database.start();
     wait_until("the outage is over", || container.status().problem().is_none()).await;
@@ -353,7 +358,8 @@ async fn retries_of_rabbitmq_wait_in_postgres() {
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 async fn retries_of_activemq_wait_in_sqlite() {
     let directory = tempfile::tempdir().unwrap();
-    run_scenarios(Peer::activemq().url(), &|name| format!("sqlite:{}/{name}.db", directory.path().display())).await;
+    run_scenarios(Peer::activemq().url(), &|name| format!("sqlite:{}/{name}.db", directory.path().display()))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

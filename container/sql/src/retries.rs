@@ -72,7 +72,8 @@ impl Retries {
     }
 
     async fn report_stranded(&self) -> Result<()> {
-        let select = self.namespace.sql("SELECT DISTINCT source FROM corriere_retries WHERE due_at < {now} - ?");
+        let select =
+            self.namespace.sql("SELECT DISTINCT source FROM corriere_retries WHERE due_at < {now} - ?");
         for row in sqlx::query(select).bind(millis(STRANDED_AFTER)).fetch_all(&self.pool).await? {
             let source = keys::text(&row, 0)?;
             tracing::warn!(
@@ -86,7 +87,8 @@ impl Retries {
 
     /// Returns whether a message of `owner` is due, by an outlook that is at most a [`POLL_INTERVAL`] old.
     async fn has_due(&self, owner: &str) -> Result<bool> {
-        const DELAY: &str = "COALESCE((SELECT MIN(due_at) FROM corriere_retries WHERE source = ?) - {now}, ?)";
+        const DELAY: &str =
+            "COALESCE((SELECT MIN(due_at) FROM corriere_retries WHERE source = ?) - {now}, ?)";
         let mut outlook = self.outlook.lock().await;
         let delay = *outlook.delays.entry(owner.to_owned()).or_default();
         if let Some(age) = outlook.read_at.map(|time| time.elapsed())
@@ -115,7 +117,8 @@ impl Retries {
              WHERE id IN ({ids}) AND due_at <= {{now}} AND leased_until < {{now}}"
         ));
         sqlx::query(update).bind(holder).bind(millis(self.lease)).execute(&self.pool).await?;
-        let select = self.namespace.sql(&format!("{SELECT} WHERE id IN ({ids}) AND holder = ? ORDER BY due_at, id"));
+        let select =
+            self.namespace.sql(&format!("{SELECT} WHERE id IN ({ids}) AND holder = ? ORDER BY due_at, id"));
         let rows = sqlx::query(select).bind(holder).fetch_all(&self.pool).await?;
         rows.iter().map(decode).collect()
     }
@@ -282,13 +285,17 @@ impl Record {
             position: record.sequence().unwrap_or_default(),
             timestamp: record.timestamp().map(|time| time.0),
             key: record.key().map(<[u8]>::to_vec),
-            headers: record.headers().map(|(name, value)| (name.to_owned(), value.map(<[u8]>::to_vec))).collect(),
+            headers: record
+                .headers()
+                .map(|(name, value)| (name.to_owned(), value.map(<[u8]>::to_vec)))
+                .collect(),
         }
     }
 
     fn restore(self) -> NativeRecord {
         let Self { topic, partition, position, timestamp, key, headers } = self;
-        let mut record = NativeRecord::new(topic.into(), partition, position, timestamp.map(Timestamp), key.as_deref());
+        let mut record =
+            NativeRecord::new(topic.into(), partition, position, timestamp.map(Timestamp), key.as_deref());
         for (name, value) in &headers {
             record.push_header(name, value.as_deref());
         }

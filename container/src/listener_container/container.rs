@@ -28,7 +28,9 @@ const FULL_OF_RETRIES: &str = "messages that wait for a retry have filled the pr
 fn with_failing_group(problem: &str, shared: &Shared) -> String {
     let retries = shared.recorder.retries().into_iter();
     match retries.filter_map(|retry| Some((retry.attempt, retry.group?))).max() {
-        Some((attempt, group)) => format!("{problem}; the key or group `{group}` has failed most often (attempt {attempt})"),
+        Some((attempt, group)) => {
+            format!("{problem}; the key or group `{group}` has failed most often (attempt {attempt})")
+        }
         None => problem.to_owned(),
     }
 }

@@ -137,7 +137,10 @@ impl Claim {
             loop {
                 sleep(interval).await;
                 if !matches!(timeout(interval, table.renew(&self.holder, &ids)).await, Ok(Ok(()))) {
-                    tracing::warn!(listener = self.shared.listener.id, "cannot renew the lease on a stored retry");
+                    tracing::warn!(
+                        listener = self.shared.listener.id,
+                        "cannot renew the lease on a stored retry"
+                    );
                 }
             }
         };
@@ -196,7 +199,8 @@ impl Claim {
             self.dead_letter(row, &row.error, row.failures).await
         } else if row.crashes > 1 {
             // One lapse may be another message's fault. After a second, the delay's jitter separates the two.
-            self.fate_of(row, Some(AckKind::Redelivered { delay: None, cause: Cause::failure(CRASHED) })).await
+            self.fate_of(row, Some(AckKind::Redelivered { delay: None, cause: Cause::failure(CRASHED) }))
+                .await
         } else {
             return None;
         };

@@ -221,7 +221,13 @@ impl ReceiveLoop<'_> {
             {
                 State::Subscribing
             }
-            Some(open) if self.is_retrying && !is_paused && (self.turn == Turn::Offer || !open.consumer.has_buffered()) => State::Retrying,
+            Some(open)
+                if self.is_retrying
+                    && !is_paused
+                    && (self.turn == Turn::Offer || !open.consumer.has_buffered()) =>
+            {
+                State::Retrying
+            }
             // With an empty buffer, `receive` does everything that this attempt would do.
             Some(open) if !is_paused && open.consumer.has_buffered() => {
                 match open.consumer.try_receive_unacked() {
@@ -485,7 +491,7 @@ impl Worker {
             is_container_paused: false,
             is_pool_elastic: false,
             is_retrying: false,
-turn: Turn::Offer,
+            turn: Turn::Offer,
         };
         let receiving = pin!(receive_loop.run());
         // One scope for all handler calls saves entering it for each message.

@@ -237,6 +237,32 @@ async fn job_that_fails_after_its_replacement_has_run_is_dropped() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn retry_that_a_single_worker_has_inherited_can_still_be_replaced() {
+    let (schema, delay) = (Schema("inherited_retry"), Duration::from_secs(5));
+    let options = format!("jms.redeliveryPolicy.initialRedeliveryDelay={}", delay.as_millis());
+    let peer = schema.process("");
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    session.send(&jobs(), &keyed("fail"), &SendOptions::default()).await.unwrap();
+    let began = std::time::Instant::now();
+    let (predecessor, _) = listen(&peer, &options, "1");
+    schema.wait_for("SELECT count(*) FROM queue_messages WHERE failures = 0", "0").await;
+    or_timeout(predecessor.stop()).await;
+
+    let version = schema.sql("SELECT xmin FROM queue_messages");
+    let (successor, calls) = listen(&schema.process(""), &options, "1");
+    // The claim writes a new version of the row.
+    let unclaimed = format!("SELECT count(*) FROM queue_messages WHERE xmin::text = '{version}'");
+    schema.wait_for(&unclaimed, "0").await;
+    session.send(&jobs(), &keyed("new"), &SendOptions::default()).await.unwrap();
+    // On a slow machine, the retry may rightly have come first.
+    if began.elapsed() < delay {
+        assert_eq!(calls.wait_for(1).await[0], first("new"));
+    }
+    or_timeout(successor.stop()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn retry_with_a_replace_key_keeps_its_attempts_and_its_place_before_a_single_worker() {
     let peer = Schema("keyed_retry").process("");
     let session = peer.session(AcknowledgeMode::Auto).await;

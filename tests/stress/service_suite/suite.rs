@@ -105,11 +105,12 @@ impl Suite<'_> {
         if broker == Broker::Kafka {
             factory += "listener_containers.default.consumer_group = '{destination}.workers'";
         }
-        let data_source = if scenario.handler == Handler::Inbox || scenario.has_shared_limit() || scenario.stores_retries {
-            self.prepare_inbox(&scenario.name, &url)
-        } else {
-            String::new()
-        };
+        let data_source =
+            if scenario.handler == Handler::Inbox || scenario.has_shared_limit() || scenario.stores_retries {
+                self.prepare_inbox(&scenario.name, &url)
+            } else {
+                String::new()
+            };
 
         let hangs =
             |known: &Exception| known.covers(broker, &scenario) && known.rules.contains(&Rule::Progress);

@@ -188,7 +188,8 @@ impl Planner<'_> {
         // An invalid URL is reported with its factory, and the embedded broker has not started yet.
         let Ok(provider) = factory.provider() else { return };
         let policy = planned.settings.redelivery_policy();
-        let is_stored = planned.settings.retry_data_source.is_some() && !policy.blocks_consumer(CauseKind::Failure, false);
+        let is_stored = planned.settings.retry_data_source.is_some()
+            && !policy.blocks_consumer(CauseKind::Failure, false);
         // A saga's failed messages wait in its database too.
         if !is_stored
             && planned.listener.saga.is_none()

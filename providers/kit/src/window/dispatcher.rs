@@ -462,6 +462,10 @@ impl<T> Window<T> {
                 if consumer.policy.orders_ungrouped() {
                     self.ordered_retry_at = self.ordered_retry_at.max(Some(due));
                 }
+                // As after a failure here, it must pass through the broker again before it runs.
+                if self.stores_attempts && entry.incoming.may_be_replaced() {
+                    self.backlog.unrecorded.push((due, entry.arrival));
+                }
             } else {
                 self.backlog.retries.push((due, entry.arrival));
             }
