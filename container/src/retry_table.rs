@@ -41,6 +41,12 @@ pub trait RetryTable: Debug + Send + Sync {
     /// Counts the messages.
     async fn count(&self, owner: &str) -> Result<u64>;
 
+    /// Returns a count that can be a [`POLL_INTERVAL`] old. One statement serves all owners.
+    async fn recent_count(&self, owner: &str) -> Result<u64>;
+
+    /// Deletes the messages that are not leased, and returns their number.
+    async fn purge(&self, owner: &str) -> Result<u64>;
+
     /// Returns the messages with ids above `after`, in ascending order. It stops at `MAX_PAGE_BYTES`.
     async fn list(&self, owner: &str, after: u64, limit: usize) -> Result<Vec<StoredRetry>>;
 

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use corriere::listener::ListenerDef;
+use corriere::messages::State;
 use corriere::prelude::*;
 use corriere_container::retry_table::{RetryTable, StoredRetry, Wait};
 use corriere_core::{Timestamp, identity};
@@ -184,6 +185,30 @@ async fn postponed_batch_returns_as_one_and_is_halved_if_it_fails(service: Servi
     );
 }
 
+async fn operator_finds_and_changes_stored_messages(service: Service) {
+    let listener =
+        ListenerDef::new("hooks", async |_: u64| Err::<(), _>(ListenerError::retry_after(HOUR, "down")));
+    let running = service.start(listener).await;
+    service.send(&running, [1, 4711, 3]).await;
+    running.rows_when(|rows| rows.len() == 3).await;
+    let (messages, name) = (running.app.messages(), format!("queue://{}", service.queue));
+    or_timeout(async {
+        while messages.queues().await.unwrap()[0].count(State::Retrying).unwrap().messages != 3 {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+
+    let page = messages.list(&name, State::Retrying, Some("4711"), None, 10).await.unwrap();
+    let [found] = page.messages.as_slice() else { panic!("{page:?}") };
+    assert!(found.attempts == 1 && found.last_error.as_ref().unwrap().contains("down"), "{found:?}");
+    messages.run_now(&name, State::Retrying, &found.id).await.unwrap();
+    running.rows_when(|rows| rows.iter().any(|row| row.failures == 2)).await;
+    messages.delete(&name, State::Retrying, &found.id).await.unwrap();
+    assert_eq!(messages.purge(&name, State::Retrying).await, Ok(2));
+    or_timeout(running.app.stop()).await;
+}
+
 async fn stored_message_expires(service: Service) {
     let listener =
         ListenerDef::new("hooks", async |_: u64| Err::<(), _>(ListenerError::postpone(HOUR, "later")));
@@ -299,6 +324,7 @@ async fn run_scenarios(broker: &str, create_database: &dyn Fn(&str) -> String) {
             Box::pin(postponed_batch_returns_as_one_and_is_halved_if_it_fails(service(), ack)).await;
         }
         Box::pin(stored_message_expires(service())).await;
+        Box::pin(operator_finds_and_changes_stored_messages(service())).await;
         Box::pin(retries_that_are_always_due_take_turns_with_new_messages(service())).await;
     };
     tokio::join!(in_turn, Box::pin(failures_stop_no_healthy_message_and_survive_a_kill(service(), 1_200)));

@@ -50,6 +50,14 @@ pub(crate) struct Retries {
     namespace: Namespace,
     lease: Duration,
     outlook: Mutex<Outlook>,
+    census: Mutex<Census>,
+}
+
+/// The latest count of the messages of each `source`.
+#[derive(Debug, Default)]
+struct Census {
+    read_at: Option<Instant>,
+    counts: BTreeMap<String, u64>,
 }
 
 /// The result of the one statement that polls for all listeners of the process.
@@ -64,7 +72,13 @@ impl Retries {
     /// Creates or upgrades the table. `pool` must not be the application's, whose connections the handlers can use up.
     pub(crate) async fn open(source: &DataSource, pool: AnyPool, lease: Duration) -> Result<Self, SqlError> {
         SCHEMA.migrate(source).await?;
-        let retries = Self { pool, namespace: source.namespace().clone(), lease, outlook: Mutex::default() };
+        let retries = Self {
+            pool,
+            namespace: source.namespace().clone(),
+            lease,
+            outlook: Mutex::default(),
+            census: Mutex::default(),
+        };
         if let Err(error) = retries.report_stranded().await {
             tracing::warn!(%error, "cannot read the table `corriere_retries`");
         }
@@ -240,6 +254,25 @@ impl RetryTable for Retries {
         let select = self.namespace.sql("SELECT COUNT(*) FROM corriere_retries WHERE source = ?");
         let count: i64 = sqlx::query_scalar(select).bind(source(owner)).fetch_one(&self.pool).await?;
         Ok(count.unsigned_abs())
+    }
+
+    async fn recent_count(&self, owner: &str) -> Result<u64> {
+        let mut census = self.census.lock().await;
+        if census.read_at.is_none_or(|time| time.elapsed() >= POLL_INTERVAL) {
+            let select = self.namespace.sql("SELECT source, COUNT(*) FROM corriere_retries GROUP BY source");
+            let mut counts = BTreeMap::new();
+            for row in sqlx::query(select).fetch_all(&self.pool).await? {
+                counts.insert(keys::text(&row, 0)?, row.try_get::<i64, _>(1)?.unsigned_abs());
+            }
+            *census = Census { read_at: Some(Instant::now()), counts };
+        }
+        Ok(census.counts.get(&source(owner)).copied().unwrap_or(0))
+    }
+
+    async fn purge(&self, owner: &str) -> Result<u64> {
+        let delete =
+            self.namespace.sql("DELETE FROM corriere_retries WHERE source = ? AND leased_until < {now}");
+        Ok(sqlx::query(delete).bind(source(owner)).execute(&self.pool).await?.rows_affected())
     }
 
     async fn list(&self, owner: &str, after: u64, limit: usize) -> Result<Vec<StoredRetry>> {

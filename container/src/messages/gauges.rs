@@ -16,6 +16,8 @@ const FIRST_DELAY: Duration = Duration::from_secs(3);
 const INTERVAL: Duration = Duration::from_secs(15);
 /// Counting dead letters at a broker transfers them.
 const DEAD_LETTER_INTERVAL: Duration = Duration::from_secs(30);
+/// Keeps the load of an idle instance from growing with the number of its listeners.
+const LISTENER_PAUSE: Duration = Duration::from_secs(5);
 
 const MESSAGES: &str = "corriere_queue_messages";
 const OLDEST: &str = "corriere_queue_oldest_seconds";
@@ -74,16 +76,19 @@ pub(super) async fn publish_dead_letters(service: Arc<Service>, letters: DeadLet
     loop {
         sleep(DEAD_LETTER_INTERVAL).await;
         describe_gauge!(DEAD_LETTERS, "Dead letters of a listener.");
+        let mut listeners = Vec::new();
         for container in service.listeners.all() {
-            if !are_collected && service.add_catalog(&container.settings().factory).is_some() {
-                continue;
+            if are_collected || service.add_catalog(&container.settings().factory).is_none() {
+                listeners.push(container.listener().id);
             }
-            let listener = container.listener().id;
+        }
+        for listener in listeners {
             let count = match Box::pin(letters.recent_summary(listener)).await {
                 Ok(summary) if summary.is_complete || summary.count > 0 => summary.count as f64,
                 _ => f64::NAN,
             };
             gauge!(DEAD_LETTERS, "listener" => listener).set(count);
+            sleep(LISTENER_PAUSE).await;
         }
     }
 }

@@ -9,6 +9,7 @@ mod gauges;
 mod model;
 mod service;
 mod source;
+mod stored;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use super::browsed::{Browsed, Scheduled};
 use super::model::{Count, State};
 use super::source::{Catalog, CatalogProvider, QueueSummary, Source};
+use super::stored::StoredRetries;
 use crate::listener_container::{ContainerSettings, ListenerContainer, ListenerRegistry};
 
 const BROWSED: &str = "this broker does not tell waiting from running messages or short retries, and ActiveMQ shows only \
@@ -108,6 +109,11 @@ async fn describe(container: &ListenerContainer) -> Result<QueueSummary> {
         may_have(&factory, Capability::Scheduling) || !outboxes::publishing_to(&factory).is_empty();
     if can_delay && destination.is_physical() {
         queue.set(State::Scheduled, None, Some(Arc::new(Scheduled { factory, destination })));
+    }
+    if let Some((table, owner)) = container.stored_retries() {
+        let retries = StoredRetries { table, owner };
+        let count = retries.count(settings.clock.now()).await?;
+        queue.set(State::Retrying, Some(count), Some(Arc::new(retries)));
     }
     Ok(queue)
 }

@@ -77,6 +77,7 @@ async fn listener_failure_is_logged_once_per_delivery_attempt(app: TestApp) {
     let lines = lines.lines_containing(&["listener failed", "exporting", r"cannot export: disk\nfull"]);
     assert_eq!(lines.len(), 3);
     assert!(lines[2].contains("attempt=3") && !lines[2].to_lowercase().contains("redeliver"), "{lines:?}");
+    assert!(lines[1].contains("returned to the broker") && lines[2].contains("dead-lettered"), "{lines:?}");
 }
 
 #[jms_listener(queue = "in", ack = "transacted", send_to = "out", stall_threshold = "20ms")]

@@ -119,7 +119,8 @@ async fn follow_the_tutorial(broker: &str, url: Option<&str>) {
     fs::create_dir(&mail).unwrap();
     let run = Run::start(shop, "");
     run.wait_for_email(4).await;
-    run.wait_for_log("order 2 is a dead letter", 1).await;
+    // The log adds the id to a handler's own line.
+    run.wait_for_log("order 2 is a dead letter message_id=", 1).await;
     run.stop().await;
 }
 

@@ -15,7 +15,7 @@ async fn main() -> Result<(), Error> {
     let arguments = std::env::var(ARGUMENTS).unwrap();
     let mut listeners = vec![on_order::DEF, on_email::DEF];
     if arguments.is_empty() {
-        let print = async |order: Order| println!("order {} is a dead letter", order.id);
+        let print = async |order: Order| tracing::info!("order {} is a dead letter", order.id);
         listeners.push(ListenerDef::new("print", print).queue("orders.failed"));
     }
     let app = Application::from_env()?.listeners(listeners).start().await?;
