@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use corriere::prelude::*;
 use corriere_tests::free_port;
 use corriere_tests::process::KillOnDrop;
+use corriere_tests::random::env_u64;
 use serde_json::{Value, json};
 
 use super::stand_in::StandIn;
@@ -25,6 +26,7 @@ fn installed(file: &str) -> PathBuf {
 /// Runs `confluent.py`, and returns the bytes that it prints.
 fn confluent(url: &str, arguments: &[&str]) -> Vec<u8> {
     let mut python = Command::new(installed("confluent/bin/python"));
+    python.env("PYTHONDONTWRITEBYTECODE", "1");
     python.arg(format!("{DIRECTORY}/confluent.py")).arg(url).args(arguments).env("NO_PROXY", "127.0.0.1");
     let output = python.output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -54,6 +56,45 @@ async fn exchange_orders(url: &str) -> Application {
 async fn confluent_reads_what_we_write_and_the_reverse() {
     let registry = StandIn::start();
     exchange_orders(&registry.url).await;
+}
+
+/// Restores the floating-point numbers that `generated.py` has written as their bits.
+fn with_floats(value: Value) -> Value {
+    match value {
+        Value::Array(items) => items.into_iter().map(with_floats).collect(),
+        Value::Object(fields) => match fields.get("bits").and_then(Value::as_u64) {
+            Some(bits) => json!(f64::from_bits(bits)),
+            None => {
+                Value::Object(fields.into_iter().map(|(name, field)| (name, with_floats(field))).collect())
+            }
+        },
+        other => other,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Confluent's Python client; run `cargo xtask interop`"]
+async fn generated_values_pass_to_and_from_confluent_unchanged() {
+    let seed = env_u64("CORRIERE_SEED").unwrap_or(1).to_string();
+    eprintln!("CORRIERE_SEED={seed}");
+    let (registry, file) = (StandIn::start(), tempfile::NamedTempFile::new().unwrap());
+    let path = file.path().to_str().unwrap();
+    confluent(&registry.url, &["generate", &seed, path]);
+    let cases: Vec<(Value, Vec<u8>, Value)> = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+
+    let app = builder(&registry.url, "write.Any.subject = 'generated-value'").start().await.unwrap();
+    let mut written = Vec::new();
+    for (value, body, as_confluent_reads_it) in cases {
+        send(&app, "theirs", &Message::from_bytes(body)).await;
+        let read: Value = take_value(&app, "theirs").await;
+        for (name, expected) in with_floats(as_confluent_reads_it).as_object().unwrap() {
+            assert_eq!(read.get(name), Some(expected), "{name}");
+        }
+        app.template().unwrap().convert_and_send_to("ours", &with_floats(value)).await.unwrap();
+        written.push(bytes_of(&take(&app, "ours").await));
+    }
+    std::fs::write(path, json!(written).to_string()).unwrap();
+    confluent(&registry.url, &["compare", &seed, path]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
