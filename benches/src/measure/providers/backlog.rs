@@ -20,7 +20,7 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Sends `messages` orders to `queue`.
+    /// Sends `messages` orders to `queue`. An order with a key also has a `traceparent` of its own.
     pub(super) async fn fill(
         url: &str,
         queue: &'static str,
@@ -36,7 +36,8 @@ impl Backlog {
                 order.set_stamp(Stamp { sequence, ..Stamp::default() });
                 let mut send = template.to(queue);
                 if has_keys {
-                    send = send.group(sender.to_string());
+                    let trace = format!("00-{0:032x}-{0:016x}-01", sequence + 1);
+                    send = send.group(sender.to_string()).property("traceparent", trace);
                 }
                 send.convert_and_send(&order).await?;
             }

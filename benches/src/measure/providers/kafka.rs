@@ -127,14 +127,14 @@ pub(super) async fn measure_backlog(url: Option<String>, messages: u32, director
         drain_by_hand(&url, "warm-up", messages / 4).await?;
     }
     let topic = unused_name("listener");
-    let backlog = Backlog::fill(&format!("{url}?{GROUP}"), topic, messages, false).await?;
+    let backlog = Backlog::fill(&format!("{url}?{GROUP}"), topic, messages, true).await?;
     let listener = backlog.drain(backlog.listener(topic)).await?;
     let by_hand = drain_by_hand(&url, unused_name("loop"), messages).await?;
     Ok(json!({ "msgs_per_s": listener, "loop_msgs_per_s": by_hand }))
 }
 
 async fn drain_by_hand(url: &str, topic: &'static str, messages: u32) -> Result<f64> {
-    let backlog = Backlog::fill(url, topic, messages, false).await?;
+    let backlog = Backlog::fill(url, topic, messages, true).await?;
     consume_during(url, topic, move |payload| backlog.record_json(payload), backlog.rate()).await
 }
 
