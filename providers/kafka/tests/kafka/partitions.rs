@@ -338,7 +338,6 @@ async fn revoked_record_is_cancelled_and_its_prefetched_followers_are_skipped() 
     let url = url("&kafka.group.id=revoked&kafka.max.poll.interval.ms=6000")
         .replace("session.timeout.ms=60000", "session.timeout.ms=6000");
     let first = start(&url, listener.clone()).await;
-    or_timeout(first.container("revoked").unwrap().ready()).await;
     for partition in 0..2 {
         fill("revoked", partition, (0..3).map(|number| (partition.to_string(), number)));
     }

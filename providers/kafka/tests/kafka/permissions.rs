@@ -47,7 +47,7 @@ async fn pure_consumer_needs_only_the_acls_of_a_native_one() {
     wait_until("the record is handled", || HANDLED.load(Ordering::Relaxed) == 1).await;
     wait_for_lag("feed", 0).await;
     assert!(session.connection().is_open());
-    assert_eq!(problem(&app, "reader"), None);
+    wait_until("the listener is healthy", || problem(&app, "reader").is_none()).await;
     or_timeout(app.stop()).await;
 }
 
@@ -116,7 +116,7 @@ async fn instances_of_a_team_work_within_its_prefix_and_create_nothing() {
     let letters = native_reader("team.questions.failed");
     assert_eq!(or_timeout(letters.recv()).await.unwrap().payload(), Some(&b"7"[..]));
     for app in apps {
-        assert_eq!(problem(&app, "halve"), None);
+        wait_until("the listener is healthy", || problem(&app, "halve").is_none()).await;
         or_timeout(app.stop()).await;
     }
 }
@@ -133,7 +133,8 @@ async fn refused_dead_letter_degrades_health_until_the_permission_is_granted() {
     let app = start(&eager, ListenerDef::new("late", count).queue("late")).await;
     let session = connect(&url("")).await.unwrap();
     send(&session, "late", "not a number").await.unwrap();
-    wait_until("the letter is stuck", || problem(&app, "late").is_some()).await;
+    let is_stuck = || problem(&app, "late").is_some_and(|it| it.contains("cannot dead-letter"));
+    wait_until("the letter is stuck", is_stuck).await;
     let health = app.health().readiness().await.components.remove("listeners.late").unwrap();
     assert_eq!(health.status, HealthStatus::Degraded);
     assert!(health.detail.as_ref().unwrap().contains("WRITE on the topic `DLQ.late`"), "{health:?}");

@@ -152,7 +152,12 @@ pub(crate) async fn start(url: &str, mut listener: ListenerDef) -> Application {
         listener = listener.set("consumer_group", "corriere.queue.{destination}");
     }
     let builder = Application::builder().set("connection_factories.main.url", url).listeners([listener]);
-    or_timeout(builder.start()).await.unwrap()
+    let app = or_timeout(builder.start()).await.unwrap();
+    // Startup does not wait for a queue's listener, which has to find or create its topics before the test uses them.
+    for container in app.containers() {
+        or_timeout(container.ready()).await;
+    }
+    app
 }
 
 pub(crate) async fn connect(url: &str) -> Result<Session, corriere_core::Error> {
