@@ -20,17 +20,21 @@ use crate::error;
 use crate::oauth::Tokens;
 
 const REFUSAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The delay of a commit whose connection has failed, which must outlast the search for the coordinator. When librdkafka has
+/// found that, it fails the queued requests, and a failed commit makes it search again. No heartbeat is sent meanwhile.
+const RETRY_BACKOFF_MILLIS: &str = "1000";
 
 /// The member for one topic. Dropping it leaves the group without a commit.
 pub(super) struct Member(Client);
 
 impl Member {
     pub(super) async fn create(
-        properties: ClientConfig,
+        mut properties: ClientConfig,
         tokens: Option<Arc<Tokens>>,
         topic: Arc<str>,
         wake: Arc<Notify>,
     ) -> KafkaResult<Detached<Self>> {
+        properties.set("retry.backoff.ms", RETRY_BACKOFF_MILLIS).set("retry.backoff.max.ms", RETRY_BACKOFF_MILLIS);
         blocking::run(move || Ok(Detached::new(Self(Client::new(&properties, tokens, topic, wake)?)))).await
     }
 
