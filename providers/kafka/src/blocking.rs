@@ -4,6 +4,7 @@
 //! cluster would delay the end of the process.
 
 use std::ops::Deref;
+use std::sync::mpsc;
 use std::thread;
 
 use rdkafka::error::{KafkaError, KafkaResult};
@@ -13,9 +14,17 @@ use tokio::sync::oneshot;
 pub(crate) fn start<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> oneshot::Receiver<T> {
     let (sender, result) = oneshot::channel();
     let thread = thread::Builder::new().name("corriere-kafka".to_owned());
-    if let Err(error) = thread.spawn(move || drop(sender.send(call()))) {
-        tracing::error!(%error, "cannot start a thread for a request to Kafka");
+    // glibc can read freed memory if a thread ends while its handle is being dropped (bug 19951).
+    let (attached, detachment) = mpsc::channel::<()>();
+    let spawned = thread.spawn(move || {
+        drop(sender.send(call()));
+        _ = detachment.recv();
+    });
+    match spawned {
+        Ok(handle) => drop(handle),
+        Err(error) => tracing::error!(%error, "cannot start a thread for a request to Kafka"),
     }
+    drop(attached);
     result
 }
 

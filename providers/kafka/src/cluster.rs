@@ -77,6 +77,9 @@ pub(crate) struct Cluster {
     pub(crate) properties: ClientConfig,
     pub(crate) tokens: Option<Arc<Tokens>>,
     /// The client for requests until there is a producer. It needs no permission of its own.
+    ///
+    /// Queries for offsets always use it. When a leader changes, such a query frees metadata that a sending client of
+    /// librdkafka reads without a lock.
     observer: Arc<Producer>,
     /// Each is created by its first record, because Kafka refuses an idempotent producer to a user who only reads.
     producers: Mutex<HashMap<Lane, Arc<Producer>>>,
@@ -212,11 +215,15 @@ impl Cluster {
 
     /// Returns the offset after the last readable record of each partition, or `None` if its leader does not answer.
     pub(crate) async fn log_ends(self: &Arc<Self>, topic: &str, partitions: &[i32]) -> Vec<Option<i64>> {
-        let (requester, topic, ids) = (self.requester(), topic.to_owned(), partitions.to_vec());
         let deadline = std::time::Instant::now() + REQUEST_TIMEOUT;
+        // This also tells the observer the current leaders.
+        if !matches!(count_partitions(Arc::clone(&self.observer), topic).await, Ok(Some(_))) {
+            return vec![None; partitions.len()];
+        }
+        let (observer, topic, ids) = (Arc::clone(&self.observer), topic.to_owned(), partitions.to_vec());
         let fetch = move |partition: i32| -> Option<i64> {
             let remaining = deadline.checked_duration_since(std::time::Instant::now())?;
-            let (_, end) = requester.client().fetch_watermarks(&topic, partition, remaining).ok()?;
+            let (_, end) = observer.client().fetch_watermarks(&topic, partition, remaining).ok()?;
             Some(end)
         };
         let ends = blocking::start(move || Vec::from_iter(ids.into_iter().map(fetch)));
@@ -225,28 +232,17 @@ impl Cluster {
 
     /// Returns the offsets that each partition still has. A missing topic has no partitions.
     pub(crate) async fn log_ranges(self: &Arc<Self>, topic: &str) -> KafkaResult<Vec<Range<i64>>> {
-        let partitions = self.look_up(topic).await?.unwrap_or(0);
-        let (requester, topic) = (self.requester(), topic.to_owned());
+        let partitions = count_partitions(Arc::clone(&self.observer), topic).await?.unwrap_or(0);
+        let (observer, topic) = (Arc::clone(&self.observer), topic.to_owned());
         let fetch = move |partition: i32| -> KafkaResult<Range<i64>> {
-            let (start, end) = requester.client().fetch_watermarks(&topic, partition, REQUEST_TIMEOUT)?;
+            let (start, end) = observer.client().fetch_watermarks(&topic, partition, REQUEST_TIMEOUT)?;
             Ok(start..end)
         };
         blocking::run(move || (0..partitions).map(fetch).collect()).await
     }
 
-    /// Returns the number of partitions, or `None` if the node that answers does not know the topic.
     async fn look_up(self: &Arc<Self>, topic: &str) -> KafkaResult<Option<i32>> {
-        let (requester, topic) = (self.requester(), topic.to_owned());
-        blocking::run(move || {
-            let metadata = requester.client().fetch_metadata(Some(&topic), REQUEST_TIMEOUT)?;
-            let Some(entry) = metadata.topics().first() else { return Ok(None) };
-            match entry.error().map(Code::from) {
-                None => Ok(Some(entry.partitions().len() as i32)),
-                Some(Code::UnknownTopicOrPartition) => Ok(None),
-                Some(code) => Err(KafkaError::MetadataFetch(code)),
-            }
-        })
-        .await
+        count_partitions(self.requester(), topic).await
     }
 
     pub(crate) fn is_known(&self, topic: &str) -> bool {
@@ -469,6 +465,21 @@ impl Cluster {
         let options = AdminOptions::new().operation_timeout(Some(REQUEST_TIMEOUT));
         Ok((admin, options.request_timeout(Some(2 * REQUEST_TIMEOUT))))
     }
+}
+
+/// Returns the number of partitions, or `None` if the node that answers does not know the topic.
+async fn count_partitions(requester: Arc<Producer>, topic: &str) -> KafkaResult<Option<i32>> {
+    let topic = topic.to_owned();
+    blocking::run(move || {
+        let metadata = requester.client().fetch_metadata(Some(&topic), REQUEST_TIMEOUT)?;
+        let Some(entry) = metadata.topics().first() else { return Ok(None) };
+        match entry.error().map(Code::from) {
+            None => Ok(Some(entry.partitions().len() as i32)),
+            Some(Code::UnknownTopicOrPartition) => Ok(None),
+            Some(code) => Err(KafkaError::MetadataFetch(code)),
+        }
+    })
+    .await
 }
 
 fn only_result(mut results: Vec<TopicResult>) -> KafkaResult<()> {

@@ -82,6 +82,8 @@ pub(crate) struct Settings {
 impl Settings {
     /// Parses the part of a URL after `scheme`, such as `//k1:9092,k2:9092?kafka.start=latest`.
     pub(crate) fn parse(scheme: &str, address: &str) -> Result<Self, ProviderError> {
+        // Unless this precedes librdkafka's first call, OpenSSL frees its locks at exit, while other threads still use them.
+        openssl_sys::init();
         let (servers, options) = split_options(address);
         let servers = servers.trim_matches('/');
         let url = format!("{scheme}://{servers}");
