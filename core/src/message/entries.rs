@@ -41,10 +41,13 @@ impl Entries {
     }
 
     pub(super) fn insert(&mut self, name: impl AsRef<str> + Into<Arc<str>>, value: Value) {
-        self.remove(name.as_ref());
         let Inner { few, many, size } = Arc::make_mut(self.0.get_or_insert_default());
         *size += entry_size(name.as_ref(), &value);
-        if many.is_empty() && few.len() < MAX_FEW {
+        let in_few = few.iter_mut().find(|(key, _)| **key == *name.as_ref()).map(|(_, old)| old);
+        if let Some(old) = in_few.or_else(|| many.get_mut(name.as_ref())) {
+            *size -= entry_size(name.as_ref(), old);
+            *old = value;
+        } else if many.is_empty() && few.len() < MAX_FEW {
             let index = few.partition_point(|(key, _)| **key < *name.as_ref());
             few.insert(index, (name.into(), value));
         } else {

@@ -3,6 +3,7 @@
 //! Each property is a header of the same name. The headers that start with `jms-` hold the JMS headers and the types,
 //! and other clients can ignore and omit them.
 
+mod decoder;
 #[doc(hidden)]
 pub mod row;
 
@@ -17,6 +18,8 @@ use corriere_core::{
     Body, DeliveryMode, Destination, Headers, Message, Priority, Properties, Timestamp, Value, identity,
 };
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
+
+pub use self::decoder::Decoder;
 
 /// The header for the message id.
 pub const MESSAGE_ID: &str = "jms-message-id";
@@ -212,86 +215,6 @@ fn decode_at(destination: Option<Destination>, headers: &[(&str, &[u8])], payloa
         identity::disown_if_copied(&mut message, written_for.as_str().unwrap_or_default());
     }
     message
-}
-
-/// Decodes a series of messages. Most have the same headers as their predecessor, apart from the id and the time, and
-/// can then share its properties.
-#[derive(Debug, Default)]
-pub struct Decoder {
-    /// The names and the values of the previous message's other headers.
-    headers: Vec<(String, Vec<u8>)>,
-    /// The previous message without its body, and the declared or guessed type of that body.
-    previous: Option<(Message, String)>,
-}
-
-impl Decoder {
-    /// Returns what [`decode`] would.
-    #[must_use]
-    pub fn decode(
-        &mut self,
-        destination: &Destination,
-        headers: &[(&str, &[u8])],
-        payload: &[u8],
-    ) -> Message {
-        if let Some(message) = self.decode_similar(destination, headers, payload) {
-            return message;
-        }
-        let message = decode(destination.clone(), headers.iter().copied(), payload);
-        self.previous = None;
-        // Otherwise an id or a time has become a preserved id or a property.
-        let is_regular = message.headers().preserved_id.is_none()
-            && [MESSAGE_ID, TIMESTAMP].iter().all(|name| message.properties().get(name).is_none());
-        if is_regular {
-            self.remember(&message, headers);
-        }
-        message
-    }
-
-    fn remember(&mut self, message: &Message, headers: &[(&str, &[u8])]) {
-        // The buffers are reused, because a series may never repeat its headers.
-        self.headers.resize_with(headers.len(), Default::default);
-        for ((name, value), (new_name, new_value)) in self.headers.iter_mut().zip(headers) {
-            (*new_name).clone_into(name);
-            (*new_value).clone_into(value);
-        }
-        let declared = headers.iter().rfind(|(name, _)| *name == BODY_TYPE);
-        let declared = declared.and_then(|(_, value)| str::from_utf8(value).ok());
-        let body_type = declared.unwrap_or_else(|| guess_body_type(message.properties()));
-        let mut template = Message::new(Body::Empty);
-        *template.headers_mut() = message.headers().clone();
-        *template.properties_mut_unchecked() = message.properties().clone();
-        self.previous = Some((template, body_type.to_owned()));
-    }
-
-    fn decode_similar(
-        &self,
-        destination: &Destination,
-        headers: &[(&str, &[u8])],
-        payload: &[u8],
-    ) -> Option<Message> {
-        let (previous, body_type) = self.previous.as_ref()?;
-        if headers.len() != self.headers.len() || previous.headers().destination.as_ref() != Some(destination)
-        {
-            return None;
-        }
-        let mut jms_headers = previous.headers().clone();
-        for (&(name, value), (previous_name, previous_value)) in headers.iter().zip(&self.headers) {
-            if name != previous_name {
-                return None;
-            }
-            match name {
-                MESSAGE_ID => jms_headers.message_id = Some(str::from_utf8(value).ok()?.parse().ok()?),
-                TIMESTAMP => jms_headers.timestamp = Timestamp(str::from_utf8(value).ok()?.parse().ok()?),
-                _ if value != previous_value.as_slice() => return None,
-                _ => {}
-            }
-        }
-        let mut message =
-            Message::new(decode_body(body_type, payload).unwrap_or_else(|| Body::bytes(payload.to_vec())));
-        *message.headers_mut() = jms_headers;
-        *message.properties_mut_unchecked() = previous.properties().clone();
-        Some(message)
-    }
 }
 
 fn guess_body_type(properties: &Properties) -> &'static str {

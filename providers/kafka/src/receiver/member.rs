@@ -34,7 +34,9 @@ impl Member {
         topic: Arc<str>,
         wake: Arc<Notify>,
     ) -> KafkaResult<Detached<Self>> {
-        properties.set("retry.backoff.ms", RETRY_BACKOFF_MILLIS).set("retry.backoff.max.ms", RETRY_BACKOFF_MILLIS);
+        properties
+            .set("retry.backoff.ms", RETRY_BACKOFF_MILLIS)
+            .set("retry.backoff.max.ms", RETRY_BACKOFF_MILLIS);
         blocking::run(move || Ok(Detached::new(Self(Client::new(&properties, tokens, topic, wake)?)))).await
     }
 

@@ -184,7 +184,9 @@ impl Decoder {
             key,
         );
         let headers = record.headers();
-        let (raw, is_complete) = read_headers(headers, &mut native);
+        let (mut raw, is_complete) = read_headers(headers, &mut native);
+        // As a header, the key takes the place of the previous one, which is cheaper than adding a property.
+        raw.extend(key.filter(|key| str::from_utf8(key).is_ok()).map(|key| (GROUP_ID, key)));
         let mut message = self.plain.decode(&self.destination, &raw, payload.unwrap_or_default());
         complete(&mut message, &native, payload.is_none());
         message.set_native_record(native);
@@ -209,7 +211,7 @@ fn read_headers<'a>(
 ) -> (Vec<(&'a str, &'a [u8])>, bool) {
     let Some(headers) = headers else { return (Vec::new(), true) };
     let count = headers.count();
-    let mut entries = Vec::with_capacity(count);
+    let mut entries = Vec::with_capacity(count + 1);
     for index in 0..count {
         // `rdkafka` panics if a name is not UTF-8. One such record must not stop its partition forever.
         if let Ok(Header { key, value }) = catch_unwind(move || headers.get(index)) {
@@ -227,8 +229,10 @@ fn complete(message: &mut Message, record: &NativeRecord, is_tombstone: bool) {
     if is_tombstone && let Ok(body) = message.body_mut() {
         *body = Body::Empty;
     }
-    if let Some(key) = record.key() {
-        message.properties_mut_unchecked().set_unchecked(GROUP_ID, (&*group_of_key(key)).into());
+    if let Some(group) = record.key().map(group_of_key)
+        && message.group_id() != Some(&*group)
+    {
+        message.properties_mut_unchecked().set_unchecked(GROUP_ID, (&*group).into());
     }
     let (headers, stored_at) = (message.headers_mut(), record.timestamp().unwrap_or_default());
     if headers.timestamp == Timestamp(0) {

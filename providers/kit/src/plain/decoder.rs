@@ -1,0 +1,181 @@
+//! Decodes only the headers in which a message differs from an earlier one.
+
+use corriere_core::{Body, Destination, Message, Properties, Value};
+
+use super::{
+    BODY_TYPE, CORRELATION_ID, EXPIRATION, HEADER_TYPES, MESSAGE_ID, SYNONYMS, TIMESTAMP, decode,
+    decode_body, guess_body_type, set_jms_header,
+};
+
+/// The most headers of a model, whose names are compared with each other.
+const MAX_HEADERS: usize = 64;
+
+/// Decodes a series of messages. Most have the same headers as their predecessor, apart from a few values such as the id,
+/// the time and the trace context, and can then share the rest of its properties.
+#[derive(Debug, Default)]
+pub struct Decoder {
+    /// The headers of the model.
+    headers: Vec<Header>,
+    /// The last message that was decoded in full, without its body, and the declared or guessed type of that body.
+    model: Option<(Message, String)>,
+}
+
+#[derive(Debug, Default)]
+struct Header {
+    name: String,
+    value: Vec<u8>,
+    role: Role,
+}
+
+/// What another value of a header changes.
+#[derive(Clone, Copy, Debug, Default)]
+enum Role {
+    /// Only the JMS header that it stands for.
+    JmsHeader,
+    /// Only the string property of the same name.
+    Text,
+    #[default]
+    Anything,
+}
+
+impl Decoder {
+    /// Returns what [`decode`] would.
+    #[must_use]
+    pub fn decode(
+        &mut self,
+        destination: &Destination,
+        headers: &[(&str, &[u8])],
+        payload: &[u8],
+    ) -> Message {
+        if let Some(message) = self.decode_similar(destination, headers, payload) {
+            return message;
+        }
+        let message = decode(destination.clone(), headers.iter().copied(), payload);
+        // The id of a copied message has become its preserved id.
+        if message.headers().preserved_id.is_none() && headers.len() <= MAX_HEADERS {
+            self.remember(&message, headers);
+        }
+        message
+    }
+
+    fn remember(&mut self, message: &Message, headers: &[(&str, &[u8])]) {
+        let find = |wanted: &str| str::from_utf8(headers.iter().rfind(|(name, _)| *name == wanted)?.1).ok();
+        let types = find(HEADER_TYPES).unwrap_or_default();
+        // The buffers are reused, because a series may never repeat its headers.
+        self.headers.resize_with(headers.len(), Header::default);
+        for (header, &(name, value)) in self.headers.iter_mut().zip(headers) {
+            name.clone_into(&mut header.name);
+            value.clone_into(&mut header.value);
+            // An escaped name can stand for the same property as another header.
+            let is_plain = !types.contains(name)
+                && !types.contains('%')
+                && headers.iter().filter(|(other, _)| *other == name).count() == 1;
+            header.role = if is_plain { role_of(name, message) } else { Role::Anything };
+        }
+        let body_type = find(BODY_TYPE).unwrap_or_else(|| guess_body_type(message.properties()));
+        let mut model = Message::new(Body::Empty);
+        *model.headers_mut() = message.headers().clone();
+        *model.properties_mut_unchecked() = message.properties().clone();
+        self.model = Some((model, body_type.to_owned()));
+    }
+
+    fn decode_similar(
+        &self,
+        destination: &Destination,
+        headers: &[(&str, &[u8])],
+        payload: &[u8],
+    ) -> Option<Message> {
+        let (model, body_type) = self.model.as_ref()?;
+        if headers.len() != self.headers.len() || model.headers().destination.as_ref() != Some(destination) {
+            return None;
+        }
+        let mut message = model.clone();
+        for (&(name, value), known) in headers.iter().zip(&self.headers) {
+            if name != known.name {
+                return None;
+            }
+            if value == known.value {
+                continue;
+            }
+            let text = str::from_utf8(value).ok()?;
+            match known.role {
+                Role::JmsHeader => set_jms_header(message.headers_mut(), name, text)?,
+                Role::Text => message.properties_mut_unchecked().set_unchecked(name, Value::from(text)),
+                Role::Anything => return None,
+            }
+        }
+        *message.body_mut().ok()? =
+            decode_body(body_type, payload).unwrap_or_else(|| Body::bytes(payload.to_vec()));
+        Some(message)
+    }
+}
+
+/// Returns the role of a header of `message` that occurs once and has no declared type.
+fn role_of(name: &str, message: &Message) -> Role {
+    // These decide the type of the body, other properties, or whether the ids count.
+    let has_effects = name.starts_with("jms-")
+        || name.starts_with("dlq")
+        || name == Properties::CONTENT_TYPE
+        || SYNONYMS.iter().any(|(synonym, _)| *synonym == name);
+    // A malformed JMS header has become a property.
+    let is_property = message.properties().get(name).is_some();
+    match name {
+        MESSAGE_ID | TIMESTAMP | CORRELATION_ID | EXPIRATION if !is_property => Role::JmsHeader,
+        _ if is_property && !has_effects => Role::Text,
+        _ => Role::Anything,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use corriere_core::identity::MESSAGE_KEY;
+
+    use super::super::{DESTINATION, PRIORITY};
+    use super::*;
+
+    /// Headers, each with two values that have different effects.
+    const HEADERS: [(&str, [&[u8]; 2]); 15] = [
+        (CORRELATION_ID, [b"a", b"\xff"]),
+        (MESSAGE_ID, [b"ID:a-1:1:1:1", b"ID:a-1:1:1:2"]),
+        (TIMESTAMP, [b"1", b"2"]),
+        (TIMESTAMP, [b"3", b"x"]),
+        (DESTINATION, [b"q", b"other"]),
+        (PRIORITY, [b"x", b"1"]),
+        (BODY_TYPE, [b"text", b"bytes"]),
+        (HEADER_TYPES, [b"n=int", b"%6E=int"]),
+        (MESSAGE_KEY, [b"a", b"b"]),
+        ("n", [b"1", b"2"]),
+        ("n", [b"x", b"\xff"]),
+        ("%6E", [b"3", b"4"]),
+        ("content_type", [b"text/plain", b"image/png"]),
+        ("Content-Type", [b"text/plain", b"image/png"]),
+        ("__TypeId__", [b"A", b"B"]),
+    ];
+
+    #[test]
+    fn any_change_to_any_three_headers_is_decoded_as_without_a_model() {
+        let (queue, count) = (Destination::queue("q").unwrap(), HEADERS.len());
+        for choice in 0..count.pow(3) {
+            let chosen = [choice, choice / count, choice / count / count].map(|index| HEADERS[index % count]);
+            let with_values =
+                |bits: usize| [0, 1, 2].map(|index| (chosen[index].0, chosen[index].1[(bits >> index) & 1]));
+            for first in 0..8 {
+                let mut decoder = Decoder::default();
+                for headers in [first, first ^ 1, first ^ 3, first ^ 7].map(with_values) {
+                    assert_eq!(
+                        decoder.decode(&queue, &headers, b"m"),
+                        decode(queue.clone(), headers, b"m"),
+                        "{headers:?}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn trace_context_of_its_own_needs_no_full_decoding() {
+        let (queue, mut decoder) = (Destination::queue("q").unwrap(), Decoder::default());
+        _ = decoder.decode(&queue, &[("traceparent", b"1")], b"");
+        assert!(decoder.decode_similar(&queue, &[("traceparent", b"2")], b"").is_some());
+    }
+}
