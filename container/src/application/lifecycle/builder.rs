@@ -379,7 +379,7 @@ impl ApplicationBuilder {
             notice.log();
         }
         let monitor = Monitor::start(&configuration.management);
-        let connection_factories =
+        let connection_factories: Vec<_> =
             plan.factories.iter().map(|named| (named.name.clone(), named.factory.clone())).collect();
         let extensions = self.start_extensions(&configuration, &monitor, &standby_entered).await?;
         let local_name = match self.test_url() {
