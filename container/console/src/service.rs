@@ -9,6 +9,7 @@ use corriere_container::application::Application;
 use corriere_container::dead_letters::DeadLetters;
 use corriere_container::listener_container::ListenerRegistry;
 use corriere_container::messages::Messages;
+use corriere_container::service::instance_name;
 use corriere_core::Clock;
 #[cfg(feature = "sql")]
 use corriere_sql::{Outbox, saga::SagaStore};
@@ -164,11 +165,4 @@ impl Service {
 fn program_name() -> String {
     let program = std::env::current_exe().unwrap_or_default();
     program.file_stem().map_or_else(|| "service".to_owned(), |name| name.to_string_lossy().into_owned())
-}
-
-fn instance_name() -> String {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
-        .ok()
-        .or_else(|| ["HOSTNAME", "COMPUTERNAME"].into_iter().find_map(|name| std::env::var(name).ok()));
-    format!("{}, pid {}", host.as_deref().map_or("localhost", str::trim), std::process::id())
 }

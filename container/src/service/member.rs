@@ -59,14 +59,22 @@ pub(super) struct Member {
     state_changed: Notify,
 }
 
+/// Returns the [`Instance::name`] of this process.
+#[must_use]
+pub fn instance_name() -> String {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
+        .ok()
+        .or_else(|| ["HOSTNAME", "COMPUTERNAME"].into_iter().find_map(|name| std::env::var(name).ok()));
+    format!("{}:{}", host.as_deref().map_or("localhost", str::trim), std::process::id())
+}
+
 impl Member {
     pub(super) fn new(
         store: Option<Arc<dyn ServiceStore>>,
         listeners: ListenerRegistry,
         version: Option<String>,
     ) -> Self {
-        let host = std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/etc/hostname"));
-        let name = format!("{}:{}", host.as_deref().unwrap_or("localhost").trim(), std::process::id());
+        let name = instance_name();
         let (retries, paused, refreshing, summarizer, state_changed) = Default::default();
         let id = ConnectionId::unique().to_string();
         Self { id, name, version, store, listeners, retries, paused, refreshing, summarizer, state_changed }

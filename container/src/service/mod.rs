@@ -15,6 +15,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::member::Member;
 pub(crate) use self::member::RetryExecutor;
+#[doc(hidden)]
+pub use self::member::instance_name;
 use self::orders::{Command, Order};
 pub use self::summary::{Instance, ListenerSummary, RecentError, RunningMessage};
 use crate::controls::{Kind, ServiceStore, key_of};
