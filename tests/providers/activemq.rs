@@ -7,6 +7,7 @@ use std::time::Duration;
 use corriere::prelude::*;
 use corriere::sql::sqlx::AnyPool;
 use corriere_core::Schedule;
+use corriere_tests::fault_proxy::FaultProxy;
 
 use crate::peer::{Peer, or_timeout, wait_until};
 
@@ -72,4 +73,33 @@ async fn transacted_workers_have_connections_of_their_own_only_on_activemq() {
         wait_until("all are closed", || connections.iter().all(|it| !it.is_open())).await;
         peer.drain(&q, 0).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn row_from_before_the_first_connection_is_not_published_without_its_duplicate_id() {
+    let (peer, directory) = (Peer::activemq(), tempfile::tempdir().unwrap());
+    let (q, proxy) = (peer.queue("q"), FaultProxy::start(peer.url()).await);
+    proxy.go_offline();
+    let database = format!("sqlite://{}/db?mode=rwc", directory.path().display());
+    let builder = Application::builder()
+        .set("connection_factories.main.url", proxy.url())
+        .set("data_sources.db.url", database.as_str());
+    let app = or_timeout(builder.listeners([]).start()).await.unwrap();
+    let (template, pool) = (app.template().unwrap(), AnyPool::connect(&database).await.unwrap());
+    let mut transaction = pool.begin().await.unwrap();
+    template.to(&q).duplicate_id("a").convert_and_send_in(&mut transaction, &1).await.unwrap();
+    template.to(&q).convert_and_send_in(&mut transaction, &2).await.unwrap();
+    transaction.commit().await.unwrap();
+
+    proxy.set_target(peer.url());
+    or_timeout(async {
+        let refused = "SELECT 1 FROM corriere_outbox WHERE last_error LIKE '%duplicate_id%'";
+        while corriere::sql::sqlx::query(refused).fetch_optional(&pool).await.unwrap().is_none() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+    assert_eq!(peer.drain(&q, 1).await[0].text, "2");
+    or_timeout(app.stop()).await;
 }

@@ -8,7 +8,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{Destination, DiscardReason, Error, Message, Producer, SendOptions, Session, Timestamp};
 use futures_util::future::join_all;
@@ -17,7 +16,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
 
 use super::holds::Holds;
-use super::row::take_answer_mark;
+use super::row::take_marks;
 use super::tables::{BatchResult, OutboxRow};
 use super::{delay, keys};
 
@@ -84,8 +83,7 @@ impl Batch<'_> {
 
     async fn publish_row(&self, row: OutboxRow) -> Result<Handled, String> {
         let mut message = row.message.decode().ok_or("the `headers` column is corrupt")?;
-        take_answer_mark(&mut message);
-        self.drop_useless_duplicate_id(&mut message);
+        take_marks(&mut message, self.session.connection().capabilities());
         let mut age = row.age;
         if row.was_delayed {
             age = delay::release(&mut message, age);
@@ -137,20 +135,6 @@ impl Batch<'_> {
         };
         self.count_rejection(destination);
         Err(error)
-    }
-
-    /// A row has such an id if it forwards another sender's message, or was written before the kind of broker was known. Its
-    /// transaction has committed, so a refusal would only keep it here for ever.
-    fn drop_useless_duplicate_id(&self, message: &mut Message) {
-        if !self.session.connection().capabilities().has(Capability::DuplicateIds)
-            && message.properties_mut_unchecked().remove(DUPLICATE_ID).is_some()
-        {
-            let destination = keys::destination(message);
-            tracing::warn!(
-                destination,
-                "publishing an outbox row without its `duplicate_id`, which the broker does not support"
-            );
-        }
     }
 
     fn count_rejection(&self, destination: &Destination) {

@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 use std::sync::LazyLock;
 
-use corriere_core::message::MAX_HEADER_BYTES;
+use corriere_core::message::{DUPLICATE_ID, MAX_HEADER_BYTES};
+use corriere_core::provider::{Capabilities, Capability};
 use corriere_core::schedule::ORIGINAL_JOB_ID;
 use corriere_core::{ConnectionId, Destination, Message, MessageError, Schedule, Value};
 use corriere_database::Namespace;
@@ -23,6 +24,8 @@ pub(super) static WITHDRAWAL: LazyLock<String> = LazyLock::new(|| ConnectionId::
 
 /// The property of a row whose destination is the `JMSReplyTo` of a request, which the relay must not create.
 const ANSWER: &str = "corriereAnswer";
+/// The property of a row whose `duplicate_id` was the wish of a previous sender, so that the broker need not support it.
+const INHERITED_ID: &str = "corriereInheritedId";
 
 /// The columns that a message determines.
 pub(super) struct NewRow {
@@ -36,7 +39,7 @@ impl NewRow {
     /// Encodes a message that has been through [`prepare`]. Messages without a group are published in order if they have
     /// the same destination and `sender`.
     pub(super) fn of(message: &Message, sender: Option<&str>) -> Self {
-        Self::unmarked(&with_answer_mark(message), sender)
+        Self::unmarked(&with_marks(message), sender)
     }
 
     /// Like [`Self::of`], for a message that no relay will read.
@@ -62,16 +65,24 @@ impl NewRow {
     }
 }
 
-fn with_answer_mark(message: &Message) -> Cow<'_, Message> {
+fn with_marks(message: &Message) -> Cow<'_, Message> {
     let mut message = Cow::Borrowed(message);
     if message.headers().destination.as_ref().is_some_and(Destination::is_reply_address) {
         message.to_mut().properties_mut_unchecked().set_unchecked(ANSWER, true.into());
     }
+    let needs_detection = Capabilities::of(&[]).missing_for(&message) == Some(Capability::DuplicateIds);
+    if message.properties().get(DUPLICATE_ID).is_some() && !needs_detection {
+        message.to_mut().properties_mut_unchecked().set_unchecked(INHERITED_ID, true.into());
+    }
     message
 }
 
-/// Makes the destination of a stored answer a reply address again.
-pub(super) fn take_answer_mark(message: &mut Message) {
+/// Makes the destination of a stored answer a reply address again, and drops an inherited `duplicate_id` that the `broker`
+/// would refuse.
+pub(super) fn take_marks(message: &mut Message, broker: Capabilities) {
+    if message.properties_mut_unchecked().remove(INHERITED_ID).is_some() && !broker.has(Capability::DuplicateIds) {
+        message.properties_mut_unchecked().remove(DUPLICATE_ID);
+    }
     if message.properties_mut_unchecked().remove(ANSWER).is_some()
         && let Some(destination) = &mut message.headers_mut().destination
     {
