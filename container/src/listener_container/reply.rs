@@ -6,7 +6,7 @@ use corriere_core::client::{Output, OwnedSession};
 use corriere_core::message::GROUP_ID;
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::Capability;
-use corriere_core::{Delivery, DiscardReason, Message, Session};
+use corriere_core::{Delivery, Destination, DiscardReason, Message, Session};
 use corriere_templates::telemetry::SendObservation;
 
 use super::failure::ReplyError;
@@ -49,6 +49,12 @@ pub(super) fn prepare(
     headers.correlation_id =
         headers.correlation_id.take().or_else(|| request.correlation_id.clone()).or_else(request_id);
     let is_answer = request.reply_to.as_ref() == Some(destination);
+    if is_answer && !is_addressable(session.session(), destination) {
+        // The caller has chosen the address, so running the handler again would not help.
+        DiscardReason::UnroutableReply.count(1);
+        tracing::warn!(%destination, "dropping reply: the broker cannot send to the request's JMSReplyTo");
+        return Ok(None);
+    }
     if shared.settings.options.inherit_group && !is_answer {
         inherit_group(session.session(), delivery.message(), &mut reply);
     }
@@ -65,6 +71,18 @@ pub(super) fn prepare(
             Err(ReplyError(error).into())
         }
     }
+}
+
+/// Returns `false` if every send to `reply_to` would be refused for its name.
+fn is_addressable(session: &Session, reply_to: &Destination) -> bool {
+    if reply_to.is_temporary() && !reply_to.is_composite() {
+        return true;
+    }
+    if reply_to.members().any(|member| member.is_wildcard()) {
+        return false;
+    }
+    let provider = session.connection().factory().provider();
+    !provider.is_ok_and(|provider| provider.check_destination(reply_to, None).is_err())
 }
 
 /// Gives `output` the group of `input`, so that the next stage keeps their order too.

@@ -337,6 +337,12 @@ impl Task {
                 self.connector.context.discard_answer(destination);
                 Ok(())
             }
+            Some((_, text))
+                if destination.is_reply_address() && text.contains(&format!("internal exchange '{exchange}'")) =>
+            {
+                self.connector.context.discard_answer(destination);
+                Ok(())
+            }
             _ => Err(self.connector.report(error)),
         }
     }
