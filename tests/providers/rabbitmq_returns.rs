@@ -1,5 +1,7 @@
 //! Tests that healthy messages do not use up the delivery limit of a quorum queue that another client has declared.
 
+use std::collections::BTreeSet;
+use std::io::Write;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -7,12 +9,13 @@ use std::time::Duration;
 
 use corriere::prelude::*;
 use corriere_core::{AcknowledgeMode, Destination};
+use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::process::KillOnDrop;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::{AMQPValue, FieldTable};
 
 use crate::peer::{Peer, eventually, next, or_timeout, send_text, shared_rabbitmq, wait_until, with_timeout};
-use crate::rabbitmq::{application, declare_quorum_queue, raw_channel};
+use crate::rabbitmq::{amqp_url, application, declare_quorum_queue, raw_channel};
 
 const CRASHING_SERVICE: &str = "CORRIERE_TEST_CRASHING_SERVICE";
 
@@ -25,12 +28,17 @@ async fn limited_queue(peer: &Peer, name: &str, limit: i32, count: u32) -> Desti
     arguments.insert("x-dead-letter-exchange".into(), AMQPValue::LongString("".into()));
     arguments.insert("x-dead-letter-routing-key".into(), AMQPValue::LongString(dead.name().into()));
     declare_quorum_queue(peer, &queue, arguments).await;
+    fill(peer, &queue, count).await;
+    queue
+}
+
+/// Sends `0..count`.
+async fn fill(peer: &Peer, queue: &Destination, count: u32) {
     let session = peer.session(AcknowledgeMode::Transacted).await;
     for number in 0..count {
-        send_text(&session, &queue, &number.to_string()).await;
+        send_text(&session, queue, &number.to_string()).await;
     }
     or_timeout(session.commit()).await.unwrap();
-    queue
 }
 
 /// Returns the number of messages in `queue` that no consumer holds.
@@ -170,16 +178,107 @@ async fn auto_delete_queue_survives_resizing() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
-async fn slow_listener_holds_about_one_message_for_each_worker() {
+async fn auto_delete_queue_survives_a_pause() {
+    let (peer, broker) = (Peer::rabbitmq(), shared_rabbitmq());
+    broker.control(0, "add_user reader secret");
+    broker.control(0, "set_permissions reader ^$ ^$ .*");
+    let read_only = amqp_url(&peer).replace("//", "//reader:secret@");
+    let channel = raw_channel(&peer).await;
+    for (url, key, value) in
+        [(peer.url(), "concurrency", "4-4"), (peer.url(), "prefetch", "0"), (read_only.as_str(), "ack", "auto")]
+    {
+        let queue = peer.queue(key);
+        let options = QueueDeclareOptions { auto_delete: true, ..QueueDeclareOptions::durable() };
+        channel.queue_declare(queue.name().into(), options, FieldTable::default()).await.unwrap();
+        let listener = ListenerDef::new("jobs", async || {}).queue(queue.name()).set(key, value);
+        let app = or_timeout(application(url, listener).start()).await.unwrap();
+        let container = app.containers()[0].clone();
+        or_timeout(container.ready()).await;
+        for handled in [30, 60] {
+            container.pause().unwrap();
+            wait_until("the listener has paused", || container.status().subscribed == 0).await;
+            // Gives an idle consumer the time to be withdrawn.
+            tokio::time::sleep(Duration::from_millis(1_500)).await;
+            assert_eq!(ready(&channel, queue.name()).await, 0, "{key}");
+            fill(&peer, &queue, 30).await;
+            container.resume().unwrap();
+            wait_until(&format!("{queue} has been handled"), || container.status().handled == handled).await;
+        }
+        or_timeout(app.stop()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn single_active_consumer_keeps_its_turn_whatever_its_speed() {
     let peer = Peer::rabbitmq();
-    for (concurrency, workers) in [("1", 1), ("4-4", 4), ("1-4", 4)] {
+    let channel = raw_channel(&peer).await;
+    for (kind, concurrency) in [("quorum", "1"), ("quorum", "1-4"), ("classic", "1")] {
+        let (queue, mut arguments) = (peer.queue(&format!("{kind}{concurrency}")), FieldTable::default());
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
+        arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+        channel.queue_declare(queue.name().into(), QueueDeclareOptions::durable(), arguments).await.unwrap();
+        let listener = ListenerDef::new("jobs", async |number: u32| {
+            if (150..154).contains(&number) {
+                tokio::time::sleep(Duration::from_millis(300)).await;
+            }
+        });
+        let listener = listener.set("concurrency", concurrency);
+        let apps = [start(&peer, &queue, listener.clone()).await, start(&peer, &queue, listener).await];
+        for app in &apps {
+            or_timeout(app.containers()[0].ready()).await;
+        }
+        fill(&peer, &queue, 300).await;
+        let handled = || apps.each_ref().map(|app| app.containers()[0].status().handled);
+        wait_until("every message is handled", || handled()[0] + handled()[1] == 300).await;
+        assert!(handled().contains(&0), "{queue}: {:?}", handled());
+        for app in apps {
+            or_timeout(app.stop()).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn single_worker_keeps_its_order_through_restarts_and_a_lost_connection_during_one_retry() {
+    let peer = Peer::rabbitmq();
+    let (queue, proxy) = (peer.queue("q"), FaultProxy::start(&peer.url().replace("rabbitmq", "tcp")).await);
+    declare_quorum_queue(&peer, &queue, FieldTable::default()).await;
+    fill(&peer, &queue, 100).await;
+    let failing = ListenerDef::new("orders", async || Err::<(), _>(ListenerError::redeliver("down")));
+    let failing = failing.queue(queue.name()).set("redelivery.initial_delay", "3m");
+    let url = proxy.url().replace("tcp", "rabbitmq");
+    for (listener, is_cut) in [(failing.clone().set("prefetch", "100"), false), (failing.clone(), false), (failing, true)] {
+        let app = or_timeout(application(&url, listener).start()).await.unwrap();
+        wait_until("the first message fails", || app.containers()[0].status().failed == 1).await;
+        wait_for_ready(&peer, queue.name(), 0).await;
+        if is_cut {
+            proxy.go_offline();
+            wait_for_ready(&peer, queue.name(), 100).await;
+        }
+        or_timeout(app.stop()).await;
+        wait_for_ready(&peer, queue.name(), 100).await;
+    }
+    let order = peer.drain(&queue, 100).await.into_iter().map(|it| it.text.parse::<u32>().unwrap());
+    assert_eq!(Vec::from_iter(order), Vec::from_iter(0..100));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn slow_listener_holds_one_message_for_each_worker() {
+    let peer = Peer::rabbitmq();
+    for (concurrency, workers) in [("1", 1_u32), ("4-4", 4), ("1-4", 4)] {
         let queue = limited_queue(&peer, concurrency, 5, 40).await;
         let listener = ListenerDef::new("jobs", async |shutdown: Shutdown| shutdown.requested().await);
         let app = start(&peer, &queue, listener.set("concurrency", concurrency)).await;
         wait_until("all workers are busy", || app.containers()[0].status().busy == workers as usize).await;
-        let held = 40 - ready(&raw_channel(&peer).await, queue.name()).await;
-        assert!(held < 2 * workers, "{concurrency} workers hold {held} messages");
-        or_timeout(app.stop()).await;
+        let second = start(&peer, &queue, ListenerDef::new("jobs", async || {})).await;
+        eventually("a second instance gets all other jobs", || match second.containers()[0].status().handled {
+            handled if handled == 40 - u64::from(workers) => Ok(()),
+            handled => Err(format!("{handled} beside {concurrency} workers")),
+        })
+        .await;
+        or_timeout(async { tokio::join!(app.stop(), second.stop()) }).await;
     }
 }
 
@@ -210,26 +309,68 @@ async fn message_that_crashes_the_process_takes_no_other_with_it() {
     let peer = Peer::rabbitmq();
     for (fatal, key, value) in [(0, "concurrency", "4-4"), (30, "ack", "transacted"), (5, "prefetch", "250")]
     {
-        let queue = limited_queue(&peer, key, 6, 51).await;
-        let session = peer.session(AcknowledgeMode::Auto).await;
-        let letters = or_timeout(session.create_consumer(&peer.dlq_for(&queue))).await.unwrap();
-        for _ in 0..=6 {
-            let mut command = Command::new(std::env::current_exe().unwrap());
-            command.args(["--exact", "rabbitmq_returns::crashing_service"]).stdout(Stdio::null());
-            command.env(CRASHING_SERVICE, format!("{} {} {fatal} {key} {value}", peer.url(), queue.name()));
-            let mut service = KillOnDrop(command.spawn().unwrap());
-            eventually("the service crashes, or RabbitMQ gives up", || {
-                let is_over = service.0.try_wait().unwrap().is_some() || letters.has_buffered();
-                if is_over { Ok(()) } else { Err(key.to_owned()) }
-            })
-            .await;
-        }
-        assert_eq!(next(&letters).await.text(), Some(&*fatal.to_string()), "{key}");
-        assert!(or_timeout(letters.receive_no_wait()).await.unwrap().is_none(), "{key}");
+        let queue = limited_queue(&peer, key, 5, 51).await;
+        assert_only_the_crasher_is_dead_lettered(&peer, peer.url(), &queue, fatal, (key, value)).await;
     }
 }
 
-/// Not a test, but the process that the one above starts.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn message_that_crashes_the_process_is_saved_from_a_low_delivery_limit() {
+    let peer = Peer::rabbitmq();
+    for is_single_active in [false, true] {
+        let (queue, mut arguments) = (peer.queue(&format!("single{is_single_active}")), FieldTable::default());
+        arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(3));
+        arguments.insert("x-message-ttl".into(), AMQPValue::LongInt(3_600_000));
+        arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(is_single_active));
+        declare_quorum_queue(&peer, &queue, arguments).await;
+        fill(&peer, &queue, 51).await;
+        assert_only_the_crasher_is_dead_lettered(&peer, peer.url(), &queue, 0, ("ack", "auto")).await;
+    }
+
+    let queue = peer.queue("policy");
+    shared_rabbitmq().control(0, &format!(r#"set_policy low ^{}$ {{"delivery-limit":3}}"#, queue.name()));
+    fill(&peer, &queue, 51).await;
+    let url = format!("{}?rabbitmq.deliveryLimit=3", peer.url());
+    assert_only_the_crasher_is_dead_lettered(&peer, &url, &queue, 0, ("ack", "auto")).await;
+}
+
+/// Restarts a service until it has handled all of `0..=50` but `fatal`.
+async fn assert_only_the_crasher_is_dead_lettered(
+    peer: &Peer,
+    url: &str,
+    queue: &Destination,
+    fatal: u32,
+    (key, value): (&str, &str),
+) {
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    let letters = or_timeout(session.create_consumer(&peer.dlq_for(queue))).await.unwrap();
+    let output = tempfile::NamedTempFile::new().unwrap();
+    let handled = || {
+        let text = std::fs::read_to_string(output.path()).unwrap();
+        BTreeSet::from_iter(text.lines().filter_map(|line| line.parse::<u32>().ok()))
+    };
+    let is_done = || letters.has_buffered() && handled().len() == 50;
+    for _ in 0..8 {
+        if is_done() {
+            break;
+        }
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--exact", "rabbitmq_returns::crashing_service"]).stdout(Stdio::null());
+        command.env(CRASHING_SERVICE, format!("{url} {} {fatal} {key} {value}", queue.name()));
+        let mut service = KillOnDrop(command.stderr(output.as_file().try_clone().unwrap()).spawn().unwrap());
+        eventually("the service crashes or finishes", || {
+            let is_over = service.0.try_wait().unwrap().is_some() || is_done();
+            if is_over { Ok(()) } else { Err(format!("{queue}: {:?}", handled())) }
+        })
+        .await;
+    }
+    assert!(is_done(), "{queue}: {:?}", handled());
+    assert_eq!(next(&letters).await.text(), Some(&*fatal.to_string()), "{queue}");
+    assert!(or_timeout(letters.receive_no_wait()).await.unwrap().is_none(), "{queue}");
+}
+
+/// Not a test, but the process that the function above starts. It reports what it has handled on stderr.
 #[tokio::test(flavor = "multi_thread")]
 async fn crashing_service() {
     let Ok(arguments) = std::env::var(CRASHING_SERVICE) else { return };
@@ -242,10 +383,11 @@ async fn crashing_service() {
             tokio::time::sleep(Duration::from_millis(100)).await;
             std::process::exit(1);
         }
-        if fatal == "0" {
+        if key == "concurrency" && number < 4 {
             // The other workers are busy at the time of the crash.
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
+        std::io::stderr().write_all(format!("{number}\n").as_bytes()).unwrap();
     });
     let _app = application(url, listener.queue(queue).set(key, value)).start().await.unwrap();
     std::future::pending::<()>().await;

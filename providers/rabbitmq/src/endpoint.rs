@@ -46,6 +46,8 @@ pub(crate) struct Endpoint {
     uri: AMQPUri,
     /// The server's `consumer_timeout`, which a client cannot query.
     pub(crate) consumer_timeout: Duration,
+    /// The `delivery-limit` of the server's policies, which a client cannot query either.
+    pub(crate) delivery_limit: Option<u32>,
     /// Whether a send to a topic or an exchange fails if no queue is bound for it.
     pub(crate) is_mandatory: bool,
     /// The start of the names of the queues for subscriptions and client ids.
@@ -71,6 +73,7 @@ impl Endpoint {
             url,
             uri,
             consumer_timeout: DEFAULT_CONSUMER_TIMEOUT,
+            delivery_limit: None,
             is_mandatory: false,
             queue_prefix: "corriere".to_owned(),
             exchanges: Vec::new(),
@@ -94,6 +97,9 @@ impl Endpoint {
                 };
                 self.consumer_timeout = Duration::from_millis(millis);
             }
+            "deliveryLimit" => {
+                self.delivery_limit = Some(value.parse().map_err(|_| "rabbitmq.deliveryLimit=RETURNS")?);
+            }
             "heartbeat" => self.uri.query.heartbeat = Some(value.parse().map_err(|_| "heartbeat=SECONDS")?),
             "mandatory" => self.is_mandatory = value.parse().map_err(|_| "true or false")?,
             "queuePrefix" => self.queue_prefix = value,
@@ -104,7 +110,8 @@ impl Endpoint {
             _ if TUNING_OPTIONS.contains(&option) => self.ignored_options.push(option.to_owned()),
             _ => {
                 return Err(
-                    "rabbitmq.consumerTimeout, rabbitmq.heartbeat, rabbitmq.mandatory or rabbitmq.queuePrefix",
+                    "rabbitmq.consumerTimeout, rabbitmq.deliveryLimit, rabbitmq.heartbeat, rabbitmq.mandatory or \
+                     rabbitmq.queuePrefix",
                 );
             }
         }

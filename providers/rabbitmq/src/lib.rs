@@ -17,6 +17,7 @@ mod link;
 mod message;
 mod names;
 mod publisher;
+mod queue_settings;
 mod receiver;
 mod topology;
 

@@ -18,7 +18,8 @@ use crate::message::{self, Outgoing};
 use crate::names::{internal_queue, routing_key};
 use crate::publisher::Publisher;
 use crate::receiver::{RabbitReceiver, Unacked};
-use crate::topology::{Origin, Topology};
+use crate::queue_settings::{Kind, Origin, QueueSettings};
+use crate::topology::Topology;
 
 pub(crate) struct RabbitLink {
     connector: Arc<Connector>,
@@ -29,6 +30,8 @@ pub(crate) struct RabbitLink {
     client_id_lock: Option<ShortString>,
     /// The temporary queues that the user may not create.
     direct_replies: parking_lot::Mutex<HashMap<Destination, Replies>>,
+    /// What has been read of each queue. A template opens a consumer for every receive, which must not ask again.
+    known_queues: parking_lot::Mutex<HashMap<Destination, QueueSettings>>,
 }
 
 impl RabbitLink {
@@ -58,6 +61,7 @@ impl RabbitLink {
             topology: Mutex::new(topology),
             client_id_lock,
             direct_replies: parking_lot::Mutex::default(),
+            known_queues: parking_lot::Mutex::default(),
         })
     }
 
@@ -80,7 +84,7 @@ impl RabbitLink {
         &self,
         topology: &mut Topology,
         subscription: &Subscription,
-    ) -> Result<(), ProviderError> {
+    ) -> Result<QueueSettings, ProviderError> {
         let Subscription { destination, redelivery, .. } = subscription;
         let Connector { endpoint, context } = &*self.connector;
         let report = |error| self.connector.report(&error);
@@ -94,18 +98,27 @@ impl RabbitLink {
             context.check_creation(destination)
         };
         topology.ensure_queue(&self.connector, destination, may_create).await?;
-        if redelivery.needs_free_returns
-            && topology.origin(destination).await.map_err(report)? == Origin::Foreign
-        {
+        let known = self.known_queues.lock().get(destination).copied();
+        let is_plain_consumer = redelivery.listener.is_none() && !redelivery.needs_free_returns;
+        let settings = match known {
+            Some(settings) if is_plain_consumer => settings,
+            _ => topology.read_settings(destination).await.map_err(report)?,
+        };
+        self.known_queues.lock().insert(destination.clone(), settings);
+        if redelivery.needs_free_returns && settings.origin == Origin::Foreign {
             return Err(invalid_destination(destination, "it can have a delivery limit"));
         }
-        if subscription.is_exclusive
-            && !topology.has_single_active_consumer(&endpoint.url, destination).await.map_err(report)?
-        {
-            let reason = "an exclusive consumer needs a quorum queue with `x-single-active-consumer`";
-            return Err(invalid_destination(destination, reason));
+        if subscription.is_exclusive {
+            let is_single_active = match settings.is_single_active {
+                Some(is_single_active) => is_single_active,
+                None => topology.has_single_active_consumer(&endpoint.url, destination).await.map_err(report)?,
+            };
+            if !is_single_active {
+                let reason = "an exclusive consumer needs a quorum queue with `x-single-active-consumer`";
+                return Err(invalid_destination(destination, reason));
+            }
         }
-        Ok(())
+        Ok(settings)
     }
 
     /// Finds or creates the queue of a topic subscription.
@@ -172,16 +185,19 @@ impl Link for RabbitLink {
         let queue =
             if destination.is_topic() { self.subscription_queue(kind)? } else { routing_key(destination) };
         let mut topology = self.topology.lock().await;
-        let origin = if destination.is_topic() {
-            Some(self.prepare_subscription(&mut topology, &queue, subscription).await?)
+        let exclusive_kind = Kind::Classic { may_auto_delete: false };
+        let settings = if destination.is_topic() {
+            let origin = self.prepare_subscription(&mut topology, &queue, subscription).await?;
+            QueueSettings::unread(origin, if subscription.is_private() { exclusive_kind } else { Kind::Quorum })
         } else if destination.is_temporary() {
-            Some(Origin::Provider)
+            QueueSettings::unread(Origin::Provider, exclusive_kind)
         } else {
-            self.prepare_queue(&mut topology, subscription).await?;
-            None
+            self.prepare_queue(&mut topology, subscription).await?
         };
+        let is_only_worker = subscription.is_ordered && matches!(topology.consumer_count(&queue).await, Ok(Some(0)));
         let replies = self.direct_replies.lock().get(destination).cloned();
-        Ok(RabbitReceiver::new(&self.connector, &topology.connection, &queue, subscription, origin, replies))
+        let connection = &topology.connection;
+        Ok(RabbitReceiver::new(&self.connector, connection, &queue, subscription, settings, is_only_worker, replies))
     }
 
     async fn count(&self, queue: &Destination, _group: Option<&str>) -> Result<u64, ProviderError> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
 use lapin::options::{
-    BasicGetOptions, ExchangeBindOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions,
+    BasicConsumeOptions, BasicGetOptions, ExchangeBindOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions,
     QueueDeleteOptions,
 };
 use lapin::types::{AMQPValue, FieldTable, ShortString};
@@ -21,6 +21,7 @@ use crate::error::{
     ACCESS_REFUSED, NOT_FOUND, PRECONDITION_FAILED, REPLY_SUCCESS, RESOURCE_LOCKED, rejected, reply,
 };
 use crate::names::{binding_key, exchange, routing_key};
+use crate::queue_settings::{Guess, Kind, Origin, QueueSettings};
 
 /// The time after which RabbitMQ deletes a shared, non-durable subscription that has no consumers.
 const SHARED_SUBSCRIPTION_EXPIRY_MILLIS: i32 = 60_000;
@@ -34,16 +35,10 @@ const CONSUMER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// AMQP cannot list a queue's bindings. RabbitMQ rejects an attempt to redeclare the queue with a different
 /// value.
 const TOPIC_ARGUMENT: &str = "x-dead-letter-routing-key";
+/// More than the number of settings that RabbitMQ compares in a declaration.
+const MAX_GUESSES: usize = 20;
 
 type Outcome = std::result::Result<(), ProviderError>;
-
-/// Whose arguments a queue has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
-    Provider,
-    /// The queue has other arguments, or the user may not declare it. It can have any delivery limit.
-    Foreign,
-}
 
 /// An AMQP connection with a separate channel for declarations, because a failed declaration closes its channel.
 #[derive(Debug)]
@@ -127,7 +122,7 @@ impl Topology {
             may_create?;
             let created = match connector.endpoint.queues.iter().find(|it| it.name == queue.as_str()) {
                 Some(declared) => self.declare_queue(declared).await,
-                None => self.declare_default(destination).await,
+                None => self.declare_quorum(&queue, consumer_arguments(destination)).await,
             };
             // Its owner may have declared it meanwhile.
             if let Err(error) = created
@@ -149,22 +144,43 @@ impl Topology {
         }
     }
 
-    /// Finds out whose arguments an existing queue has. Ask only if it matters, because RabbitMQ logs a mismatch.
-    pub(crate) async fn origin(&mut self, queue: &Destination) -> Result<Origin> {
-        match self.declare_default(queue).await {
-            Err(error)
-                if matches!(
-                    reply(&error),
-                    Some((RESOURCE_LOCKED | PRECONDITION_FAILED | ACCESS_REFUSED, _))
-                ) =>
-            {
-                Ok(Origin::Foreign)
+    /// Finds out how an existing queue was declared. RabbitMQ logs each difference from the provider's own queues.
+    pub(crate) async fn read_settings(&mut self, destination: &Destination) -> Result<QueueSettings> {
+        let queue = routing_key(destination);
+        let mut guess = Guess::new(quorum_arguments(consumer_arguments(destination)));
+        for _ in 0..MAX_GUESSES {
+            let channel = self.channel().await?;
+            let Err(error) = channel.queue_declare(queue.clone(), guess.options, guess.arguments.clone()).await else {
+                return Ok(guess.confirm());
+            };
+            let Some((RESOURCE_LOCKED | PRECONDITION_FAILED | ACCESS_REFUSED, text)) = reply(&error) else {
+                return Err(error);
+            };
+            if !guess.correct(text) {
+                break;
             }
-            declared => declared.map(|()| Origin::Provider),
         }
+        Ok(QueueSettings::unread(Origin::Foreign, self.read_kind(queue).await?))
     }
 
-    /// Returns whether the existing queue of an exclusive consumer is a quorum queue with a single active consumer.
+    /// Needs only the read permission: a queue names its type when it refuses an argument for streams. A stream refuses the
+    /// consumer too, because it has no prefetch count.
+    async fn read_kind(&mut self, queue: ShortString) -> Result<Kind> {
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-stream-offset".into(), AMQPValue::LongString("next".into()));
+        let channel = self.channel().await?;
+        match channel.basic_consume(queue, "".into(), BasicConsumeOptions::default(), arguments).await {
+            Ok(_consumer) => channel.close(REPLY_SUCCESS, "OK".into()).await?,
+            Err(error) => match reply(&error) {
+                Some((_, text)) if text.ends_with("rabbit_quorum_queue") => return Ok(Kind::Quorum),
+                Some(_) => {}
+                None => return Err(error),
+            },
+        }
+        Ok(Kind::Classic { may_auto_delete: true })
+    }
+
+    /// Returns whether a queue whose settings cannot be read is a quorum queue with a single active consumer.
     pub(crate) async fn has_single_active_consumer(
         &mut self,
         url: &str,
@@ -172,9 +188,6 @@ impl Topology {
     ) -> Result<bool> {
         /// The queues that have answered with a message. Asking again would use up its delivery limit.
         static ORDINARY: Mutex<BTreeSet<(String, Destination)>> = Mutex::new(BTreeSet::new());
-        if self.origin(queue).await? == Origin::Provider {
-            return Ok(true);
-        }
         let key = (url.to_owned(), queue.clone());
         if ORDINARY.lock().contains(&key) {
             return Ok(false);
@@ -190,14 +203,6 @@ impl Topology {
                 channel.close(REPLY_SUCCESS, "OK".into()).await.map(|()| false)
             }
         }
-    }
-
-    async fn declare_default(&mut self, queue: &Destination) -> Result<()> {
-        let mut arguments = FieldTable::default();
-        if queue.consumer_exclusive() {
-            arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
-        }
-        self.declare_quorum(&routing_key(queue), arguments).await
     }
 
     /// Creates a queue that RabbitMQ deletes when this connection ends.
@@ -281,12 +286,8 @@ impl Topology {
         let _ = self.connection.close(REPLY_SUCCESS, "OK".into()).await;
     }
 
-    async fn declare_quorum(&mut self, queue: &ShortString, mut arguments: FieldTable) -> Result<()> {
-        arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
-        // Without a limit, RabbitMQ 3 requeues a message at the back of the queue, and RabbitMQ 4 discards the
-        // message after 20 deliveries.
-        arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(i32::MAX));
-        let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+    async fn declare_quorum(&mut self, queue: &ShortString, arguments: FieldTable) -> Result<()> {
+        let (options, arguments) = (QueueDeclareOptions::durable(), quorum_arguments(arguments));
         self.channel().await?.queue_declare(queue.clone(), options, arguments).await.map(drop)
     }
 
@@ -297,6 +298,24 @@ impl Topology {
         };
         Ok(self.channel.insert(channel))
     }
+}
+
+/// Returns the arguments that the options of `queue` ask for.
+fn consumer_arguments(queue: &Destination) -> FieldTable {
+    let mut arguments = FieldTable::default();
+    if queue.consumer_exclusive() {
+        arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+    }
+    arguments
+}
+
+/// Adds the arguments of every durable queue that the provider creates on first use.
+fn quorum_arguments(mut arguments: FieldTable) -> FieldTable {
+    arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+    // Without a limit, RabbitMQ 3 requeues a message at the back of the queue, and RabbitMQ 4 discards the
+    // message after 20 deliveries.
+    arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(i32::MAX));
+    arguments
 }
 
 /// Acquires a process-wide lock for declaring `queue`. Returns `None` if waiting for the lock times out.

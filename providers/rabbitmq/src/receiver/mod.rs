@@ -22,15 +22,19 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::channel::Verdict;
 use self::reader::{Fetched, QueueReader, TRANSIT_TIMEOUT, Tag};
-use self::returns::{Intake, MAX_FOREIGN_RETURNS, Returns};
+use self::returns::{Intake, Returns};
 use crate::connector::Connector;
 use crate::direct_reply::Replies;
 use crate::error::REPLY_SUCCESS;
-use crate::topology::{Origin, Topology, inspect};
+use crate::queue_settings::{Kind, QueueSettings};
+use crate::topology::inspect;
 use crate::{letter, message, names};
 
 /// The factor by which a listener may hold more than its workers ask for.
 const OVERSIZE_FACTOR: usize = 4;
+/// The smallest window of a listener that finds itself a single active consumer. It cannot be resized, so it must suit fast
+/// jobs, and slow ones within RabbitMQ's `consumer_timeout`.
+const MIN_SINGLE_ACTIVE_PREFETCH: u16 = 32;
 /// The time between checks whether a window that may grow is what limits its listener. Each takes two round trips.
 const GROWTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long an exclusive consumer's window stays full before the first warning, and between further warnings.
@@ -57,11 +61,11 @@ enum Supply {
 pub(crate) struct RabbitReceiver {
     connector: Arc<Connector>,
     subscription: Subscription,
-    connection: Arc<Connection>,
-    /// Unknown until a message has been returned so often that it matters.
-    origin: Option<Origin>,
-    /// That message and those behind it, while they wait for the origin.
-    undecided: Vec<(Tag, Delivery)>,
+    kind: Kind,
+    /// Whether the queue has a single active consumer, so that a new AMQP consumer would make another process the active one.
+    keeps_turn: bool,
+    /// Whether the listener has one worker, and the queue had no other consumer when it started.
+    is_only_worker: bool,
     returns: Returns,
     reader: QueueReader,
     /// Takes the place of the reader, if the queue gets direct replies.
@@ -87,7 +91,7 @@ impl Receiver for RabbitReceiver {
             window.push(self.incoming(None, reply));
             return Ok(());
         }
-        if !self.needs_request(window) && self.undecided.is_empty() {
+        if !self.needs_request(window) {
             let wakeup = match self.returns.intake {
                 Intake::Isolating(until) => Some(until),
                 Intake::Single | Intake::Prefetching => self.warn_at,
@@ -128,9 +132,12 @@ impl Receiver for RabbitReceiver {
         if !window.has_demand() {
             self.reader.stop_waiting().await.map_err(|error| self.connector.report(&error))?;
         }
-        let tags = messages.into_iter().filter_map(|incoming| incoming.tag.tag).collect();
+        let mut tags: Vec<_> = messages.into_iter().filter_map(|incoming| incoming.tag.tag).collect();
         if self.keeps_consuming(window) {
             return self.shrink(tags, window).await.map_err(|error| self.connector.report(&error));
+        }
+        if !window.has_consumers() {
+            tags.extend(self.collect_for_close().await?);
         }
         self.reader.release(tags).await.map_err(|error| self.connector.report(&error))
     }
@@ -150,7 +157,7 @@ impl Receiver for RabbitReceiver {
         if !window.has_consumers() && self.reader.may_hold_acks() {
             return true;
         }
-        let prefetch = prefetch(window);
+        let prefetch = self.prefetch(window);
         let is_unused = (prefetch == 0 && !window.is_reserved()) || self.reader.is_idle();
         (self.reader.prefetch() > prefetch && is_unused) || self.is_hoarding(window)
     }
@@ -160,8 +167,9 @@ impl Receiver for RabbitReceiver {
     }
 
     async fn close(&mut self, unsettled: Vec<Incoming<Unacked>>) -> Result<(), ProviderError> {
+        let collected = self.collect_for_close().await?;
         if self.subscription.is_ordered && self.reader.uses_both_channels() {
-            let tags = unsettled.into_iter().filter_map(|incoming| incoming.tag.tag).collect();
+            let tags = unsettled.into_iter().filter_map(|incoming| incoming.tag.tag).chain(collected).collect();
             self.reader.release(tags).await.map_err(|error| self.connector.report(&error))?;
         }
         self.reader.close().await.map_err(|error| self.connector.report(&error))?;
@@ -179,13 +187,16 @@ impl RabbitReceiver {
         connection: &Arc<Connection>,
         queue: &ShortString,
         subscription: &Subscription,
-        origin: Option<Origin>,
+        settings: QueueSettings,
+        is_only_worker: bool,
         replies: Option<Replies>,
     ) -> Self {
         let is_exclusive_queue = subscription.is_private() || subscription.destination.is_temporary();
         let is_listener = subscription.redelivery.listener.is_some();
-        // An exclusive listener would lose its turn when it began to prefetch.
-        let starts_slowly = is_listener && !is_exclusive_queue && !subscription.is_exclusive;
+        let keeps_turn = subscription.is_exclusive || (is_listener && settings.is_single_active == Some(true));
+        let mut reader = QueueReader::new(connection, queue, is_exclusive_queue);
+        // Instead of a get, the consumer is then cancelled and replaced, which an auto-delete queue would not survive.
+        reader.is_single_active = keeps_turn && !settings.kind.may_auto_delete();
         let queue_consumers = Arc::default();
         let stopped = CancellationToken::new();
         if !is_exclusive_queue {
@@ -201,42 +212,89 @@ impl RabbitReceiver {
         Self {
             connector: Arc::clone(connector),
             subscription: subscription.clone(),
-            connection: Arc::clone(connection),
-            origin,
-            undecided: Vec::new(),
-            returns: Returns::new(
-                subscription,
-                if starts_slowly { Intake::Single } else { Intake::Prefetching },
-            ),
+            kind: settings.kind,
+            keeps_turn,
+            is_only_worker,
+            returns: Returns::new(subscription, settings, connector.endpoint.delivery_limit, keeps_turn),
             replies,
             next_growth_check: Instant::now(),
             is_advancing: false,
             queue_consumers,
-            reader: QueueReader::new(connection, queue, is_exclusive_queue),
+            reader,
             warn_at: None,
             _lag_guard: stopped.drop_guard(),
         }
     }
 
+    /// Returns the prefetch count to request from RabbitMQ.
+    fn prefetch(&self, window: &Window<Unacked>) -> u16 {
+        let mut wanted = u16::try_from(window.prefetch()).unwrap_or(u16::MAX);
+        if !window.is_reserved() {
+            return wanted;
+        }
+        if self.kind.may_auto_delete() {
+            // Even a paused listener needs a consumer, and AMQP has none that takes nothing.
+            wanted = wanted.max(1);
+        }
+        if wanted == 0 || !self.keeps_turn {
+            return wanted;
+        }
+        match self.reader.prefetch() {
+            0 if self.subscription.is_exclusive => wanted,
+            0 => wanted.max(MIN_SINGLE_ACTIVE_PREFETCH),
+            current => current,
+        }
+    }
+
+    /// Returns the size of a new window. Workers that are busy with earlier messages enlarge it when they are free.
+    fn window_size(&self, window: &Window<Unacked>) -> u16 {
+        let prefetch = self.prefetch(window).max(1);
+        if window.has_competing_consumers() && !self.keeps_turn { room(window).min(prefetch) } else { prefetch }
+    }
+
+    /// Returns whether a return would put an ordered listener's messages behind others that returned with them before.
+    fn must_collect(&self) -> bool {
+        self.subscription.is_ordered
+            && self.kind == Kind::Quorum
+            && !self.keeps_turn
+            && self.reader.may_collect(self.returns.affordable())
+    }
+
+    /// Takes the messages that must return together with those that the receiver is about to requeue.
+    async fn collect_for_close(&mut self) -> Result<Vec<Tag>, ProviderError> {
+        if !self.must_collect() {
+            return Ok(Vec::new());
+        }
+        let collected = self.reader.collect_returned(self.returns.affordable()).await;
+        let collected = collected.map_err(|error| self.connector.report(&error))?;
+        Ok(collected.into_iter().map(|(tag, _)| tag).collect())
+    }
+
     /// Withdraws the requests that the local consumers no longer need, or asks RabbitMQ for more.
     async fn match_demand(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
-        self.catch_up(window).await?;
+        self.receive_buffered(window)?;
         if let Intake::Isolating(until) = self.returns.intake
             && (until <= Instant::now() || !window.has_runnable_messages())
         {
             self.returns.intake = Intake::Single;
         }
         if self.is_resizable(window) {
+            // A message that has failed did not crash the process, but the process can be killed during its delay.
+            if self.is_only_worker && self.must_collect() && window.failed_and_waiting().next().is_some() {
+                for delivery in self.reader.collect_returned(self.returns.affordable()).await? {
+                    self.accept(delivery, window);
+                }
+            }
             self.follow_listener(window).await?;
         }
-        let prefetch = prefetch(window);
+        let prefetch = self.prefetch(window);
         if prefetch == 0 && self.subscription.destination.is_temporary() {
             // The queue may be deleted next. It does not survive its node, so a cancel cannot strand messages.
             for delivery in self.reader.cancel_consumers().await? {
                 self.accept(delivery, window);
             }
         }
-        self.is_advancing &= prefetch > 0;
+        self.is_advancing &= window.prefetch() > 0;
         if !window.has_demand() {
             self.reader.stop_waiting().await?;
         }
@@ -258,23 +316,19 @@ impl RabbitReceiver {
     /// Returns whether the window belongs to a listener, and can be replaced by one of another size.
     fn is_resizable(&self, window: &Window<Unacked>) -> bool {
         let is_listener = window.is_reserved() || self.subscription.redelivery.listener.is_some();
-        is_listener && window.has_consumers() && !self.subscription.is_exclusive && self.reader.prefetch() > 0
+        is_listener && window.has_consumers() && !self.keeps_turn && self.reader.prefetch() > 0
     }
 
-    /// Returns whether a window needs a successor before it ends, in case the queue is an auto-delete one. Only a quorum
-    /// queue, which never is, counts the returns that keep a listener from prefetching.
+    /// Returns whether a window needs a successor before it ends.
     fn keeps_consuming(&self, window: &Window<Unacked>) -> bool {
-        // Busy workers that hand back their prefetched messages look like a pause.
-        let has_waiting = window.has_spare_messages() || window.failed_and_waiting().next().is_some();
-        let has_work = window.prefetch() > 0 || (window.is_reserved() && has_waiting);
-        self.is_resizable(window) && has_work && self.returns.intake == Intake::Prefetching
+        self.is_resizable(window) && self.prefetch(window) > 0 && self.returns.intake == Intake::Prefetching
     }
 
     /// Gives a listener a smaller window, and requeues `surplus`.
     async fn shrink(&mut self, surplus: Vec<Tag>, window: &mut Window<Unacked>) -> lapin::Result<()> {
         // A cancel would return the messages in transit.
         self.await_transit(window, TRANSIT_TIMEOUT).await?;
-        for delivery in self.reader.replace_window(window_size(window)).await? {
+        for delivery in self.reader.replace_window(self.window_size(window)).await? {
             self.accept(delivery, window);
         }
         self.reader.requeue(&surplus).await
@@ -282,8 +336,8 @@ impl RabbitReceiver {
 
     /// Ends or shrinks the window of a listener that has paused, and prepares the growth of one that has become faster.
     async fn follow_listener(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
-        let prefetch = prefetch(window);
-        if prefetch == 0 && !self.reader.is_full() {
+        let prefetch = self.prefetch(window);
+        if window.prefetch() == 0 && !self.reader.is_full() {
             if !self.keeps_consuming(window) {
                 self.end_window(window).await?;
             } else if self.reader.prefetch() > 1 {
@@ -321,7 +375,7 @@ impl RabbitReceiver {
         if let Some(delivery) = self.reader.next_in_transit(deadline).await? {
             self.accept(delivery, window);
         } else if deadline <= Instant::now() {
-            for delivery in self.reader.replace_window(window_size(window)).await? {
+            for delivery in self.reader.replace_window(self.window_size(window)).await? {
                 self.accept(delivery, window);
             }
         }
@@ -356,7 +410,7 @@ impl RabbitReceiver {
         let may_reorder = !self.subscription.is_ordered || has_rivals;
         self.is_advancing
             && window.is_reserved()
-            && !self.subscription.is_exclusive
+            && !self.keeps_turn
             && may_reorder
             && window.len() > OVERSIZE_FACTOR * window.prefetch()
             && window.has_spare_messages()
@@ -378,7 +432,7 @@ impl RabbitReceiver {
             self.queue_consumers.store(0, Ordering::Relaxed);
         }
         let keeps_consuming = self.keeps_consuming(window);
-        let is_oversized = usize::from(self.reader.prefetch()) > OVERSIZE_FACTOR * window.prefetch();
+        let is_oversized = usize::from(self.reader.prefetch()) > OVERSIZE_FACTOR * usize::from(self.prefetch(window));
         let may_refill = !is_oversized && self.returns.intake == Intake::Prefetching;
         // Settling a pulled message makes no room in the window.
         let tags: Vec<_> = tags.into_iter().filter_map(|unacked| unacked.tag).collect();
@@ -386,7 +440,7 @@ impl RabbitReceiver {
         if makes_room && !may_refill && self.reader.is_full() && self.is_resizable(window) {
             self.reader.retire_window();
         }
-        self.reader.settle(&tags, verdict, prefetch(window), keeps_consuming).await
+        self.reader.settle(&tags, verdict, self.prefetch(window), keeps_consuming).await
     }
 
     /// Reports an exclusive consumer that cannot receive until it settles a message. This is not an error, because
@@ -414,8 +468,11 @@ impl RabbitReceiver {
         if self.replies.is_some() || matches!(self.returns.intake, Intake::Isolating(_)) {
             return false;
         }
-        if self.subscription.is_exclusive && self.reader.prefetch() > 0 {
-            // Going beyond the window takes a new AMQP consumer, which would make another process the active one.
+        if self.keeps_turn
+            && self.reader.prefetch() > 0
+            && (self.subscription.is_exclusive || window.has_runnable_messages())
+        {
+            // Going beyond the window takes a new AMQP consumer. Only a window full of retries is worth the turn.
             return false;
         }
         self.reader.is_full() && window.has_demand()
@@ -423,7 +480,7 @@ impl RabbitReceiver {
 
     /// Starts an AMQP consumer or, if the prefetch window is full, fetches one message from beyond it.
     async fn request(&mut self, window: &mut Window<Unacked>) -> lapin::Result<Supply> {
-        let prefetch = prefetch(window);
+        let prefetch = self.prefetch(window);
         if self.returns.intake == Intake::Single {
             self.reader.retire_window();
             return self.reader.add_consumer(1).await.map(|()| Supply::More);
@@ -433,7 +490,7 @@ impl RabbitReceiver {
             self.reader.retire_window();
         }
         if self.reader.prefetch() == 0 && prefetch > 0 {
-            return self.reader.add_consumer(window_size(window)).await.map(|()| Supply::More);
+            return self.reader.add_consumer(self.window_size(window)).await.map(|()| Supply::More);
         }
         let mut supply = Supply::More;
         match self.reader.get().await? {
@@ -459,13 +516,13 @@ impl RabbitReceiver {
             self.reader.add_consumer(room(window).clamp(missing / 2, missing)).await?;
             supply = Supply::More;
         }
-        self.catch_up(window).await.map(|()| supply)
+        self.receive_buffered(window).map(|()| supply)
     }
 
     /// Receives messages until the local consumers have no credit left or the queue is empty.
     async fn fill(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
         let deadline = Instant::now() + TRANSIT_TIMEOUT;
-        self.catch_up(window).await?;
+        self.receive_buffered(window)?;
         while window.has_demand() && Instant::now() < deadline {
             if !self.reader.is_full() {
                 let Some(delivery) = self.reader.next_in_transit(deadline).await? else { break };
@@ -473,20 +530,7 @@ impl RabbitReceiver {
             } else if !self.needs_request(window) || self.request(window).await? == Supply::Empty {
                 break;
             }
-            self.catch_up(window).await?;
-        }
-        Ok(())
-    }
-
-    /// Takes the deliveries that have arrived, including those that wait for the queue's origin.
-    async fn catch_up(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
-        self.receive_buffered(window)?;
-        if !self.undecided.is_empty() {
-            let mut topology = Topology::new(Arc::clone(&self.connection));
-            self.origin = Some(topology.origin(&self.subscription.destination).await?);
-            for delivery in take(&mut self.undecided) {
-                self.accept(delivery, window);
-            }
+            self.receive_buffered(window)?;
         }
         Ok(())
     }
@@ -500,10 +544,7 @@ impl RabbitReceiver {
     }
 
     fn accept(&mut self, (tag, delivery): (Tag, Delivery), window: &mut Window<Unacked>) {
-        let count = if delivery.redelivered { message::requeue_count(&delivery.properties) } else { 0 };
-        if self.origin.is_none() && (count >= MAX_FOREIGN_RETURNS || !self.undecided.is_empty()) {
-            return self.undecided.push((tag, delivery));
-        }
+        let count = reader::returns(&delivery);
         self.returns.on_arrival(count);
         let mut incoming = self.incoming(Some(tag), delivery);
         if self.subscription.redelivery.listener.is_none() {
@@ -512,7 +553,7 @@ impl RabbitReceiver {
         }
         // The kit need not guess at crashes too.
         incoming.crashes = Some(0);
-        match self.origin.and_then(|origin| self.returns.give_up(count, origin)) {
+        match self.returns.give_up(count) {
             Some(cause) => window.dead_letter(incoming, Cause::failure(cause)),
             None => window.push(incoming),
         }
@@ -549,17 +590,6 @@ fn decode(subscription: &Subscription, delivery: &mut Delivery) -> Message {
     }
     message::identify(&mut message, properties);
     message
-}
-
-/// Returns the prefetch count to request from RabbitMQ.
-fn prefetch(window: &Window<Unacked>) -> u16 {
-    window.prefetch().try_into().unwrap_or(u16::MAX)
-}
-
-/// Returns the size of a new window. Workers that are busy with earlier messages enlarge it when they are free.
-fn window_size(window: &Window<Unacked>) -> u16 {
-    let prefetch = prefetch(window).max(1);
-    if window.has_competing_consumers() { room(window).min(prefetch) } else { prefetch }
 }
 
 /// Returns how many messages the workers can take now. It is at least 1, because a prefetch count of 0 has no limit.

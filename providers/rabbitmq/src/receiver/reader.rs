@@ -28,6 +28,7 @@ use tokio::time::{Instant, timeout};
 
 use super::channel::{QueueChannel, Verdict};
 use crate::error::{RESOURCE_LOCKED, reply};
+use crate::message::requeue_count;
 
 /// How long to wait for the messages that are in transit.
 pub(super) const TRANSIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,6 +37,10 @@ const TRANSIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const SUCCESSION_TIMEOUT: Duration = Duration::from_millis(500);
 /// The most consumers that are kept only because their message waits for a retry. Each is a burden on the queue.
 const MAX_SERVED_CONSUMERS: usize = 1_000;
+/// The most consumers that collect returned messages. RabbitMQ 3 requeues those of up to 32 in order.
+const MAX_COLLECTORS: usize = 28;
+/// The largest prefetch count of such a consumer, which bounds the new messages that the last one takes.
+const MAX_COLLECTOR_PREFETCH: u16 = 32;
 
 /// The identity of an unacknowledged delivery.
 #[derive(Clone, Copy, Debug)]
@@ -66,7 +71,10 @@ pub(super) struct QueueReader {
     waiting: Option<Consumer>,
     /// The consumers on the pull channel that have received their message, by its delivery tag.
     served: HashMap<u64, Consumer>,
-    is_single_active: bool,
+    /// Whether [`Self::get`] is not to be tried.
+    pub(super) is_single_active: bool,
+    /// How often the latest delivery had been returned. If at all, further returned messages may be in the queue.
+    latest_returns: u32,
     /// Whether a window's later consumer has had a message, which rules out a single active one.
     serves_all_consumers: bool,
 }
@@ -95,6 +103,7 @@ impl QueueReader {
             waiting: None,
             served: HashMap::new(),
             is_single_active: false,
+latest_returns: 0,
             serves_all_consumers: false,
         }
     }
@@ -140,6 +149,7 @@ impl QueueReader {
             let queue = &self.window_channel.queue;
             return Err(io::Error::other(format!("queue `{queue}` was deleted or is unavailable")).into());
         };
+        self.latest_returns = returns(&delivery);
         if is_pulled {
             self.pull_channel.record(&delivery);
             self.served.extend(self.waiting.take().map(|consumer| (delivery.delivery_tag, consumer)));
@@ -186,6 +196,32 @@ impl QueueReader {
         unread.sort_by_key(|(tag, _)| tag.delivery_tag);
         self.window.unacked = unread.iter().filter(|(tag, _)| tag.delivery_tag > self.window.start).count();
         Ok(unread)
+    }
+
+    /// Returns `true` if the queue may have returned messages, and they have had fewer than `affordable` returns.
+    pub(super) fn may_collect(&self, affordable: u32) -> bool {
+        (1..affordable).contains(&self.latest_returns)
+    }
+
+    /// Takes the rest of the returned messages. A quorum queue would put those that the reader holds behind them.
+    ///
+    /// Only a first delivery shows where they end, so this fills one small window after the other.
+    pub(super) async fn collect_returned(&mut self, affordable: u32) -> Result<Vec<(Tag, Delivery)>> {
+        let deadline = Instant::now() + TRANSIT_TIMEOUT;
+        let (mut collected, mut prefetch) = (Vec::new(), 1);
+        for _ in 0..MAX_COLLECTORS {
+            while let Some(delivery) = self.next_in_transit(deadline).await? {
+                collected.push(delivery);
+            }
+            if self.is_idle() || !self.is_full() || !self.may_collect(affordable) {
+                break;
+            }
+            self.retire_window();
+            self.add_consumer(prefetch).await?;
+            prefetch = MAX_COLLECTOR_PREFETCH.min(2 * prefetch);
+        }
+        self.latest_returns = 0;
+        Ok(collected)
     }
 
     /// Returns how many of the queue's consumers belong to this reader.
@@ -239,7 +275,10 @@ impl QueueReader {
     pub(super) async fn get(&mut self) -> Result<Fetched> {
         if !self.is_single_active {
             match self.pull_channel.get().await {
-                Ok(Some(delivery)) => return Ok(Fetched::Message(Box::new(tagged(true, delivery)))),
+                Ok(Some(delivery)) => {
+self.latest_returns = returns(&delivery);
+return Ok(Fetched::Message(Box::new(tagged(true, delivery))));
+}
                 Ok(None) => return Ok(Fetched::Empty),
                 Err(error) if !matches!(reply(&error), Some((RESOURCE_LOCKED, _))) => return Err(error),
                 // RabbitMQ has closed the channel. It had no messages, because this was its first request.
@@ -414,6 +453,11 @@ impl QueueReader {
         self.window_channel.delete_queue(topic).await?;
         self.window_channel.close().await
     }
+}
+
+/// Returns how often RabbitMQ has taken `delivery` back.
+pub(super) fn returns(delivery: &Delivery) -> u32 {
+    if delivery.redelivered { requeue_count(&delivery.properties) } else { 0 }
 }
 
 fn tagged(is_pulled: bool, delivery: Delivery) -> (Tag, Delivery) {

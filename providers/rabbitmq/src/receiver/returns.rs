@@ -1,7 +1,7 @@
 //! Draws conclusions from how often RabbitMQ has taken a message back.
 //!
 //! A quorum queue counts a crash, a deployment and a lost connection alike, against every message that the process held.
-//! At its delivery limit, which a client cannot read, it drops the message. So a listener starts with one message, and
+//! At its delivery limit, which a policy can hide, it drops the message. So a listener starts with one message, and
 //! asks for more only when it has one that is not suspected of crashing the process.
 
 use std::time::Duration;
@@ -10,7 +10,7 @@ use corriere_core::RedeliveryPolicy;
 use corriere_provider_kit::Subscription;
 use tokio::time::Instant;
 
-use crate::topology::Origin;
+use crate::queue_settings::{Kind, Origin, QueueSettings};
 
 /// The number of returns that makes a message a suspect. Any deployment explains the first.
 const SUSPECT_RETURNS: u32 = 2;
@@ -19,11 +19,13 @@ const SUSPECT_RETURNS: u32 = 2;
 const FIRST_ISOLATION: Duration = Duration::from_secs(2);
 const MAX_ISOLATION: Duration = Duration::from_secs(600);
 /// The number of returns at which a message of a foreign queue is dead-lettered. By default, RabbitMQ 4 drops it after 20.
-pub(super) const MAX_FOREIGN_RETURNS: u32 = 15;
+const MAX_FOREIGN_RETURNS: u32 = 15;
 /// The further returns that are allowed behind a message that was dead-lettered, because that one explains them.
 const BYSTANDER_MARGIN: u32 = 3;
 /// How far the returns may exceed the redelivery limit in a queue that has no delivery limit.
 const OWN_MARGIN: u32 = 20;
+/// The delivery limit that keeping an order must not reach, if a foreign queue does not reveal its own.
+const ASSUMED_LIMIT: u32 = 5;
 
 /// How a receiver asks for messages.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,16 +40,44 @@ pub(super) enum Intake {
 pub(super) struct Returns {
     pub(super) intake: Intake,
     policy: RedeliveryPolicy,
+    queue: QueueSettings,
+    /// The number of returns at which a message of a foreign queue is taken for their cause.
+    blamed_at: u32,
     has_given_up: bool,
 }
 
 impl Returns {
-    pub(super) fn new(subscription: &Subscription, intake: Intake) -> Self {
+    /// `policy_limit` is the delivery limit that the URL names.
+    pub(super) fn new(
+        subscription: &Subscription,
+        mut queue: QueueSettings,
+        policy_limit: Option<u32>,
+        keeps_turn: bool,
+    ) -> Self {
+        let is_listener = subscription.redelivery.listener.is_some();
+        // Another consumer may be looking at letters, which must stay where they are.
+        queue.delivery_limit =
+            if is_listener { [queue.delivery_limit, policy_limit].into_iter().flatten().min() } else { None };
+        // A single active consumer would lose its turn when it began to prefetch.
+        let isolates = is_listener && queue.kind == Kind::Quorum && !keeps_turn;
+        let blamed_at = match queue.delivery_limit {
+            // The whole window returns with a crash, and needs one more delivery.
+            Some(limit) if !isolates => limit.saturating_sub(1).clamp(SUSPECT_RETURNS, MAX_FOREIGN_RETURNS),
+            _ => MAX_FOREIGN_RETURNS,
+        };
         Self {
-            intake,
+            intake: if isolates { Intake::Single } else { Intake::Prefetching },
             policy: subscription.redelivery.apply_to(&RedeliveryPolicy::default()),
+            queue,
+            blamed_at,
             has_given_up: false,
         }
+    }
+
+    /// Returns how many returns a healthy message can have without being dropped or dead-lettered.
+    pub(super) fn affordable(&self) -> u32 {
+        let assumed = if self.queue.origin == Origin::Foreign { ASSUMED_LIMIT } else { u32::MAX };
+        self.queue.delivery_limit.unwrap_or(assumed).min(self.blamed_at).saturating_sub(1)
     }
 
     /// Records the arrival of a message that has been returned `count` times.
@@ -61,10 +91,14 @@ impl Returns {
     }
 
     /// Returns the cause if a message that has been returned `count` times is to be dead-lettered without another run.
-    pub(super) fn give_up(&mut self, count: u32, origin: Origin) -> Option<String> {
+    pub(super) fn give_up(&mut self, count: u32) -> Option<String> {
         let blamed = if self.has_given_up { count.saturating_sub(BYSTANDER_MARGIN) } else { count };
-        let risk = match origin {
-            Origin::Foreign if blamed >= MAX_FOREIGN_RETURNS => {
+        let is_last_delivery = self.queue.delivery_limit.is_some_and(|limit| count >= limit.max(SUSPECT_RETURNS));
+        let risk = match self.queue.origin {
+            _ if is_last_delivery && !self.queue.has_dead_letter_exchange => {
+                "one more would exceed the queue's delivery limit"
+            }
+            Origin::Foreign if blamed >= self.blamed_at => {
                 "it may be dropped at the queue's delivery limit"
             }
             Origin::Provider if self.policy.is_exhausted(blamed.saturating_sub(OWN_MARGIN)) => {
