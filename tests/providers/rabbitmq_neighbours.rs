@@ -262,14 +262,16 @@ async fn queues_of_others_are_neither_created_nor_recreated() {
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn request_with_an_unusable_reply_address_runs_once() {
     let peer = Peer::rabbitmq();
-    let addresses = ["a,b", "amq.gen-a,b", "a.*", "shop/a.>", "a?consumer.priority=1", "amq.rabbitmq.trace/a"];
+    let addresses =
+        ["a,b", "amq.gen-a,b", "a.*", "shop/a.>", "a?consumer.priority=1", "amq.rabbitmq.trace/a"];
     for ack in ["auto", "transacted"] {
         let q = peer.queue(ack);
         let app = start(peer.url(), "", [double().queue(q.name()).set("ack", ack)]).await;
         let status = || app.containers()[0].status();
         for address in addresses {
             let earlier = status().handled;
-            publish(&peer, "", q.name(), b"1", BasicProperties::default().with_reply_to(address.into())).await;
+            publish(&peer, "", q.name(), b"1", BasicProperties::default().with_reply_to(address.into()))
+                .await;
             wait_until("the request has run", || status().handled > earlier || status().failed > 0).await;
             assert_eq!(status().failed, 0, "{ack} {address}");
         }

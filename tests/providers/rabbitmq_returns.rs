@@ -184,9 +184,11 @@ async fn auto_delete_queue_survives_a_pause() {
     broker.control(0, "set_permissions reader ^$ ^$ .*");
     let read_only = amqp_url(&peer).replace("//", "//reader:secret@");
     let channel = raw_channel(&peer).await;
-    for (url, key, value) in
-        [(peer.url(), "concurrency", "4-4"), (peer.url(), "prefetch", "0"), (read_only.as_str(), "ack", "auto")]
-    {
+    for (url, key, value) in [
+        (peer.url(), "concurrency", "4-4"),
+        (peer.url(), "prefetch", "0"),
+        (read_only.as_str(), "ack", "auto"),
+    ] {
         let queue = peer.queue(key);
         let options = QueueDeclareOptions { auto_delete: true, ..QueueDeclareOptions::durable() };
         channel.queue_declare(queue.name().into(), options, FieldTable::default()).await.unwrap();
@@ -248,7 +250,9 @@ async fn single_worker_keeps_its_order_through_restarts_and_a_lost_connection_du
     let failing = ListenerDef::new("orders", async || Err::<(), _>(ListenerError::redeliver("down")));
     let failing = failing.queue(queue.name()).set("redelivery.initial_delay", "3m");
     let url = proxy.url().replace("tcp", "rabbitmq");
-    for (listener, is_cut) in [(failing.clone().set("prefetch", "100"), false), (failing.clone(), false), (failing, true)] {
+    for (listener, is_cut) in
+        [(failing.clone().set("prefetch", "100"), false), (failing.clone(), false), (failing, true)]
+    {
         let app = or_timeout(application(&url, listener).start()).await.unwrap();
         wait_until("the first message fails", || app.containers()[0].status().failed == 1).await;
         wait_for_ready(&peer, queue.name(), 0).await;
@@ -273,9 +277,11 @@ async fn slow_listener_holds_one_message_for_each_worker() {
         let app = start(&peer, &queue, listener.set("concurrency", concurrency)).await;
         wait_until("all workers are busy", || app.containers()[0].status().busy == workers as usize).await;
         let second = start(&peer, &queue, ListenerDef::new("jobs", async || {})).await;
-        eventually("a second instance gets all other jobs", || match second.containers()[0].status().handled {
-            handled if handled == 40 - u64::from(workers) => Ok(()),
-            handled => Err(format!("{handled} beside {concurrency} workers")),
+        eventually("a second instance gets all other jobs", || {
+            match second.containers()[0].status().handled {
+                handled if handled == 40 - u64::from(workers) => Ok(()),
+                handled => Err(format!("{handled} beside {concurrency} workers")),
+            }
         })
         .await;
         or_timeout(async { tokio::join!(app.stop(), second.stop()) }).await;
@@ -319,7 +325,8 @@ async fn message_that_crashes_the_process_takes_no_other_with_it() {
 async fn message_that_crashes_the_process_is_saved_from_a_low_delivery_limit() {
     let peer = Peer::rabbitmq();
     for is_single_active in [false, true] {
-        let (queue, mut arguments) = (peer.queue(&format!("single{is_single_active}")), FieldTable::default());
+        let (queue, mut arguments) =
+            (peer.queue(&format!("single{is_single_active}")), FieldTable::default());
         arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(3));
         arguments.insert("x-message-ttl".into(), AMQPValue::LongInt(3_600_000));
         arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(is_single_active));

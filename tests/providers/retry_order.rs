@@ -283,6 +283,65 @@ async fn single_worker_keeps_its_order_if_it_restarts_or_pauses_during_a_retry(p
     }
 }
 
+/// The later workers prefetch only a part of what the first one has returned.
+async fn order_survives_workers_that_stop_one_after_the_other(peer: &Peer) {
+    for is_grouped in [false, true] {
+        if is_grouped && peer.is_rabbitmq() {
+            continue;
+        }
+        let queue = peer.queue(&format!("relay{is_grouped}"));
+        let texts = Vec::from_iter((1..=12).map(|number| format!("a {number}")));
+        send(peer, &queue, &texts, is_grouped).await;
+        let calls = Calls::default();
+        for prefetch in [20, 2, 2, 2] {
+            let (log, earlier) = (Arc::clone(&calls), calls.lock().unwrap().len());
+            let listener =
+                ListenerDef::new("postings", async move |delivery: Delivery, shutdown: Shutdown| {
+                    log.lock().unwrap().push(text(&delivery).to_owned());
+                    shutdown.requested().await;
+                });
+            let container = start_listener(peer, &queue, "", listener, |settings| {
+                settings.prefetch = Some(prefetch);
+                settings.concurrency = if is_grouped { "2-2" } else { "1" }.parse().unwrap();
+            });
+            wait_until("a message is running", || calls.lock().unwrap().len() > earlier).await;
+            or_timeout(container.stop()).await;
+        }
+        let mut order = calls.lock().unwrap().clone();
+        let rest = peer.drain(&queue, texts.len() - order.len()).await;
+        order.extend(rest.into_iter().map(|summary| summary.text));
+        assert_eq!(order, texts, "grouped: {is_grouped}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn paused_worker_keeps_its_groups_on_activemq() {
+    let peer = Peer::activemq();
+    let (queue, texts) = (peer.queue("paused"), ["a 1", "a 2", "a 3"].map(String::from));
+    send(&peer, &queue, &texts, true).await;
+    let (calls, gate) = (Calls::default(), Arc::new(tokio::sync::Notify::new()));
+    let (log, opened) = (Arc::clone(&calls), Arc::clone(&gate));
+    let listener = ListenerDef::new("postings", async move |delivery: Delivery| {
+        log.lock().unwrap().push(text(&delivery).to_owned());
+        if text(&delivery) == "a 1" {
+            opened.notified().await;
+        }
+    });
+    let container = start_listener(&peer, &queue, "", listener, |_| {});
+    wait_until("the first message is running", || calls.lock().unwrap().len() == 1).await;
+    container.pause().unwrap();
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    let _rival = or_timeout(session.create_consumer(&queue)).await.unwrap();
+    gate.notify_one();
+    wait_until("the first message is handled", || container.status().handled == 1).await;
+    assert_eq!(container.status().subscribed, 1);
+    container.resume().unwrap();
+    wait_until("the same worker handles the rest", || container.status().handled == 3).await;
+    or_timeout(container.stop()).await;
+    assert_eq!(*calls.lock().unwrap(), texts);
+}
+
 async fn default_delay_grows_if_the_listener_continues(peer: &Peer) {
     let queue = peer.queue("outage");
     send(peer, &queue, &["mail".to_owned()], false).await;
@@ -380,6 +439,7 @@ over_each_peer! {
     postponed_batch_returns_as_a_whole,
     messages_pass_a_postponed_one_unless_the_listener_insists_on_its_order,
     single_worker_keeps_its_order_if_it_restarts_or_pauses_during_a_retry,
+    order_survives_workers_that_stop_one_after_the_other,
     default_delay_grows_if_the_listener_continues,
     groups_keep_their_order_while_the_prefetch_adapts_to_uneven_work except RabbitMq "MessageGroups",
 }

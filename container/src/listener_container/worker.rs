@@ -247,8 +247,7 @@ impl ReceiveLoop<'_> {
         // would reorder them. A topic subscription must stay open.
         let keeps_messages = match pause {
             Some(pause) => pause.fault.is_none() || self.worker.would_reorder(self.window),
-            // An operator's pause has no end, so only the order of a group is worth withholding messages for.
-            None => self.worker.would_reorder(self.window) && self.worker.has_groups(self.window),
+            None => self.worker.keeps_groups_in_pause(self.window),
         };
         let is_closed = self.consumer.as_ref().is_some_and(|open| open.consumer.is_closed());
         if (!keeps_messages || is_closed) && settings.can_release_prefetch() {
@@ -534,6 +533,11 @@ impl Worker {
             || (settings.is_sequential() && settings.redelivery_policy().orders_ungrouped())
     }
 
+    /// An operator's pause has no end, so only the order of a group is worth withholding messages for.
+    fn keeps_groups_in_pause(&self, window: &Window) -> bool {
+        self.would_reorder(window) && self.has_groups(window)
+    }
+
     fn has_groups(&self, window: &Window) -> bool {
         self.shared.has_groups.load(Ordering::Relaxed) || window.session.has_prefetched_group()
     }
@@ -545,7 +549,7 @@ impl Worker {
         let mut state = self.shared.state.subscribe();
         let suspended = state.wait_for(|state| match state {
             ContainerState::Running => false,
-            ContainerState::Paused => can_release,
+            ContainerState::Paused => can_release && !self.keeps_groups_in_pause(window),
             ContainerState::Stopping | ContainerState::Stopped => true,
         });
         let others = async {

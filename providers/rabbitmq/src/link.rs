@@ -17,8 +17,8 @@ use crate::letter;
 use crate::message::{self, Outgoing};
 use crate::names::{internal_queue, routing_key};
 use crate::publisher::Publisher;
-use crate::receiver::{RabbitReceiver, Unacked};
 use crate::queue_settings::{Kind, Origin, QueueSettings};
+use crate::receiver::{RabbitReceiver, Unacked};
 use crate::topology::Topology;
 
 pub(crate) struct RabbitLink {
@@ -111,7 +111,9 @@ impl RabbitLink {
         if subscription.is_exclusive {
             let is_single_active = match settings.is_single_active {
                 Some(is_single_active) => is_single_active,
-                None => topology.has_single_active_consumer(&endpoint.url, destination).await.map_err(report)?,
+                None => {
+                    topology.has_single_active_consumer(&endpoint.url, destination).await.map_err(report)?
+                }
             };
             if !is_single_active {
                 let reason = "an exclusive consumer needs a quorum queue with `x-single-active-consumer`";
@@ -188,16 +190,28 @@ impl Link for RabbitLink {
         let exclusive_kind = Kind::Classic { may_auto_delete: false };
         let settings = if destination.is_topic() {
             let origin = self.prepare_subscription(&mut topology, &queue, subscription).await?;
-            QueueSettings::unread(origin, if subscription.is_private() { exclusive_kind } else { Kind::Quorum })
+            QueueSettings::unread(
+                origin,
+                if subscription.is_private() { exclusive_kind } else { Kind::Quorum },
+            )
         } else if destination.is_temporary() {
             QueueSettings::unread(Origin::Provider, exclusive_kind)
         } else {
             self.prepare_queue(&mut topology, subscription).await?
         };
-        let is_only_worker = subscription.is_ordered && matches!(topology.consumer_count(&queue).await, Ok(Some(0)));
+        let is_only_worker =
+            subscription.is_ordered && matches!(topology.consumer_count(&queue).await, Ok(Some(0)));
         let replies = self.direct_replies.lock().get(destination).cloned();
         let connection = &topology.connection;
-        Ok(RabbitReceiver::new(&self.connector, connection, &queue, subscription, settings, is_only_worker, replies))
+        Ok(RabbitReceiver::new(
+            &self.connector,
+            connection,
+            &queue,
+            subscription,
+            settings,
+            is_only_worker,
+            replies,
+        ))
     }
 
     async fn count(&self, queue: &Destination, _group: Option<&str>) -> Result<u64, ProviderError> {

@@ -338,7 +338,8 @@ impl Task {
                 Ok(())
             }
             Some((_, text))
-                if destination.is_reply_address() && text.contains(&format!("internal exchange '{exchange}'")) =>
+                if destination.is_reply_address()
+                    && text.contains(&format!("internal exchange '{exchange}'")) =>
             {
                 self.connector.context.discard_answer(destination);
                 Ok(())

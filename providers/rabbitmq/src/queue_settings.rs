@@ -68,8 +68,8 @@ impl Guess {
             ("durable", _) => self.options.durable = false,
             ("auto_delete", _) => self.options.auto_delete = true,
             (_, Some(value)) => {
-self.arguments.insert(name.into(), value);
-}
+                self.arguments.insert(name.into(), value);
+            }
             (_, None) => {
                 let mut arguments = self.arguments.inner().clone();
                 arguments.remove(name);
@@ -90,7 +90,11 @@ self.arguments.insert(name.into(), value);
         };
         QueueSettings {
             origin: self.origin,
-            kind: if is_quorum { Kind::Quorum } else { Kind::Classic { may_auto_delete: self.options.auto_delete } },
+            kind: if is_quorum {
+                Kind::Quorum
+            } else {
+                Kind::Classic { may_auto_delete: self.options.auto_delete }
+            },
             is_single_active: Some(argument("x-single-active-consumer") == Some(&AMQPValue::Boolean(true))),
             // A negative limit is none at all.
             delivery_limit: limit.map(|limit| u32::try_from(limit).unwrap_or(u32::MAX)),

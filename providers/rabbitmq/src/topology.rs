@@ -7,8 +7,8 @@ use std::time::Duration;
 use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
 use lapin::options::{
-    BasicConsumeOptions, BasicGetOptions, ExchangeBindOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions,
-    QueueDeleteOptions,
+    BasicConsumeOptions, BasicGetOptions, ExchangeBindOptions, ExchangeDeclareOptions, QueueBindOptions,
+    QueueDeclareOptions, QueueDeleteOptions,
 };
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Connection, ExchangeKind, Result};
@@ -150,7 +150,9 @@ impl Topology {
         let mut guess = Guess::new(quorum_arguments(consumer_arguments(destination)));
         for _ in 0..MAX_GUESSES {
             let channel = self.channel().await?;
-            let Err(error) = channel.queue_declare(queue.clone(), guess.options, guess.arguments.clone()).await else {
+            let Err(error) =
+                channel.queue_declare(queue.clone(), guess.options, guess.arguments.clone()).await
+            else {
                 return Ok(guess.confirm());
             };
             let Some((RESOURCE_LOCKED | PRECONDITION_FAILED | ACCESS_REFUSED, text)) = reply(&error) else {

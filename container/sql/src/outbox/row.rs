@@ -80,7 +80,9 @@ fn with_marks(message: &Message) -> Cow<'_, Message> {
 /// Makes the destination of a stored answer a reply address again, and drops an inherited `duplicate_id` that the `broker`
 /// would refuse.
 pub(super) fn take_marks(message: &mut Message, broker: Capabilities) {
-    if message.properties_mut_unchecked().remove(INHERITED_ID).is_some() && !broker.has(Capability::DuplicateIds) {
+    if message.properties_mut_unchecked().remove(INHERITED_ID).is_some()
+        && !broker.has(Capability::DuplicateIds)
+    {
         message.properties_mut_unchecked().remove(DUPLICATE_ID);
     }
     if message.properties_mut_unchecked().remove(ANSWER).is_some()

@@ -328,11 +328,11 @@ impl State {
     pub(super) fn remove_subscription(&mut self, id: SubscriptionId, is_awaited: bool) -> Option<Receipt> {
         self.fail_drains(id);
         let subscription = self.subscriptions.remove(&id)?;
-        let (last_delivered, is_removed) = (subscription.last_delivered(), subscription.is_removed);
-        let consumer = subscription.consumer;
-        if is_removed {
+        if subscription.is_removed {
             return None;
         }
+        self.collect_returned(&subscription);
+        let (last_delivered, consumer) = (subscription.last_delivered(), subscription.consumer);
         if is_awaited {
             return Some(self.remove(consumer, last_delivered));
         }

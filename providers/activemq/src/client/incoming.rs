@@ -118,6 +118,7 @@ impl State {
                 }
             }
             Ok(converted) => {
+                self.has_seen_groups |= subscription.is_listener() && converted.group_id().is_some();
                 let message_id = message.message_id.clone().unwrap_or_default();
                 subscription.push(message_id, converted, failures, message.droppable);
             }

@@ -46,6 +46,7 @@ mod dead_letters;
 mod dispatch;
 mod durable;
 mod error;
+mod handover;
 mod incoming;
 mod io_task;
 #[cfg(test)]

@@ -101,6 +101,8 @@ pub(super) struct State {
     pub(super) has_unconfirmed_send: bool,
     /// The subscriptions that the broker has sent so far in answer to `Command::ListSubscriptions`.
     pub(super) listed_subscriptions: Option<Vec<ListedSubscription>>,
+    /// Whether a listener has received a message with a group.
+    pub(super) has_seen_groups: bool,
     pub(super) effects: Effects,
     /// The error that terminated the connection, if any.
     terminal_error: Option<ProviderError>,
@@ -201,6 +203,7 @@ impl State {
             unconfirmed_send_windows: 0,
             has_unconfirmed_send: false,
             listed_subscriptions: None,
+            has_seen_groups: false,
             effects: Effects::default(),
             terminal_error: None,
             is_closing: false,

@@ -169,7 +169,8 @@ impl Receiver for RabbitReceiver {
     async fn close(&mut self, unsettled: Vec<Incoming<Unacked>>) -> Result<(), ProviderError> {
         let collected = self.collect_for_close().await?;
         if self.subscription.is_ordered && self.reader.uses_both_channels() {
-            let tags = unsettled.into_iter().filter_map(|incoming| incoming.tag.tag).chain(collected).collect();
+            let tags =
+                unsettled.into_iter().filter_map(|incoming| incoming.tag.tag).chain(collected).collect();
             self.reader.release(tags).await.map_err(|error| self.connector.report(&error))?;
         }
         self.reader.close().await.map_err(|error| self.connector.report(&error))?;
@@ -193,7 +194,8 @@ impl RabbitReceiver {
     ) -> Self {
         let is_exclusive_queue = subscription.is_private() || subscription.destination.is_temporary();
         let is_listener = subscription.redelivery.listener.is_some();
-        let keeps_turn = subscription.is_exclusive || (is_listener && settings.is_single_active == Some(true));
+        let keeps_turn =
+            subscription.is_exclusive || (is_listener && settings.is_single_active == Some(true));
         let mut reader = QueueReader::new(connection, queue, is_exclusive_queue);
         // Instead of a get, the consumer is then cancelled and replaced, which an auto-delete queue would not survive.
         reader.is_single_active = keeps_turn && !settings.kind.may_auto_delete();
@@ -249,7 +251,11 @@ impl RabbitReceiver {
     /// Returns the size of a new window. Workers that are busy with earlier messages enlarge it when they are free.
     fn window_size(&self, window: &Window<Unacked>) -> u16 {
         let prefetch = self.prefetch(window).max(1);
-        if window.has_competing_consumers() && !self.keeps_turn { room(window).min(prefetch) } else { prefetch }
+        if window.has_competing_consumers() && !self.keeps_turn {
+            room(window).min(prefetch)
+        } else {
+            prefetch
+        }
     }
 
     /// Returns whether a return would put an ordered listener's messages behind others that returned with them before.
@@ -432,7 +438,8 @@ impl RabbitReceiver {
             self.queue_consumers.store(0, Ordering::Relaxed);
         }
         let keeps_consuming = self.keeps_consuming(window);
-        let is_oversized = usize::from(self.reader.prefetch()) > OVERSIZE_FACTOR * usize::from(self.prefetch(window));
+        let is_oversized =
+            usize::from(self.reader.prefetch()) > OVERSIZE_FACTOR * usize::from(self.prefetch(window));
         let may_refill = !is_oversized && self.returns.intake == Intake::Prefetching;
         // Settling a pulled message makes no room in the window.
         let tags: Vec<_> = tags.into_iter().filter_map(|unacked| unacked.tag).collect();

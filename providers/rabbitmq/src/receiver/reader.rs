@@ -103,7 +103,7 @@ impl QueueReader {
             waiting: None,
             served: HashMap::new(),
             is_single_active: false,
-latest_returns: 0,
+            latest_returns: 0,
             serves_all_consumers: false,
         }
     }
@@ -276,9 +276,9 @@ latest_returns: 0,
         if !self.is_single_active {
             match self.pull_channel.get().await {
                 Ok(Some(delivery)) => {
-self.latest_returns = returns(&delivery);
-return Ok(Fetched::Message(Box::new(tagged(true, delivery))));
-}
+                    self.latest_returns = returns(&delivery);
+                    return Ok(Fetched::Message(Box::new(tagged(true, delivery))));
+                }
                 Ok(None) => return Ok(Fetched::Empty),
                 Err(error) if !matches!(reply(&error), Some((RESOURCE_LOCKED, _))) => return Err(error),
                 // RabbitMQ has closed the channel. It had no messages, because this was its first request.

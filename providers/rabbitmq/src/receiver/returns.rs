@@ -93,14 +93,13 @@ impl Returns {
     /// Returns the cause if a message that has been returned `count` times is to be dead-lettered without another run.
     pub(super) fn give_up(&mut self, count: u32) -> Option<String> {
         let blamed = if self.has_given_up { count.saturating_sub(BYSTANDER_MARGIN) } else { count };
-        let is_last_delivery = self.queue.delivery_limit.is_some_and(|limit| count >= limit.max(SUSPECT_RETURNS));
+        let is_last_delivery =
+            self.queue.delivery_limit.is_some_and(|limit| count >= limit.max(SUSPECT_RETURNS));
         let risk = match self.queue.origin {
             _ if is_last_delivery && !self.queue.has_dead_letter_exchange => {
                 "one more would exceed the queue's delivery limit"
             }
-            Origin::Foreign if blamed >= self.blamed_at => {
-                "it may be dropped at the queue's delivery limit"
-            }
+            Origin::Foreign if blamed >= self.blamed_at => "it may be dropped at the queue's delivery limit",
             Origin::Provider if self.policy.is_exhausted(blamed.saturating_sub(OWN_MARGIN)) => {
                 "it may crash its consumers"
             }

@@ -254,6 +254,12 @@ impl Subscription {
         matches!(&self.redelivery, Redelivery::Client(policy) if policy.scope != RetryScope::Consumer)
     }
 
+    /// Returns whether the consumer is a listener's only worker, and would return messages if it were removed.
+    pub(super) fn holds_ordered_messages(&self) -> bool {
+        let is_ordered = matches!(&self.redelivery, Redelivery::Client(policy) if policy.orders_ungrouped());
+        is_ordered && self.unacked.iter().next().is_some()
+    }
+
     /// Returns the number of messages that wait for a retry, and must not use up a listener's window.
     pub(super) fn waiting(&self) -> usize {
         if self.is_listener() && !self.retries.is_full() { self.retries.count() } else { 0 }

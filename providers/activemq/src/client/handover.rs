@@ -1,0 +1,55 @@
+//! Keeps the order of a listener's messages when its consumer leaves ActiveMQ.
+//!
+//! ActiveMQ appends a consumer's messages to those that earlier consumers have returned. If one worker returns 1 to 5, and
+//! the next one takes and returns only 1, a third gets 2, 3, 4, 5, 1. So a consumer first takes the rest, which costs no
+//! attempt.
+
+use corriere_core::DestinationKind;
+use corriere_core::provider::Confirmation;
+
+use super::error::RequestContext;
+use super::outgoing::Outgoing;
+use super::state::{PendingAction, State};
+use super::subscription::Subscription;
+use crate::codec::structures::{ConsumerControl, ConsumerId, ConsumerInfo, RemoveInfo};
+
+/// A prefetch with room for what other consumers have returned. The consumer ends before a backlog can fill it.
+const COLLECTING_PREFETCH: i32 = 30_000;
+
+impl State {
+    /// Makes ActiveMQ assign the returned messages to `leaving`, which must be removed next.
+    pub(super) fn collect_returned(&mut self, leaving: &Subscription) {
+        // A group's message can be on its way to a worker that has had none yet.
+        let has_order = (leaving.is_listener() && self.has_seen_groups) || leaving.holds_ordered_messages();
+        if !has_order || !leaving.has_window || leaving.destination.kind != DestinationKind::Queue {
+            return;
+        }
+        self.attempt(ConsumerControl {
+            response_required: true,
+            destination: Some(leaving.destination.clone()),
+            consumer_id: Some(leaving.consumer.clone()),
+            prefetch: COLLECTING_PREFETCH,
+            ..ConsumerControl::default()
+        });
+        // The queue would use the new room only later, but it dispatches at once when any consumer is removed. This one has
+        // no prefetch, and a number that no other has.
+        let trigger = ConsumerId { value: i64::MAX - leaving.consumer.value, ..leaving.consumer.clone() };
+        self.attempt(ConsumerInfo {
+            response_required: true,
+            consumer_id: trigger.clone(),
+            destination: Some(leaving.destination.clone()),
+            prefetch_size: 0,
+            ..ConsumerInfo::default()
+        });
+        self.attempt(RemoveInfo {
+            response_required: true,
+            object_id: Some(trigger.into()),
+            ..RemoveInfo::default()
+        });
+    }
+
+    /// Sends a request and ignores the response. The refusal of a one-way command would be an error of the connection.
+    fn attempt(&mut self, request: impl Into<Outgoing>) {
+        drop(self.request(request, RequestContext::Other, PendingAction::Confirm(Confirmation::Done)));
+    }
+}
