@@ -147,7 +147,8 @@ async fn retries_and_dead_letters_are_shown_after_a_restart(database: &Database)
 }
 
 async fn single_worker_stops_waiting_for_a_changed_retry(url: &str) {
-    let listener = hooks().set("concurrency", "1").set("redelivery.initial_delay", "10m");
+    let listener =
+        hooks().set("concurrency", "1").set("redelivery.initial_delay", "10m").set("redelivery.delay", "10m");
     let app = with_database_url(url).add_listener(listener).start().await.unwrap();
     let (template, messages) = (app.template().unwrap(), app.messages());
     template.to("hooks").convert_and_send_batch(&["down first", "down second", "third"]).await.unwrap();
