@@ -79,7 +79,8 @@ async fn transacted_workers_have_connections_of_their_own_only_on_activemq() {
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 async fn row_from_before_the_first_connection_is_not_published_without_its_duplicate_id() {
     let (peer, directory) = (Peer::activemq(), tempfile::tempdir().unwrap());
-    let (q, proxy) = (peer.queue("q"), FaultProxy::start(peer.url()).await);
+    let address = peer.url().split('?').next().unwrap().replace("localhost", "127.0.0.1");
+    let (q, proxy) = (peer.queue("q"), FaultProxy::start(&address).await);
     proxy.go_offline();
     let database = format!("sqlite://{}/db?mode=rwc", directory.path().display());
     let builder = Application::builder()
@@ -92,10 +93,10 @@ async fn row_from_before_the_first_connection_is_not_published_without_its_dupli
     template.to(&q).convert_and_send_in(&mut transaction, &2).await.unwrap();
     transaction.commit().await.unwrap();
 
-    proxy.set_target(peer.url());
+    proxy.set_target(&address);
     or_timeout(async {
         let refused = "SELECT 1 FROM corriere_outbox WHERE last_error LIKE '%duplicate_id%'";
-        while corriere::sql::sqlx::query(refused).fetch_optional(&pool).await.unwrap().is_none() {
+        while sqlx::query(refused).fetch_optional(&pool).await.unwrap().is_none() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     })

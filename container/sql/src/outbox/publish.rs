@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{Capability, ProviderError};
-use corriere_core::{Destination, DiscardReason, Error, Message, Producer, SendOptions, Session, Timestamp};
+use corriere_core::{Destination, DiscardReason, Error, Producer, SendOptions, Session, Timestamp};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;

@@ -254,10 +254,8 @@ impl Subscription {
         matches!(&self.redelivery, Redelivery::Client(policy) if policy.scope != RetryScope::Consumer)
     }
 
-    /// Returns whether the consumer is a listener's only worker, and would return messages if it were removed.
-    pub(super) fn holds_ordered_messages(&self) -> bool {
-        let is_ordered = matches!(&self.redelivery, Redelivery::Client(policy) if policy.orders_ungrouped());
-        is_ordered && self.unacked.iter().next().is_some()
+    pub(super) fn orders_ungrouped(&self) -> bool {
+        matches!(&self.redelivery, Redelivery::Client(policy) if policy.orders_ungrouped())
     }
 
     /// Returns the number of messages that wait for a retry, and must not use up a listener's window.
