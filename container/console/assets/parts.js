@@ -20,9 +20,10 @@ export const action = (label, run, style) => !session.isReadOnly && button(label
 
 /** Labels figures and actions that other instances of the service do not share. */
 export const thisProcess = () => h("span.scope", { title: `Only ${session.instance}. Other instances have their own console.` }, "This process");
-export const allInstances = () => h("span.scope.shared", { title: "Every instance of the service sees the same." }, "All instances");
+/** Labels what instances share even without a data source. With one, that goes without saying. */
+export const allInstances = () => !session.isShared && h("span.scope.shared", { title: "Every instance of the service sees the same." }, "All instances");
 /** Labels what instances share only if they have a data source. */
-export const serviceScope = () => (session.isShared ? allInstances() : thisProcess());
+export const serviceScope = () => !session.isShared && thisProcess();
 
 export const isKnown = (it) => it != null && (it.is_complete || it.count > 0);
 

@@ -12,8 +12,8 @@ const PAGE_ROWS = 10;
 function confirmCancel({ listener, id, instance }) {
   ask({
     title: "Cancel this handler",
-    content: h("p", "This stops ", h("code", listener), ` on ${instance} where it is waiting. Its message becomes a dead letter, which you can retry.`),
-    confirm: "Cancel and dead-letter",
+    content: h("p", "This stops ", h("code", listener), ` on ${instance} at its current await. Its message becomes a dead letter, which you can retry.`),
+    confirm: "Stop and dead-letter",
     style: "destructive",
     async submit() {
       await request("POST", path("listeners", listener, "cancel"), { id });

@@ -78,6 +78,7 @@ pub(super) async fn run_anywhere(
         };
         let unavailable = |reason: String| Problem::Unavailable(reason).of(listener);
         let answer = instances.retry_elsewhere(listener, json!(request), report, &stop).await;
+        service.forget_summary(listener);
         if let Some(answer) = answer.map_err(|error| unavailable(error.to_string()))? {
             return serde_json::from_value(answer)
                 .unwrap_or_else(|error| Err(unavailable(error.to_string())));

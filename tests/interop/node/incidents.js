@@ -97,7 +97,7 @@ async function stuckWorker() {
   await check("web-stuck", "Cancel handler");
   await click("Cancel handler");
   await check("web-cancel", "becomes a dead letter");
-  await click("Cancel and dead-letter");
+  await click("Stop and dead-letter");
   await see("No handler is running.");
 
   repair("printer");
@@ -116,8 +116,12 @@ async function runawayBacklog(page) {
   await open("Messages");
   await see("No consumer", row("exports"));
   await check("web-messages", "Cancel handler");
+  await follow("queue://emails");
+  await tile(page, "Running").click();
+  await see("Running messages");
+  await check("web-running", "Cancel handler");
   await follow("send_email");
-  await check("web-listener", "Cancel handler");
+  await check("web-listener", "Defined at");
 
   await pause("send_email");
   await open("Messages");
@@ -159,4 +163,12 @@ async function cancelReminder(page) {
   assert.deepEqual(left.map((text) => JSON.parse(text).order), [4710, 4712]);
 }
 
-drive([seeBothWorkers, outage, longRetry, stuckWorker, runawayBacklog, findOrder, cancelReminder]);
+async function findLettersOfRemovedListener() {
+  await send("DLQ.faxes", [7000]);
+  await open("Dead letters");
+  await check("web-unclaimed", "queue://DLQ.faxes");
+  await follow("queue://DLQ.faxes");
+  await see('"order":7000');
+}
+
+drive([seeBothWorkers, outage, longRetry, stuckWorker, runawayBacklog, findOrder, cancelReminder, findLettersOfRemovedListener]);

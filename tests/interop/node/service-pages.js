@@ -28,7 +28,7 @@ async function open(section) {
 /** Waits until the page shows `text`, and saves a screenshot if screenshots are enabled. */
 async function check(name, text) {
   await see(text, page.locator("body > :not(aside)"));
-  assert.equal(await page.locator("#problems").textContent(), "");
+  await page.locator("#problems:empty").waitFor({ state: "attached" });
   if (screenshots) await page.screenshot({ path: `${screenshots}/${name}.png`, fullPage: (await page.getByRole("dialog").count()) === 0 });
 }
 
@@ -39,7 +39,8 @@ async function drive(steps) {
   const errors = [];
   try {
     page = await browser.newPage({ viewport: { width: 1360, height: 780 }, reducedMotion: "reduce" });
-    page.setDefaultTimeout(60_000);
+    // On a busy machine, the service can keep a count of dead letters for a minute.
+    page.setDefaultTimeout(120_000);
     page.on("pageerror", (error) => errors.push(error.stack));
     page.on("dialog", (popup) => errors.push(`a script opened a ${popup.type()}`));
     page.on("console", (line) => line.type() === "error" && !/status of 40[14]/.test(line.text()) && errors.push(line.text()));

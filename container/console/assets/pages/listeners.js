@@ -13,6 +13,7 @@ import { actionColumn, column, liveTable, numberColumn } from "../shared/table.j
 import { announceChange, card, code, facts, heading, link, tile, toast } from "../shared/widgets.js";
 
 const PAGE_ROWS = 8;
+const HISTORY_MILLIS = 15 * 60_000;
 
 const optionalLatency = (millis) => (millis == null ? "–" : latency(millis));
 const queueLink = (label, { queue }, state) => (queue ? link(label, "messages", state, queue) : link(label, "messages"));
@@ -90,6 +91,11 @@ const LATENCIES = {
     { label: "p99", tone: "violet", value: (it) => it.p99_ms },
   ],
 };
+const BACKLOG = {
+  title: "Backlog",
+  format: number,
+  series: [{ label: "Messages", tone: "accent", value: (it) => it.backlog }],
+};
 const RETRY_COLUMNS = [
   column("Next attempt", (it) => it.due_at, (it) => relativeTime(it.due_at) ?? h("span.muted.whole", "by the broker's policy")),
   { ...column("Error", (it) => it.error, (it) => errorText(it.error)), style: "fill" },
@@ -106,13 +112,16 @@ const ERROR_COLUMNS = [
   column("Message", (it) => it.message_id, (it) => messageId(it.message_id)),
 ];
 
+function backlogLink(it) {
+  return it.retrying.count > 0 ? queueLink(`${amount(it.retrying)} retrying`, it, "retrying") : queueLink("Show messages", it, "waiting");
+}
+
 function tiles(it) {
   return [
     tile("Handled", rate(it.handled_per_s), `${number(it.handled)} in total`),
     tile("Failed", rate(it.failed_per_s), `${number(it.failed)} in total`),
-    tile("Retrying", amount(it.retrying), it.retrying.count > 0 ? queueLink("Show messages", it, "retrying") : "after a failure"),
-    it.runs_here && tile(["Median time", thisProcess()], optionalLatency(it.p50_ms), `p99 ${optionalLatency(it.p99_ms)}`),
-    tile(["Backlog", allInstances()], amount(it.backlog), it.backlog ? queueLink("Show messages", it, "waiting") : "not known"),
+    it.runs_here && tile(["Median time", it.runs_elsewhere && thisProcess()], optionalLatency(it.p50_ms), `p99 ${optionalLatency(it.p99_ms)}`),
+    tile(["Backlog", allInstances()], amount(it.backlog), backlogLink(it)),
     tile(["Dead letters", allInstances()], amount(it.dead_letters), reviewNote(it.dead_letters, "dead-letters", it.id)),
   ];
 }
@@ -131,18 +140,33 @@ function settingList({ destination, saga, settings }) {
   ]);
 }
 
+/** Charts the totals of all instances. No process has their history, so it begins when the page opens. */
+function totalCharts(signal) {
+  const charts = chartPair(RATES, BACKLOG, signal);
+  let samples = [];
+  function update({ handled_per_s, failed_per_s, backlog }) {
+    const time = Date.now() + session.skew;
+    samples = samples.filter((it) => it.time > time - HISTORY_MILLIS);
+    samples.push({ time, handled_per_s, failed_per_s, backlog: backlog?.count });
+    charts.update(samples);
+  }
+  return { element: charts.element, update };
+}
+
 export function listenerPage({ names: [id], signal }) {
   const [state, control, figures, running, settings] = [h("span"), h("span"), h("div.tiles"), runningTable(), h("div.padded")];
   const charts = chartPair(RATES, LATENCIES, signal);
   const retries = liveTable("Waiting for a retry", RETRY_COLUMNS, "No message waits for a retry.", null, PAGE_ROWS);
   const errors = liveTable("Recent errors", ERROR_COLUMNS, "The handler has not failed.", null, PAGE_ROWS);
-  const local = h("div.stack", h("p.muted", "The charts and the retries cover only this process."), charts.element, retries.element);
+  const [totals, localNote] = [totalCharts(signal), h("p.muted", "The next two charts and the retries cover only this process.")];
+  const local = h("div.stack", localNote, charts.element, retries.element);
   return {
     content: [
       heading([id, " ", state], link("← All listeners", "listeners"), serviceScope(), control),
       figures,
-      running.element,
+      totals.element,
       local,
+      running.element,
       errors.element,
       card("Settings", null, settings),
     ],
@@ -152,6 +176,8 @@ export function listenerPage({ names: [id], signal }) {
       patch(control, pauseButton(listener));
       patch(figures, tiles(listener));
       local.hidden = !listener.runs_here;
+      totals.element.hidden = localNote.hidden = !listener.runs_elsewhere;
+      totals.update(listener);
       charts.update(listener.history);
       running.update([listener]);
       retries.update(listener.retries.toSorted((a, b) => a.due_at - b.due_at));

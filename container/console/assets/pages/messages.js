@@ -17,6 +17,7 @@ const SEARCH_MILLIS = 3000;
 const queueLink = (label, queue, state) => link(label, "messages", state, queue.name);
 const post = (queue, state, operation, id) => request("POST", path("messages", state, operation), { queue: queue.name, id });
 const hasMessages = (queue, state) => queue[state].amount?.count > 0;
+const explain = (reason, subjects) => [h("p", sentence(reason)), h("p.subjects", subjects.join(", "))];
 
 function stateColumn(state) {
   const render = (it) => (hasMessages(it, state) ? queueLink(amount(it[state].amount), it, state) : h("span.muted", amount(it[state].amount)));
@@ -33,7 +34,7 @@ const QUEUE_COLUMNS = [
   column("Listeners", (it) => it.listeners.join(" "), consumers),
   ...STATES.map(stateColumn),
   // A scheduled message is not late, however old it is.
-  numberColumn("Oldest", (it) => Math.max(it.waiting.oldest_seconds ?? 0, it.retrying.oldest_seconds ?? 0), (age) => (age > 0 ? duration(age) : "–")),
+  numberColumn("Oldest", (it) => Math.max(it.waiting.oldest_seconds ?? 0, it.retrying.oldest_seconds ?? 0), (age) => (age > 0 ? duration(age) : "")),
 ];
 
 export function messageListPage() {
@@ -47,8 +48,8 @@ export function messageListPage() {
       queues.update(all);
       const isEmpty = all.length + listeners.length === 0;
       queues.element.hidden = running.element.hidden = isEmpty;
-      const advice = [...new Set(all.map((it) => it.advice).filter(Boolean))];
-      patch(notes, isEmpty && blank("No messages", "Each listener's queue appears here with its messages."), advice.map((it) => notice("neutral", null, sentence(it))));
+      const limits = [...Map.groupBy(all.filter((it) => it.advice), (it) => it.advice)].map(([reason, some]) => explain(reason, some.map((it) => it.name)));
+      patch(notes, isEmpty && blank("No messages", "Each listener's queue appears here with its messages."), limits.length > 0 && card("What the broker cannot show", null, h("div.padded", limits)));
     },
   };
 }
@@ -119,11 +120,16 @@ async function findQueue(name) {
   return queue;
 }
 
+function unlisted({ advice, listeners }, state) {
+  const hint = state === "retrying" && listeners.map((id) => [" The page of ", listenerLink(id), " has the retries of this process."]);
+  return empty([sentence(advice ?? `the broker cannot list ${state} messages`), hint]);
+}
+
 function queuePage(state, name) {
-  const [tabs, tools] = [h("div.tiles"), h("div.actions")];
+  const [tabs, tools, running] = [h("div.tiles"), h("div.actions"), runningTable()];
   const list = pagedList(async (cursor) => {
     const queue = await findQueue(name);
-    if (!queue[state].can_list) return { content: empty(sentence(queue.advice ?? `the broker cannot list ${state} messages`)) };
+    if (!queue[state].can_list) return { content: unlisted(queue, state) };
     const { messages, next } = await get(path("messages", state), { queue: name, cursor });
     return { content: messages.length > 0 ? messageTable(queue, state, messages) : empty(`No ${state} messages.`), next };
   });
@@ -135,13 +141,19 @@ function queuePage(state, name) {
   }
 
   return {
-    content: [heading(name, link("← All queues", "messages"), searchForm()), tabs, card([`${capitalize(state)} messages`, allInstances()], tools, list.element)],
+    content: [
+      heading(name, link("← All queues", "messages"), searchForm()),
+      tabs,
+      card([`${capitalize(state)} messages`, allInstances()], tools, list.element),
+      state === "running" && running.element,
+    ],
     reload: list.reload,
     async refresh() {
       const queue = await findQueue(name);
       const canPurge = queue[state].can_purge && hasMessages(queue, state);
       patch(tabs, STATES.map((it) => tab(queue, it)));
       patch(tools, button("Reload", announceChange), canPurge && action(`Purge ${state}`, () => confirmPurge(queue, state), "caution"));
+      if (state === "running") running.update((await get("listeners")).filter((it) => queue.listeners.includes(it.id)));
     },
   };
 }
@@ -194,12 +206,13 @@ function searchPage(text, signal) {
   function render(places, isSearching) {
     const [found, open, skipped] = [places.filter((it) => it.rows.length > 0), places.filter((it) => it.isOpen), places.filter((it) => it.obstacle)];
     const examined = places.reduce((total, it) => total + it.examined, 0);
-    const tally = `Found ${number(found.flatMap((it) => it.rows).length)} among ${plural(examined, "message")}.`;
-    const rest = open.length > 0 ? ` There are more: ${open.map((it) => it.title).join("; ")}.` : " A message that has been handled is not kept.";
-    const obstacles = [...Map.groupBy(skipped, (it) => it.obstacle)].map(([reason, all]) => h("p.hint", h("strong", all.map((it) => it.title).join(", ")), ": ", sentence(reason)));
+    const tally = `Found ${number(found.flatMap((it) => it.rows).length)} among ${plural(examined, "message")}`;
+    const gaps = skipped.length > 0 && " Some places could not be searched; see below.";
+    const rest = open.length > 0 ? `There are more to search: ${open.map((it) => it.title).join("; ")}.` : "A message that has been handled is not kept.";
+    const obstacles = [...Map.groupBy(skipped, (it) => it.obstacle)].map(([reason, all]) => explain(reason, all.map((it) => it.title)));
     patch(
       results,
-      h("div.actions", h("p", isSearching ? "Searching…" : tally + rest), !isSearching && open.length > 0 && button("Search further", () => proceed(places))),
+      isSearching ? card("Searching…") : card(tally, open.length > 0 && button("Search further", () => proceed(places), "primary"), h("p.padded.muted", rest, gaps)),
       found.map((it) => card(it.title, null, it.show(it.rows))),
       skipped.length > 0 && card("Not searched", null, h("div.padded", obstacles)),
     );

@@ -201,6 +201,7 @@ pub(super) async fn retry_edited(
 ) -> TaskResponse {
     let mut edit = Edit::default();
     if let Some(body) = request.body {
+        edit = edit.body(Body::try_from(body).map_err(ApiError::bad_request)?);
         let original = service.dead_letters.get(&listener, &request.id).await?.message;
         let view = service.viewer(Some(listener.as_str())).view(&original).await;
         if view.body() != original.body() {
@@ -208,7 +209,6 @@ pub(super) async fn retry_edited(
                 "the body is shown redacted or decoded, so only the properties can be edited",
             ));
         }
-        edit = edit.body(Body::try_from(body).map_err(ApiError::bad_request)?);
     }
     for name in &request.remove_properties {
         edit = edit.remove_property(name);

@@ -140,12 +140,7 @@ pub(super) fn summary(
     container: &ListenerContainer,
 ) -> Value {
     let (listener, totals) = (container.listener(), Totals::of(service, fleet, container));
-    let runs_elsewhere = fleet.runs_elsewhere(container);
-    let retrying =
-        counts.of(listener.id).retrying.filter(|it| it.is_complete || it.count > 0).unwrap_or_else(|| {
-            let count = container.pending_retries().len() as u64;
-            Amount { count, is_complete: !runs_elsewhere && count < REMEMBERED_RETRIES, is_shared: false }
-        });
+    let count = counts.of(listener.id);
     let (current, trend) = {
         let meters = service.meters.lock();
         let history = meters.listener(container).into_iter().flat_map(|meter| meter.history.iter().rev());
@@ -159,7 +154,7 @@ pub(super) fn summary(
         "destination": container.settings().destination.to_string(),
         "state": state_name(fleet.state(container)),
         "runs_here": container.status().state != ContainerState::Stopped,
-        "runs_elsewhere": runs_elsewhere,
+        "runs_elsewhere": fleet.runs_elsewhere(container),
         "problem": fleet.problem_of(container),
         "workers": totals.workers,
         "busy": totals.busy,
@@ -170,14 +165,27 @@ pub(super) fn summary(
         "p50_ms": current.p50_ms,
         "p99_ms": current.p99_ms,
         "trend": trend.into_iter().rev().collect::<Vec<_>>(),
-        "retrying": retrying,
+        "retrying": retrying(count.retrying, fleet, container),
         "running": running(service, fleet, container),
         "stall_threshold_ms": millis(container.settings().options.stall_threshold),
-        "queue": counts.of(listener.id).queue,
-        "backlog": counts.of(listener.id).backlog,
+        "queue": count.queue,
+        "backlog": count.backlog,
         "dead_letters": counts.dead_letters_of(listener.id),
         "errors": errors(service, fleet, container).into_iter().take(LATEST_ERRORS).collect::<Vec<_>>(),
     })
+}
+
+/// Returns the `stored` number of retries if it says anything, and otherwise that of this process.
+fn retrying(stored: Option<Amount>, fleet: &Fleet, container: &ListenerContainer) -> Amount {
+    if let Some(stored) = stored
+        && (stored.is_complete || stored.count > 0)
+    {
+        return stored;
+    }
+    let count = container.pending_retries().len() as u64;
+    let runs_only_here =
+        container.status().state != ContainerState::Stopped && !fleet.runs_elsewhere(container);
+    Amount { count, is_complete: runs_only_here && count < REMEMBERED_RETRIES, is_shared: false }
 }
 
 pub(super) fn state_name(state: ContainerState) -> &'static str {
