@@ -13,8 +13,7 @@ const STEPS: u64 = 20;
 
 pub(super) fn measure() -> Result<Value> {
     let mut command = Command::new("cargo");
-    // The workspace's `test` profile optimizes some crates, which a user's does not.
-    command.args(["test", "--profile", "dev", "--package", "corriere-examples", "--example", "orders"]);
+    command.args(["test", "--package", "corriere-examples", "--example", "orders"]);
     command.args(["--", "--exact", TEST, "--ignored", "--nocapture"]).env_remove("CORRIERE_FAULT");
     let output = String::from_utf8(run(&mut command)?)?;
 
