@@ -1,6 +1,6 @@
 //! Waits until the listeners of a test application are idle.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use corriere_broker::DestinationStats;
 use corriere_core::{Destination, Selector};
@@ -13,6 +13,7 @@ use corriere_container::listener::ListenerDef;
 use corriere_container::listener_container::{ContainerSettings, ListenerContainer};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of consecutive polls with unchanged statistics after which a non-empty queue is considered
 /// idle. Applies when delivery is blocked, for example by a redelivery delay.
 const STABLE_POLLS: u32 = 10;
@@ -40,9 +41,10 @@ impl RunningTestApp {
                 }
                 #[cfg(feature = "sql")]
                 for outbox in self.application().beans().all::<corriere_sql::Outbox>().collect::<Vec<_>>() {
+                    let start = Instant::now();
                     while !outbox.is_idle().await.unwrap_or(false) {
                         outbox.wake();
-                        tokio::time::sleep(POLL_INTERVAL).await;
+                        tokio::time::sleep(busy_interval(start)).await;
                     }
                 }
                 if snapshot() == before {
@@ -123,6 +125,7 @@ impl RunningTestApp {
     async fn wait_until_idle(&self, container: &ListenerContainer) -> (DestinationStats, u64) {
         let (destination, selector) = (&self.source_of(container), &container.settings().selector);
         let broker = self.broker();
+        let start = Instant::now();
         let mut stable_polls = 0;
         let mut previous = (DestinationStats::default(), 0);
         loop {
@@ -155,7 +158,7 @@ impl RunningTestApp {
                 return (counts, delayed);
             }
             previous = (counts, delayed);
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(if is_idle { POLL_INTERVAL } else { busy_interval(start) }).await;
         }
     }
 
@@ -216,6 +219,12 @@ impl RunningTestApp {
             panic!("listener `{}` was not started; add it with `.listeners([…])`", listener.id)
         })
     }
+}
+
+/// Returns the pause before the next look at work that was first seen at `start`. It grows, because each look takes
+/// processor time from that work.
+fn busy_interval(start: Instant) -> Duration {
+    (start.elapsed() / 4).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL)
 }
 
 /// Names the replies that the handlers of `container` are waiting for.

@@ -276,6 +276,10 @@ impl Tables {
 
     /// Fails if the database user lacks a privilege that the outbox or the inbox needs. Changes no rows.
     pub(super) async fn check_privileges(&self) -> sqlx::Result<()> {
+        // SQLite has only the permissions of its file.
+        if self.namespace.dialect() == Dialect::Sqlite {
+            return self.pool.execute("DELETE FROM corriere_outbox WHERE 1 = 0").await.map(drop);
+        }
         for statement in [
             "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, headers, body) \
              SELECT created_at, message_key, destination, message_group, headers, body FROM corriere_outbox WHERE 1 = 0",
