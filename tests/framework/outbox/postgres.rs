@@ -282,7 +282,8 @@ async fn idle_application_costs_at_most_five_statements_a_second() {
     // The sagas begin to poll after two seconds.
     tokio::time::sleep(secs(3)).await;
     let (before, start) = (statements(), Instant::now());
-    tokio::time::sleep(secs(10)).await;
+    // In a shorter time, the result would depend on the phases of the slower timers.
+    tokio::time::sleep(secs(30)).await;
     assert_eq!(shop.app.health().readiness().await.status, HealthStatus::Up);
     let rate = (statements() - before) as f64 / start.elapsed().as_secs_f64();
     println!("{rate:.1} statements a second");
