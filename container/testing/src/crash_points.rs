@@ -91,8 +91,12 @@ struct Wakeup {
 
 impl Wake for Wakeup {
     fn wake(self: Arc<Self>) {
-        let is_runtime = Handle::try_current().is_ok();
-        *self.cause.lock() = Some(if is_runtime { Action::Await } else { Action::ThreadAwait });
+        if Handle::try_current().is_ok() {
+            *self.cause.lock() = Some(Action::Await);
+        } else {
+            // A thread's late wakeup must not hide a suspension that every run has.
+            self.cause.lock().get_or_insert(Action::ThreadAwait);
+        }
         let task = self.task.lock().clone();
         task.wake();
     }

@@ -2,9 +2,11 @@
 
 use std::fmt;
 use std::fs;
+use std::future::poll_fn;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
@@ -35,6 +37,8 @@ pub struct DataSource {
     /// How the options differ from those of the given URL.
     changes: String,
     rotation: Arc<OnceLock<Weak<Rotation>>>,
+    /// See [`Self::suspending`].
+    is_suspending: bool,
 }
 
 impl DataSource {
@@ -81,6 +85,7 @@ impl DataSource {
             namespace: Namespace::of_connection(dialect),
             changes,
             rotation: Arc::default(),
+            is_suspending: false,
         })
     }
 
@@ -214,6 +219,14 @@ impl DataSource {
         vec![database, sibling("-wal"), sibling("-shm")]
     }
 
+    /// Returns a source whose SQLite pools suspend each caller once. The test kit crashes a handler where it suspends, and
+    /// SQLite, unlike a server, often answers before its caller has to wait.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn suspending(&self) -> Self {
+        Self { is_suspending: self.dialect == Dialect::Sqlite, ..self.clone() }
+    }
+
     /// Creates a pool that connects on demand. `DB` must be [`sqlx::Any`] or the driver for this database.
     ///
     /// # Errors
@@ -223,11 +236,26 @@ impl DataSource {
         for<'c> &'c mut DB::Connection: Executor<'c>,
     {
         if self.dialect == Dialect::Sqlite {
-            let source = self.clone();
+            let (source, is_suspending) = (self.clone(), self.is_suspending);
             options = options.after_connect(move |connection, _| {
                 source.protect_new_file();
                 let setup = connection.execute(SQLITE_SETUP);
-                Box::pin(async move { setup.await.map(drop) })
+                Box::pin(async move {
+                    setup.await?;
+                    if is_suspending {
+                        suspend().await;
+                    }
+                    Ok(())
+                })
+            });
+        }
+        // A pool calls this only for a connection that is not new.
+        if self.is_suspending {
+            options = options.test_before_acquire(false).before_acquire(|_, _| {
+                Box::pin(async {
+                    suspend().await;
+                    Ok(true)
+                })
             });
         }
         let pool = options.connect_lazy(self.driver_url()).map_err(self.error("connect to"))?;
@@ -243,6 +271,20 @@ impl DataSource {
     pub fn error(&self, operation: &'static str) -> impl Fn(sqlx::Error) -> SqlError {
         move |source| SqlError::Database { operation, database: self.to_string(), source }
     }
+}
+
+/// Unlike Tokio's `yield_now`, this wakes the caller before it can be polled again. The test kit counts the wakeups.
+async fn suspend() {
+    let mut has_suspended = false;
+    poll_fn(|context| {
+        if has_suspended {
+            return Poll::Ready(());
+        }
+        has_suspended = true;
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 fn sqlite_path(url: &str) -> &str {

@@ -162,6 +162,30 @@ async fn order_is_paid_once(app: TestApp) {
     assert_eq!(pool.fetch_all("SELECT id FROM paid").await.unwrap().len(), 1);
 }
 
+// Two writes without a transaction.
+
+#[jms_listener(queue = "orders")]
+async fn mark_and_pay(pool: Bean<AnyPool>) -> sqlx::Result<()> {
+    let mark = sqlx::query("INSERT INTO seen VALUES (7) ON CONFLICT DO NOTHING");
+    if mark.execute(&*pool).await?.rows_affected() == 1 {
+        sqlx::query("INSERT INTO paid VALUES (7)").execute(&*pool).await?;
+    }
+    Ok(())
+}
+
+#[corriere::test(faults)]
+#[should_panic(expected = "fails if the process crashes while `mark_and_pay` waits at an `.await`")]
+async fn crash_falls_between_two_quick_queries(app: TestApp) {
+    let app = app.config(DATABASE).listeners([mark_and_pay::DEF]).start().await;
+    let pool = app.bean::<AnyPool>("shop");
+    pool.execute("CREATE TABLE seen (id BIGINT PRIMARY KEY); CREATE TABLE paid (id BIGINT)").await.unwrap();
+
+    app.send("orders", &7).await;
+    app.idle().await;
+
+    assert_eq!(pool.fetch_all("SELECT id FROM paid").await.unwrap().len(), 1);
+}
+
 // Work that is left to a task.
 
 #[corriere::test(faults)]

@@ -174,8 +174,9 @@ fn define_valid(
         if !is_test {
             bean = bean.and_interface::<_, dyn ServiceStore>(&outbox, Some(|it| it));
         }
+        let pool_source = if is_test { source.suspending() } else { source.clone() };
         for pool in &pools {
-            bean = (pool.add_to)(bean, &source, &table, &outbox).map_err(build_error)?;
+            bean = (pool.add_to)(bean, &pool_source, &table, &outbox).map_err(build_error)?;
         }
         #[cfg(feature = "postgres")]
         if let Some(pool) = own_pool {
