@@ -41,8 +41,11 @@ pub trait RetryTable: Debug + Send + Sync {
     /// Counts the messages.
     async fn count(&self, owner: &str) -> Result<u64>;
 
-    /// Returns a count that can be a [`POLL_INTERVAL`] old. One statement serves all owners.
+    /// Returns a count that can be a [`POLL_INTERVAL`] old, or 15 s in a large table. One statement serves all owners.
     async fn recent_count(&self, owner: &str) -> Result<u64>;
+
+    /// Returns the owners other than `known` that had messages in that count.
+    async fn other_owners(&self, known: &[String]) -> Result<Vec<String>>;
 
     /// Deletes the messages that are not leased, and returns their number.
     async fn purge(&self, owner: &str) -> Result<u64>;

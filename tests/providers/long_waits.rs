@@ -10,7 +10,7 @@ use std::time::Duration;
 use corriere::listener::ListenerDef;
 use corriere::messages::State;
 use corriere::prelude::*;
-use corriere_container::retry_table::{RetryTable, StoredRetry, Wait};
+use corriere_container::retry_table::{POLL_INTERVAL, RetryTable, StoredRetry, Wait};
 use corriere_core::{Timestamp, identity};
 use corriere_tests::application_helpers::application_builder;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
@@ -206,6 +206,25 @@ async fn operator_finds_and_changes_stored_messages(service: Service) {
     running.rows_when(|rows| rows.iter().any(|row| row.failures == 2)).await;
     messages.delete(&name, State::Retrying, &found.id).await.unwrap();
     assert_eq!(messages.purge(&name, State::Retrying).await, Ok(2));
+
+    // These have lost their listener, and are enough for the instances to share their count.
+    let wait = Wait { delay: HOUR, failures: 1, error: "down".to_owned() };
+    running.table.add("queue://former", &vec![(&found.message, wait); 1_000]).await.unwrap();
+    let former = or_timeout(async {
+        loop {
+            if let Some(former) = messages.queues().await.unwrap().into_iter().nth(1) {
+                return former;
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+    // The first count is written for the others, and the second is read back.
+    for _ in 0..2 {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        assert_eq!(messages.queues().await.unwrap()[1].count(State::Retrying).unwrap().messages, 1_000);
+    }
+    assert_eq!(messages.purge(&former.name, State::Retrying).await, Ok(1_000));
     or_timeout(running.app.stop()).await;
 }
 

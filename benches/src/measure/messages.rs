@@ -14,7 +14,12 @@ const PAGE_MESSAGES: usize = 50;
 
 pub(super) async fn measure(backlog: u64) -> Result<Value> {
     let database = Database::postgres();
-    let app = Application::builder().listeners([]).set("data_sources.db.url", database.url()).start().await?;
+    let listener = ListenerDef::new("orders", async || {}).queue("orders").set("auto_start", "false");
+    let app = Application::builder()
+        .listeners([listener])
+        .set("data_sources.db.url", database.url())
+        .start()
+        .await?;
     app.template()?.to("orders").convert_and_send(&json!({ "note": "x".repeat(740) })).await?;
     let copy = format!(
         "SET search_path = corriere_queues; INSERT INTO queue_messages (queue, state, priority, headers, body) \
@@ -23,10 +28,10 @@ pub(super) async fn measure(backlog: u64) -> Result<Value> {
     );
     database.execute("corriere", &copy);
     let (messages, start) = (app.messages(), Instant::now());
-    // A running service does this in the background.
-    messages.queues().await?;
-    let counted_at = Instant::now();
-    messages.queues().await?;
+    // Nothing has been counted yet. The console reads the queues for its tabs, its buttons and the payloads' converter.
+    for _ in 0..3 {
+        messages.queues().await?;
+    }
     let page = messages.list(QUEUE, State::Waiting, None, None, PAGE_MESSAGES).await?;
     let listed_at = Instant::now();
     let search = messages.list(QUEUE, State::Waiting, Some("4711"), None, PAGE_MESSAGES).await?;
@@ -34,8 +39,7 @@ pub(super) async fn measure(backlog: u64) -> Result<Value> {
     ensure!(page.messages.len() == PAGE_MESSAGES && search.messages.is_empty(), "the pages are wrong");
     app.stop().await;
     Ok(json!({
-        "count_ms": (counted_at - start).as_secs_f64() * 1e3,
-        "first_page_ms": (listed_at - counted_at).as_secs_f64() * 1e3,
+        "first_page_ms": (listed_at - start).as_secs_f64() * 1e3,
         "search_ms": search_time.as_secs_f64() * 1e3,
         "searched_messages": search.examined,
     }))

@@ -22,7 +22,7 @@ struct PostgresCatalog(Queues);
 
 impl PostgresCatalog {
     fn summarize(&self, counts: QueueCounts) -> QueueSummary {
-        let QueueCounts { queue, topic, subscription, is_consumed, states } = counts;
+        let QueueCounts { queue, topic, subscription, is_consumed, states, is_complete } = counts;
         let address = topic.as_ref().unwrap_or(&queue);
         let destination = if address.contains("://") { address.parse().ok() } else { None };
         let mut summary = QueueSummary::new(queue.clone(), destination);
@@ -30,10 +30,11 @@ impl PostgresCatalog {
         summary.is_unconsumed = !is_consumed;
         summary.has_dead_letters = queue.starts_with("queue://DLQ.");
         for state in State::ALL {
-            let count = match states.get(state.name()) {
+            let mut count = match states.get(state.name()) {
                 Some(&(messages, oldest)) => Count::exactly(messages, Some(oldest)),
                 None => Count::exactly(0, None),
             };
+            count.is_complete = is_complete;
             let selection = Selection { queues: self.0.clone(), queue: queue.clone(), state: state.name() };
             summary.set(state, Some(count), Some(Arc::new(Rows { selection, state })));
         }

@@ -1,10 +1,12 @@
 //! The table in which messages wait for a retry that their broker cannot delay.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use async_trait::async_trait;
+use corriere_container::controls::{Kind, ServiceStore};
 use corriere_container::dead_letters::MAX_PAGE_BYTES;
 use corriere_container::retry_table::{POLL_INTERVAL, RetryTable, StoredRetry, Wait};
 use corriere_core::{Message, NativeRecord, Timestamp};
@@ -43,6 +45,9 @@ const MAX_CAUSE_BYTES: usize = 4_096;
 const CLAIM_ATTEMPTS: usize = 4;
 /// How long a message must be overdue until startup suspects that it has no listener.
 const STRANDED_AFTER: Duration = Duration::from_hours(1);
+/// From this many messages, the instances share one count. Fewer cost hardly more to count than to look up.
+const SHARED_COUNT_MESSAGES: u64 = 1_000;
+const SHARED_COUNT_LIFETIME: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub(crate) struct Retries {
@@ -51,6 +56,7 @@ pub(crate) struct Retries {
     lease: Duration,
     outlook: Mutex<Outlook>,
     census: Mutex<Census>,
+    store: Arc<dyn ServiceStore>,
 }
 
 /// The latest count of the messages of each `source`.
@@ -70,7 +76,12 @@ struct Outlook {
 
 impl Retries {
     /// Creates or upgrades the table. `pool` must not be the application's, whose connections the handlers can use up.
-    pub(crate) async fn open(source: &DataSource, pool: AnyPool, lease: Duration) -> Result<Self, SqlError> {
+    pub(crate) async fn open(
+        source: &DataSource,
+        pool: AnyPool,
+        lease: Duration,
+        store: Arc<dyn ServiceStore>,
+    ) -> Result<Self, SqlError> {
         SCHEMA.migrate(source).await?;
         let retries = Self {
             pool,
@@ -78,6 +89,7 @@ impl Retries {
             lease,
             outlook: Mutex::default(),
             census: Mutex::default(),
+            store,
         };
         if let Err(error) = retries.report_stranded().await {
             tracing::warn!(%error, "cannot read the table `corriere_retries`");
@@ -97,6 +109,35 @@ impl Retries {
             );
         }
         Ok(())
+    }
+
+    async fn recent_counts(&self) -> Result<BTreeMap<String, u64>> {
+        let mut census = self.census.lock().await;
+        if census.read_at.is_none_or(|time| time.elapsed() >= POLL_INTERVAL) {
+            let is_large = census.counts.values().sum::<u64>() >= SHARED_COUNT_MESSAGES;
+            let counts = if is_large { self.shared_counts().await? } else { self.count_all().await? };
+            *census = Census { read_at: Some(Instant::now()), counts };
+        }
+        Ok(census.counts.clone())
+    }
+
+    async fn shared_counts(&self) -> Result<BTreeMap<String, u64>> {
+        if let Some(content) = self.store.read(Kind::Count, SCHEMA.component).await?.content {
+            return Ok(serde_json::from_str(&content)?);
+        }
+        let counts = self.count_all().await?;
+        let content = serde_json::to_string(&counts)?;
+        self.store.put(Kind::Count, SCHEMA.component, &content, Some(SHARED_COUNT_LIFETIME)).await?;
+        Ok(counts)
+    }
+
+    async fn count_all(&self) -> Result<BTreeMap<String, u64>> {
+        let select = self.namespace.sql("SELECT source, COUNT(*) FROM corriere_retries GROUP BY source");
+        let mut counts = BTreeMap::new();
+        for row in sqlx::query(select).fetch_all(&self.pool).await? {
+            counts.insert(keys::text(&row, 0)?, row.try_get::<i64, _>(1)?.unsigned_abs());
+        }
+        Ok(counts)
     }
 
     /// Returns whether a message of `owner` is due, by an outlook that is at most a [`POLL_INTERVAL`] old.
@@ -257,22 +298,23 @@ impl RetryTable for Retries {
     }
 
     async fn recent_count(&self, owner: &str) -> Result<u64> {
-        let mut census = self.census.lock().await;
-        if census.read_at.is_none_or(|time| time.elapsed() >= POLL_INTERVAL) {
-            let select = self.namespace.sql("SELECT source, COUNT(*) FROM corriere_retries GROUP BY source");
-            let mut counts = BTreeMap::new();
-            for row in sqlx::query(select).fetch_all(&self.pool).await? {
-                counts.insert(keys::text(&row, 0)?, row.try_get::<i64, _>(1)?.unsigned_abs());
-            }
-            *census = Census { read_at: Some(Instant::now()), counts };
+        Ok(self.recent_counts().await?.get(&source(owner)).copied().unwrap_or(0))
+    }
+
+    async fn other_owners(&self, known: &[String]) -> Result<Vec<String>> {
+        let mut counts = self.recent_counts().await?;
+        for owner in known {
+            counts.remove(&source(owner));
         }
-        Ok(census.counts.get(&source(owner)).copied().unwrap_or(0))
+        Ok(counts.into_keys().collect())
     }
 
     async fn purge(&self, owner: &str) -> Result<u64> {
         let delete =
             self.namespace.sql("DELETE FROM corriere_retries WHERE source = ? AND leased_until < {now}");
-        Ok(sqlx::query(delete).bind(source(owner)).execute(&self.pool).await?.rows_affected())
+        let deleted = sqlx::query(delete).bind(source(owner)).execute(&self.pool).await?.rows_affected();
+        *self.census.lock().await = Census::default();
+        Ok(deleted)
     }
 
     async fn list(&self, owner: &str, after: u64, limit: usize) -> Result<Vec<StoredRetry>> {

@@ -21,6 +21,8 @@ pub enum Kind {
     Order,
     /// The progress or the result of an order.
     Reply,
+    /// A count that one instance has made for all.
+    Count,
 }
 
 impl Kind {
@@ -34,6 +36,7 @@ impl Kind {
             Self::Instance => "instance",
             Self::Order => "order",
             Self::Reply => "reply",
+            Self::Count => "count",
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use corriere_core::provider::{Capability, ConsumerProblem};
 use tokio::runtime::Handle;
@@ -359,6 +359,17 @@ impl ListenerContainer {
                 .and_then(|pause| pause.fault)
                 .map(str::to_owned),
         }
+    }
+
+    /// Returns whether a worker receives nothing until a failed message returns.
+    pub(crate) fn has_blocking_retry(&self) -> bool {
+        let now = self.settings().clock.now();
+        !self.shared().pool().blocking_retries(now).is_empty()
+    }
+
+    /// Records that the messages which first failed `before` that time will not return.
+    pub(crate) fn forget_blocking_retries(&self, before: Instant) {
+        self.shared().pool().forget_blocking_retries(before);
     }
 
     /// Cancels the handler of a message, and dead-letters it. Returns whether it was running, or why it cannot be cancelled.

@@ -240,6 +240,12 @@ impl Pool {
         retries.filter(|retry| retry.expiration.is_none_or(|expiration| now < expiration)).collect()
     }
 
+    pub(super) fn forget_blocking_retries(&mut self, before: Instant) {
+        for worker in self.workers.values_mut() {
+            worker.blocking_retry.take_if(|retry| retry.since < before);
+        }
+    }
+
     pub(super) fn remove(&mut self, id: u64) {
         self.workers.remove(&id);
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use async_trait::async_trait;
 use corriere_core::{
     AcknowledgeMode, ConnectionFactory, ConsumerOptions, Destination, DiscardReason, Selector, Session,
@@ -15,7 +15,7 @@ use super::source::{MAX_EXAMINED_MESSAGES, Query, Source};
 
 /// How long to wait for a message that is to be deleted.
 const DELIVERY_WAIT: Duration = Duration::from_secs(3);
-/// The most scheduled messages that are read to find one by its id.
+/// The most scheduled messages that are read for one request.
 const MAX_SCHEDULED_MESSAGES: u64 = 100_000;
 
 #[derive(Debug)]
@@ -114,6 +114,10 @@ impl Source for Scheduled {
     }
 
     async fn list(&self, query: Query<'_>) -> Result<MessagePage> {
+        ensure!(
+            query.after < MAX_SCHEDULED_MESSAGES,
+            "only the first {MAX_SCHEDULED_MESSAGES} scheduled messages can be listed"
+        );
         let messages = self.first(query.after.saturating_add(MAX_EXAMINED_MESSAGES)).await?;
         let mut page = MessagePage::default();
         for (position, message) in (1..).zip(messages) {

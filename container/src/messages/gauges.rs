@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::model::State;
 use super::service::Service;
 use super::source::QueueSummary;
+use crate::controls::{Kind, Reading, ServiceStore, key_of};
 use crate::dead_letters::DeadLetters;
 
 const FIRST_DELAY: Duration = Duration::from_secs(3);
@@ -64,31 +65,59 @@ fn record(queue: &QueueSummary, values: &mut HashMap<Series, f64>) {
         if let Some(oldest) = count.oldest {
             values.insert((OLDEST, with_state.clone()), oldest.as_secs_f64());
         }
-        if queue.is_unconsumed && state == State::Waiting {
-            values.insert((UNCONSUMED, labels.clone()), count.messages as f64);
+        if queue.is_unconsumed && matches!(state, State::Waiting | State::Retrying) {
+            *values.entry((UNCONSUMED, labels.clone())).or_default() += count.messages as f64;
         }
         values.insert((MESSAGES, with_state), count.messages as f64);
     }
 }
 
 /// Counts the letters that are not in the queues of a catalog.
-pub(super) async fn publish_dead_letters(service: Arc<Service>, letters: DeadLetters, are_collected: bool) {
+pub(super) async fn publish_dead_letters(
+    service: Arc<Service>,
+    letters: DeadLetters,
+    are_collected: bool,
+    store: Option<Arc<dyn ServiceStore>>,
+) {
     loop {
         sleep(DEAD_LETTER_INTERVAL).await;
         describe_gauge!(DEAD_LETTERS, "Dead letters of a listener.");
         let mut listeners = Vec::new();
         for container in service.listeners.all() {
-            if are_collected || service.add_catalog(&container.settings().factory).is_none() {
-                listeners.push(container.listener().id);
+            let (id, settings) = (container.listener().id, container.settings());
+            if are_collected || service.add_catalog(&settings.factory).is_none() {
+                // Each embedded broker has letters of its own.
+                let is_shared = are_collected || settings.factory.provider_address().0 != "vm";
+                listeners.push((id, key_of(id, &settings.destination), is_shared));
             }
         }
-        for listener in listeners {
-            let count = match Box::pin(letters.recent_summary(listener)).await {
-                Ok(summary) if summary.is_complete || summary.count > 0 => summary.count as f64,
-                _ => f64::NAN,
+        for (listener, key, is_shared) in listeners {
+            let count = match &store {
+                Some(store) if is_shared => count_for_all(&**store, &key, &letters, listener).await,
+                _ => count_letters(&letters, listener).await,
             };
-            gauge!(DEAD_LETTERS, "listener" => listener).set(count);
+            gauge!(DEAD_LETTERS, "listener" => listener).set(count.map_or(f64::NAN, |count| count as f64));
             sleep(LISTENER_PAUSE).await;
         }
     }
+}
+
+/// Counts only if no other instance has done so lately, or the store is away.
+async fn count_for_all(
+    store: &dyn ServiceStore,
+    key: &str,
+    letters: &DeadLetters,
+    listener: &str,
+) -> Option<u64> {
+    if let Ok(Reading { content: Some(count), .. }) = store.read(Kind::Count, key).await {
+        return count.parse().ok();
+    }
+    let count = count_letters(letters, listener).await?;
+    _ = store.put(Kind::Count, key, &count.to_string(), Some(DEAD_LETTER_INTERVAL)).await;
+    Some(count)
+}
+
+async fn count_letters(letters: &DeadLetters, listener: &str) -> Option<u64> {
+    let summary = Box::pin(letters.recent_summary(listener)).await.ok()?;
+    (summary.is_complete || summary.count > 0).then_some(summary.count)
 }

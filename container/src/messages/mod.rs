@@ -3,6 +3,7 @@
 //! A `Source` has the messages of one queue in one state. On PostgreSQL, a `Catalog` supplies all of them. Elsewhere,
 //! `browsed` has what any client can see, and `stored` the retries that wait in a data source.
 
+mod blockers;
 mod browsed;
 #[cfg(feature = "metrics")]
 mod gauges;
@@ -15,7 +16,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use corriere_core::ConnectionFactory;
-#[cfg(feature = "metrics")]
 use tokio::task::JoinSet;
 
 pub use self::model::{Count, MessagePage, MessagesError, Operation, QueuedMessage, State};
@@ -50,7 +50,8 @@ pub struct Messages(Weak<Service>);
 
 impl Messages {
     /// Returns the queues and subscriptions of the listeners, and on PostgreSQL all others. It is cheap enough for polling:
-    /// the counts can be a second old, or about a minute with more than 50,000 messages.
+    /// the counts can be a second old, or about a minute with more than 10,000 messages. It does not wait for so many to be
+    /// counted, and returns [incomplete](Count::is_complete) counts meanwhile.
     ///
     /// # Errors
     /// Fails if the database does not answer within 30 s, or the application has stopped.
@@ -159,39 +160,38 @@ fn unavailable(reason: impl std::fmt::Display) -> MessagesError {
     MessagesError::Unavailable { reason: reason.to_string() }
 }
 
-/// An application's ownership of its messages API. Dropping it ends the gauges.
+/// An application's ownership of its messages API. Dropping it ends the background work.
 #[derive(Debug)]
 pub(crate) struct RunningMessages {
     service: Arc<Service>,
-    #[cfg(feature = "metrics")]
-    gauges: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 impl RunningMessages {
     pub(crate) fn new(listeners: ListenerRegistry, factories: &[(String, ConnectionFactory)]) -> Self {
-        Self {
-            service: Arc::new(Service::new(listeners, factories)),
-            #[cfg(feature = "metrics")]
-            gauges: JoinSet::new(),
-        }
+        Self { service: Arc::new(Service::new(listeners, factories)), tasks: JoinSet::new() }
     }
 
-    /// Publishes the gauges of the queues, and those of `letters`.
+    /// Begins to look for deleted retries, and to publish the gauges of the queues.
+    pub(crate) fn start(&mut self) {
+        self.tasks.spawn(blockers::forget_deleted(Arc::clone(&self.service)));
+        #[cfg(feature = "metrics")]
+        self.tasks.spawn(gauges::publish_queues(Arc::clone(&self.service)));
+    }
+
     #[cfg(feature = "metrics")]
-    pub(crate) fn with_gauges(
-        mut self,
-        letters: Option<crate::dead_letters::DeadLetters>,
+    pub(crate) fn publish_dead_letters(
+        &mut self,
+        letters: crate::dead_letters::DeadLetters,
         are_collected: bool,
-    ) -> Self {
-        self.gauges.spawn(gauges::publish_queues(Arc::clone(&self.service)));
-        if let Some(letters) = letters {
-            self.gauges.spawn(gauges::publish_dead_letters(
-                Arc::clone(&self.service),
-                letters,
-                are_collected,
-            ));
-        }
-        self
+        store: Option<Arc<dyn crate::controls::ServiceStore>>,
+    ) {
+        self.tasks.spawn(gauges::publish_dead_letters(
+            Arc::clone(&self.service),
+            letters,
+            are_collected,
+            store,
+        ));
     }
 
     pub(crate) fn handle(&self) -> Messages {

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::browsed::{Browsed, Scheduled};
 use super::model::{Count, State};
 use super::source::{Catalog, CatalogProvider, QueueSummary, Source};
-use super::stored::StoredRetries;
+use super::stored::{self, StoredRetries};
 use crate::listener_container::{ContainerSettings, ListenerContainer, ListenerRegistry};
 
 const BROWSED: &str = "this broker does not tell waiting from running messages or short retries, and ActiveMQ shows only \
@@ -63,6 +63,7 @@ impl Service {
                 queues.push(queue);
             }
         }
+        queues.extend(stored::without_listener(&self.listeners.all()).await?);
         // Two brokers can have the same name, and two listeners can select from one queue.
         let mut names = HashSet::new();
         for queue in &mut queues {
@@ -111,9 +112,7 @@ async fn describe(container: &ListenerContainer) -> Result<QueueSummary> {
         queue.set(State::Scheduled, None, Some(Arc::new(Scheduled { factory, destination })));
     }
     if let Some((table, owner)) = container.stored_retries() {
-        let retries = StoredRetries { table, owner };
-        let count = retries.count(settings.clock.now()).await?;
-        queue.set(State::Retrying, Some(count), Some(Arc::new(retries)));
+        StoredRetries { table, owner }.add_to(&mut queue, settings.clock.now()).await?;
     }
     Ok(queue)
 }

@@ -77,7 +77,7 @@ impl Query<'_> {
 pub struct QueueSummary {
     /// The name with which to select it, such as `queue://orders`.
     pub name: String,
-    /// The queue or the topic. `None` stands for the scheduled messages of all topics.
+    /// The queue or the topic. `None` stands for the scheduled messages of all topics, or stored retries without a listener.
     pub destination: Option<Destination>,
     /// The name of the subscription.
     pub subscription: Option<String>,

@@ -22,6 +22,8 @@ pub struct QueueCounts {
     pub is_consumed: bool,
     /// The number of messages and the age of the oldest, for each state that has any.
     pub states: HashMap<String, (u64, Duration)>,
+    /// `false` if only the first messages of the database have been counted.
+    pub is_complete: bool,
 }
 
 pub(crate) async fn read(
@@ -41,6 +43,7 @@ pub(crate) async fn read(
             subscription: row.try_get("subscription")?,
             is_consumed: row.try_get("is_consumed")?,
             states: states.into_iter().zip(figures).collect(),
+            is_complete: row.try_get("is_complete")?,
         });
     }
     Ok(queues)

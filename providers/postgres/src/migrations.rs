@@ -10,7 +10,7 @@ use crate::settings::Settings;
 /// The tables and routines of the queues.
 pub const SCHEMA: Schema<'_> = Schema {
     component: "queue",
-    versions: &[&[include_str!("../sql/tables/1.sql")], &[include_str!("../sql/tables/2.sql")]],
+    versions: &[&[include_str!("../sql/tables/1.sql")]],
     routines: &[
         include_str!("../sql/routines/sending.sql"),
         include_str!("../sql/routines/delays.sql"),

@@ -234,7 +234,7 @@ impl Queues {
         &self.0.settings.url
     }
 
-    /// Returns the queues that are in use, and the `expected` ones. If somebody `is_watching`, small ones are counted anew.
+    /// Returns the queues that are in use, and the `expected` ones. Somebody who `is_watching` waits only for a short count.
     ///
     /// # Errors
     /// See [`Self::migrate`].

@@ -2,7 +2,7 @@
 
 use corriere::messages::{Messages, MessagesError, QueueSummary, QueuedMessage, State};
 use corriere::prelude::*;
-use corriere_tests::client_helpers::{or_timeout, with_timeout};
+use corriere_tests::client_helpers::{or_timeout, wait_until, with_timeout};
 use corriere_tests::databases::Database;
 use corriere_tests::{free_port, http_client};
 
@@ -82,6 +82,7 @@ async fn messages_in_postgres_are_counted_and_changed_by_their_state() {
     Box::pin(retries_and_dead_letters_are_shown_after_a_restart(&database)).await;
     Box::pin(single_worker_stops_waiting_for_a_changed_retry(&database.create("ordered"))).await;
     Box::pin(fan_out_finishes_once(&database)).await;
+    watcher_does_not_wait_for_a_large_count(&database);
 }
 
 async fn purge_leaves_the_reminders(database: &Database) {
@@ -149,6 +150,7 @@ async fn retries_and_dead_letters_are_shown_after_a_restart(database: &Database)
 async fn single_worker_stops_waiting_for_a_changed_retry(url: &str) {
     let listener =
         hooks().set("concurrency", "1").set("redelivery.initial_delay", "10m").set("redelivery.delay", "10m");
+    let listener = listener.set("stall_threshold", "1s");
     let app = with_database_url(url).add_listener(listener).start().await.unwrap();
     let (template, messages) = (app.template().unwrap(), app.messages());
     template.to("hooks").convert_and_send_batch(&["down first", "down second", "third"]).await.unwrap();
@@ -167,9 +169,31 @@ async fn single_worker_stops_waiting_for_a_changed_retry(url: &str) {
     wait_for_counts(&messages, HOOKS, [1, 0, 1, 0]).await;
     messages.delete(HOOKS, State::Retrying, &first.id).await.unwrap();
     wait_for_counts(&messages, HOOKS, [0, 0, 0, 0]).await;
-    let status = app.listener_registry().all()[0].status();
-    assert_eq!(status.failed, 2, "a deleted message has run");
+    let status = || app.container("hooks").unwrap().status();
+    assert_eq!(status().failed, 2, "a deleted message has run");
+
+    // No message follows this one.
+    template.to("hooks").convert_and_send("down last").await.unwrap();
+    wait_for_counts(&messages, HOOKS, [0, 0, 1, 0]).await;
+    wait_until("the worker is held up", || status().held_up.is_some()).await;
+    assert_eq!(messages.purge(HOOKS, State::Retrying).await, Ok(1));
+    wait_until("the worker is no longer held up", || status().held_up.is_none()).await;
     app.stop().await;
+}
+
+/// No application is running, which would count in the background.
+fn watcher_does_not_wait_for_a_large_count(database: &Database) {
+    let sql = |sql: &str| database.execute("ordered", sql);
+    let count = |is_watching: bool| {
+        sql(&format!(
+            "SELECT counts, is_complete FROM corriere_queues.queue_overview('{{}}', {is_watching}) WHERE queue = '{HOOKS}'"
+        ))
+    };
+    sql(&format!(
+        "INSERT INTO corriere_queues.queue_messages (queue, state, priority, headers, body) \
+         SELECT '{HOOKS}', 'ready', 4, '{{}}', '' FROM generate_series(1, 10500); DELETE FROM corriere_queues.queue_census"
+    ));
+    assert_eq!([true, false, true].map(count), ["{10000}|f", "{10500}|t", "{10500}|t"]);
 }
 
 async fn fan_out_finishes_once(database: &Database) {

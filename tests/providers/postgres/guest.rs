@@ -15,7 +15,7 @@ async fn processes_that_start_together_migrate_once_and_refuse_an_incompatible_s
     let schema = Schema("together");
     let processes = [(); 4].map(|()| schema.process(""));
     join_all(processes.iter().map(|process| process.connect(""))).await;
-    assert_eq!(schema.sql("SELECT version FROM corriere_schema WHERE component = 'queue'"), "2");
+    assert_eq!(schema.sql("SELECT version FROM corriere_schema WHERE component = 'queue'"), "1");
 
     schema.sql("UPDATE corriere_schema SET version = 99");
     let error = schema.process("").factory("").create_connection().await.unwrap_err().to_string();

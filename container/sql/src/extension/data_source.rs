@@ -193,7 +193,9 @@ fn define_valid(
             let options = PoolOptions::<Any>::new().max_connections(RETRY_CONNECTIONS);
             let options = failover.guard(source.dialect(), options.acquire_timeout(table.acquire_timeout));
             let pool = source.pool(options).map_err(build_error)?;
-            let retries = Retries::open(&source, pool, table.outbox_lease).await.map_err(build_error)?;
+            let store = outbox.clone().into_arc();
+            let retries =
+                Retries::open(&source, pool, table.outbox_lease, store).await.map_err(build_error)?;
             bean = bean.and_interface::<_, dyn RetryTable>(&Bean::new(retries), Some(|it| it));
         }
         let mut store = None;

@@ -404,7 +404,11 @@ impl ApplicationBuilder {
             .map(|(_, store)| store.into_arc());
         let containers = ContainerSet::default();
         let launcher = Arc::new(Launcher {
-            membership: Membership::new(store, &containers, configuration.application.version.clone()),
+            membership: Membership::new(
+                store.clone(),
+                &containers,
+                configuration.application.version.clone(),
+            ),
             containers,
             document,
             listener_ids: self.listener_ids(),
@@ -424,16 +428,16 @@ impl ApplicationBuilder {
         }
         let containers = launcher.containers.clone();
         let dead_letters = RunningService::start(ListenerRegistry::new(&containers), &beans);
-        let messages = RunningMessages::new(ListenerRegistry::new(&containers), &connection_factories);
-        #[cfg(feature = "metrics")]
-        let messages = match self.harness {
-            Some(_) => messages,
+        let mut messages = RunningMessages::new(ListenerRegistry::new(&containers), &connection_factories);
+        if self.harness.is_none() {
+            messages.start();
             // Counting dead letters can burden a broker, so it needs somebody who reads the metrics.
-            None => messages.with_gauges(
-                configuration.management.listen.is_some().then(|| dead_letters.handle()),
-                configuration.data_sources.values().any(|source| source.collect_dead_letters),
-            ),
-        };
+            #[cfg(feature = "metrics")]
+            if configuration.management.listen.is_some() {
+                let are_collected = configuration.data_sources.values().any(|it| it.collect_dead_letters);
+                messages.publish_dead_letters(dead_letters.handle(), are_collected, store);
+            }
+        }
         let app = Application {
             dead_letters,
             messages,

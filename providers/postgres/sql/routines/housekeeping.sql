@@ -35,20 +35,6 @@ BEGIN
     END LOOP;
 END $$;
 
--- Counts the messages that wait for a consumer, up to a million, and returns the age of the oldest. Only programs of
--- version 1 call it.
-CREATE OR REPLACE FUNCTION corriere.queue_measure(p_queue text, OUT messages bigint, OUT oldest_ms bigint) LANGUAGE plpgsql AS $$
-BEGIN
-    SELECT count(*), coalesce(extract(epoch FROM clock_timestamp() - min(enqueued_at)) * 1000, 0)
-    INTO messages, oldest_ms FROM (
-        SELECT enqueued_at FROM corriere.queue_messages
-        WHERE queue = p_queue AND state = 'parked'
-        UNION ALL
-        SELECT enqueued_at FROM corriere.queue_messages WHERE queue = p_queue AND state = 'ready'
-        LIMIT 1000000
-    ) AS waiting;
-END $$;
-
 -- Deletes expired duplicate ids and receipts, and the messages that a transaction committed after their subscription or temporary
 -- queue had been deleted. Returns whether there is more to delete.
 CREATE OR REPLACE FUNCTION corriere.queue_sweep() RETURNS boolean LANGUAGE plpgsql AS $$

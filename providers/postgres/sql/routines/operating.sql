@@ -33,47 +33,60 @@ CREATE OR REPLACE FUNCTION corriere.queue_all() RETURNS SETOF corriere.queue_mes
     SELECT * FROM corriere.queue_messages WHERE state IN ('scheduled', 'retrying')
 $$;
 
--- Returns the census, which the first caller renews when it is too old. Somebody who `p_is_watching` gets a fresh one if
--- that is quick, and otherwise waits for one only if no instance has counted lately.
-CREATE OR REPLACE FUNCTION corriere.queue_count(p_is_watching boolean) RETURNS jsonb LANGUAGE plpgsql AS $$
+-- Returns the census, which the first caller renews when it is too old. Somebody who `p_is_watching` never waits for more
+-- than 10,000 messages to be counted. If there are more and no instance has counted them lately, the result is incomplete.
+CREATE OR REPLACE FUNCTION corriere.queue_count(p_is_watching boolean, OUT parts jsonb, OUT is_complete boolean)
+LANGUAGE plpgsql AS $$
 DECLARE
+    v_limit integer := CASE WHEN p_is_watching THEN 10000 END;
     v_census corriere.queue_census;
     v_max_age interval;
-    v_counts jsonb;
+    v_total bigint;
     v_held_up bigint[];
 BEGIN
     SELECT * INTO v_census FROM corriere.queue_census WHERE id = 1;
+    parts := v_census.counts;
+    is_complete := true;
     v_max_age := greatest(interval '10 s', 20 * v_census.took);
-    IF p_is_watching AND (v_census.is_outdated OR v_census.counted_at < now() - interval '1 s') THEN
-        PERFORM FROM corriere.queue_all() OFFSET 50000 LIMIT 1;
-        v_max_age := CASE WHEN FOUND THEN v_max_age + interval '45 s' ELSE interval '0' END;
+    IF p_is_watching THEN
+        IF v_census.total >= v_limit AND EXISTS (SELECT FROM corriere.queue_all() OFFSET v_limit - 1) THEN
+            v_max_age := v_max_age + interval '45 s';
+        ELSE
+            v_max_age := CASE WHEN v_census.is_outdated THEN interval '0' ELSE interval '1 s' END;
+        END IF;
     END IF;
     IF v_census.counted_at BETWEEN now() - v_max_age AND clock_timestamp() THEN
-        RETURN v_census.counts;
+        RETURN;
     END IF;
-    IF NOT pg_try_advisory_xact_lock(corriere.queue_lock_key('census')) AND NOT v_census.is_outdated THEN
-        RETURN v_census.counts;
+    IF NOT p_is_watching AND NOT pg_try_advisory_xact_lock(corriere.queue_lock_key('census')) AND parts IS NOT NULL THEN
+        RETURN;
     END IF;
 
     v_held_up := corriere.queue_held_up(now());
-    SELECT coalesce(jsonb_agg(counted), '[]') INTO v_counts FROM (
+    SELECT coalesce(jsonb_agg(counted), '[]'), coalesce(sum(messages), 0) INTO parts, v_total FROM (
         SELECT queue, corriere.queue_shown_state(state, due_at, consumer = ANY (v_held_up)) AS state, count(*) AS messages,
             min(CASE WHEN state = 'scheduled' AND due_at <= now() THEN due_at ELSE enqueued_at END) AS oldest
-        FROM corriere.queue_all() GROUP BY 1, 2
+        FROM (SELECT queue, state, due_at, consumer, enqueued_at FROM corriere.queue_all() LIMIT v_limit) AS message
+        GROUP BY 1, 2
     ) AS counted;
-    INSERT INTO corriere.queue_census VALUES (1, now(), clock_timestamp() - now(), false, v_counts)
-    ON CONFLICT (id) DO UPDATE SET counted_at = now(), took = excluded.took, is_outdated = false, counts = v_counts;
-    RETURN v_counts;
+    is_complete := v_total IS DISTINCT FROM v_limit;
+    IF is_complete THEN
+        INSERT INTO corriere.queue_census VALUES (1, now(), clock_timestamp() - now(), false, v_total, parts)
+        ON CONFLICT (id) DO UPDATE SET counted_at = now(), took = excluded.took, is_outdated = false, total = v_total, counts = parts;
+    END IF;
 END $$;
 
 -- Describes the queues `p_expected`, and all that have a message, a consumer or a subscription.
 CREATE OR REPLACE FUNCTION corriere.queue_overview(p_expected text[], p_is_watching boolean)
-RETURNS TABLE (queue text, topic text, subscription text, is_consumed boolean, states text[], counts bigint[], ages_ms bigint[])
-LANGUAGE sql SET jit = off AS $$
-    WITH counted AS (
+RETURNS TABLE (
+    queue text, topic text, subscription text, is_consumed boolean, states text[], counts bigint[], ages_ms bigint[], is_complete boolean
+) LANGUAGE sql SET jit = off AS $$
+    WITH census AS (
+        SELECT * FROM corriere.queue_count(p_is_watching)
+    ), counted AS (
         SELECT queue, array_agg(state) AS states, array_agg(messages) AS counts,
             array_agg(-corriere.queue_ms_until(oldest)) AS ages_ms
-        FROM jsonb_to_recordset(corriere.queue_count(p_is_watching)) AS part (queue text, state text, messages bigint, oldest timestamptz)
+        FROM census, jsonb_to_recordset(parts) AS part (queue text, state text, messages bigint, oldest timestamptz)
         GROUP BY queue
     ), known AS (
         SELECT queue FROM corriere.queue_consumers UNION SELECT queue FROM corriere.queue_subscriptions
@@ -81,7 +94,7 @@ LANGUAGE sql SET jit = off AS $$
     )
     SELECT queue, topic, substring(name FROM '^(?:shared|shared-durable|durable/[^/]*)/(.*)'),
         queue = 'topics' OR queue IN (SELECT queue FROM corriere.queue_consumers),
-        coalesce(states, '{}'), coalesce(counts, '{}'), coalesce(ages_ms, '{}')
+        coalesce(states, '{}'), coalesce(counts, '{}'), coalesce(ages_ms, '{}'), (SELECT is_complete FROM census)
     FROM known LEFT JOIN counted USING (queue) LEFT JOIN corriere.queue_subscriptions USING (queue)
     WHERE coalesce(topic, queue) NOT LIKE 'temp-%' ORDER BY queue
 $$;

@@ -6,7 +6,7 @@ BEGIN
     FOREACH v_function IN ARRAY ARRAY [
         'exists', 'fan_out', 'replace', 'drop_replaced', 'acknowledge', 'scheduled', 'cancel', 'end_delays', 'has_turn',
         'settle', 'claim', 'unpark', 'contents', 'read', 'remove', 'purge', 'end_consumer', 'poll', 'publish_due',
-        'measure', 'sweep', 'recover', 'enlist', 'add_receipt',
+        'sweep', 'recover', 'enlist', 'add_receipt',
         'held_up', 'count', 'in_state', 'search', 'run_now', 'delete', 'demand'
     ] LOOP
         EXECUTE 'ALTER FUNCTION corriere.queue_' || v_function || ' SET plan_cache_mode = force_generic_plan '

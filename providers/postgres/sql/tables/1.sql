@@ -40,6 +40,8 @@ CREATE TABLE corriere.queue_consumers (
     queue text COLLATE "C" NOT NULL,
     is_exclusive boolean NOT NULL,
     is_ordered boolean NOT NULL,
+    -- Whether an operator has changed a message for whose retry the consumer may be waiting, or one behind it.
+    must_reload boolean NOT NULL DEFAULT false,
     created_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 CREATE INDEX ON corriere.queue_consumers (queue);
@@ -148,6 +150,17 @@ CREATE TABLE corriere.send_target (
     -- The arguments of `send` that the broker cannot honour, and the characters that its destinations cannot have.
     refused_arguments text[] NOT NULL,
     refused_characters text NOT NULL
+);
+
+-- The latest count of all queues. The instances share it, so that counting costs no more when there are more of them.
+CREATE TABLE corriere.queue_census (
+    id integer PRIMARY KEY CHECK (id = 1),
+    counted_at timestamptz NOT NULL,
+    took interval NOT NULL,
+    -- Whether an operator has changed messages since.
+    is_outdated boolean NOT NULL,
+    total bigint NOT NULL,
+    counts jsonb NOT NULL
 );
 
 -- One message for `send_batch`. Null stands for "none".
