@@ -85,7 +85,7 @@ impl Running {
         for step in (0..count).step_by(500).chain([count]) {
             or_timeout(async {
                 while self.table.count(&self.owner).await.unwrap() < step {
-                    tokio::time::sleep(Duration::from_millis(200)).await;
+                    tokio::time::sleep(Duration::from_secs(1)).await;
                 }
             })
             .await;
@@ -252,7 +252,7 @@ fn failing_listener() -> ListenerDef {
 async fn failing_service() {
     let Ok(config) = std::env::var(CHILD_CONFIG) else { return };
     let _app = application_builder(&config).listeners([failing_listener()]).start().await.unwrap();
-    tokio::time::sleep(Duration::from_mins(10)).await;
+    tokio::time::sleep(HOUR).await;
 }
 
 async fn failures_stop_no_healthy_message_and_survive_a_kill(service: Service, count: u64) {
@@ -408,20 +408,20 @@ async fn retries_of_activemq_wait_in_sqlite() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Java, Kafka and PostgreSQL; run `cargo xtask soak`"]
+#[ignore = "needs Java, Kafka and PostgreSQL; run `cargo xtask release-check slow`"]
 async fn retries_of_kafka_wait_in_postgres() {
     run_scenarios(&kafka_url(), &in_postgres).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs NATS and MariaDB; run `cargo xtask soak`"]
+#[ignore = "needs NATS and MariaDB; run `cargo xtask release-check slow`"]
 async fn retries_of_nats_wait_in_mariadb() {
     let (nats, database) = (Nats::start(1, ""), Database::mariadb());
     run_scenarios(&nats.url(), &|name| database.create(name)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs every broker and PostgreSQL; run `cargo xtask soak`"]
+#[ignore = "needs every broker and PostgreSQL; run `cargo xtask release-check slow`"]
 async fn fifty_thousand_failures_stop_no_healthy_message() {
     let brokers = [kafka_url(), Peer::activemq().url().to_owned(), Peer::rabbitmq().url().to_owned()];
     for broker in &brokers {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use corriere_core::provider::{AckKind, Cause, CauseKind};
 use corriere_core::{AcknowledgeMode, ConnectionId, DiscardReason, SendOptions, dead_letter, identity};
 use futures_util::future::join_all;
@@ -22,6 +22,8 @@ use super::shared::Shared;
 use crate::retry_table::{POLL_INTERVAL, StoredRetry, Wait};
 
 const CRASHED: &str = "its process ended repeatedly; it may crash its consumers";
+/// Precedes the error of a message whose dead letter could not be sent. It must not run again even if it has attempts left.
+const GIVEN_UP: &str = "waits for its dead-letter queue: ";
 /// The delay of a message whose dead letter cannot be sent.
 const DEAD_LETTER_DELAY: Duration = Duration::from_secs(60);
 
@@ -95,7 +97,7 @@ impl Feeder {
                 for row in &rows {
                     in_time(waits.table.release(&holder, row.id, None)).await?;
                 }
-                return Err(error);
+                bail!("cannot connect to the broker: {error}");
             }
         };
         let claim = Arc::new(Claim { shared, waits, loopback, holder });
@@ -188,7 +190,9 @@ impl Claim {
     async fn fate_without_call(&self, row: &StoredRetry) -> Option<Fate> {
         let (settings, headers) = (&self.shared.settings, row.message.headers());
         let is_expired = headers.is_expired(settings.clock.now());
-        let fate = if row.is_damaged {
+        let fate = if let Some(reason) = row.error.strip_prefix(GIVEN_UP) {
+            self.dead_letter(row, reason, row.failures).await
+        } else if row.is_damaged {
             self.dead_letter(row, "the stored message cannot be decoded", row.failures).await
         } else if is_expired && !headers.is_persistent() {
             DiscardReason::Expired.record(&settings.destination, 1);
@@ -250,12 +254,16 @@ impl Claim {
     }
 
     async fn dead_letter(&self, row: &StoredRetry, reason: &str, failures: u32) -> Fate {
-        let listener = self.shared.listener.id;
+        let (listener, message_id) = (self.shared.listener.id, row.message.headers().jms_message_id());
         if let Err(error) = in_time(self.send_letter(row, reason, failures)).await {
-            tracing::warn!(listener, %error, "cannot dead-letter a stored retry; retrying");
-            return Fate::Waiting(Wait { delay: DEAD_LETTER_DELAY, failures, error: reason.to_owned() });
+            tracing::warn!(listener, message_id, %error, "cannot dead-letter a stored retry; retrying");
+            return Fate::Waiting(Wait {
+                delay: DEAD_LETTER_DELAY,
+                failures,
+                error: format!("{GIVEN_UP}{reason}"),
+            });
         }
-        tracing::warn!(listener, cause = reason, "moved a message to its dead-letter queue");
+        tracing::warn!(listener, message_id, cause = reason, "moved a message to its dead-letter queue");
         Fate::Finished
     }
 
