@@ -26,6 +26,9 @@ const DEFAULT_POLL_INTERVAL_MILLIS: u64 = 300_000;
 const DEFAULTS: &[(&str, &str)] = &[
     ("client.id", "corriere"),
     ("socket.keepalive.enable", "true"),
+    // A client keeps asking the node that it has used last, even a silent one, until a request has taken this long. That
+    // must happen before the probes give up on the whole cluster.
+    ("socket.timeout.ms", "10000"),
     ("reconnect.backoff.max.ms", "2000"),
     // A client that bootstraps again after an outage can lose track of its partitions' leaders for good. The application
     // opens a new connection instead, if the known nodes stay away.

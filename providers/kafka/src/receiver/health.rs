@@ -17,7 +17,7 @@ use crate::error;
 use crate::record::Tag;
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a cluster that still answers may take to replace a node and to rebalance, while the listener stays ready. Every
+/// How long a cluster may take to replace a node and to rebalance, while the listener stays ready. Every
 /// instance of a service is affected at once, so none could take the others' requests.
 const FAILOVER_TIME: Duration = Duration::from_secs(30);
 
@@ -55,7 +55,11 @@ impl KafkaReceiver {
                     let declared = self.cluster.declare(&self.subscription.destination, Purpose::Receive);
                     Box::pin(declared).await?;
                 }
-                self.subscription.health.doubt(format!("Kafka does not answer its consumer: {error}"));
+                // Only the node that was asked may be silent. The connection's probes notice if all are.
+                self.report(
+                    Some(Obstacle::Doubt(format!("Kafka does not answer its consumer: {error}"))),
+                    None,
+                );
                 return Ok(());
             }
         };
@@ -126,17 +130,17 @@ impl KafkaReceiver {
             None
         };
         let stuck = commit_problem.or(leader_problem).or_else(|| self.describe_paused_partition());
-        self.report(obstacle, stuck, survey.node_count);
+        if obstacle.is_none() {
+            self.last_redundant = (survey.node_count > 1).then(Instant::now);
+        }
+        self.report(obstacle, stuck);
     }
 
-    fn report(&mut self, obstacle: Option<Obstacle>, mut stuck: Option<String>, node_count: usize) {
+    fn report(&self, obstacle: Option<Obstacle>, mut stuck: Option<String>) {
         let health = &self.subscription.health;
         let may_be_failing_over = self.last_redundant.is_some_and(|time| time.elapsed() < FAILOVER_TIME);
         match obstacle {
-            None => {
-                self.last_redundant = (node_count > 1).then(Instant::now);
-                health.confirm();
-            }
+            None => health.confirm(),
             Some(Obstacle::Doubt(reason) | Obstacle::Wait(reason)) if may_be_failing_over => {
                 stuck = Some(reason);
                 health.confirm();

@@ -441,7 +441,8 @@ impl KafkaReceiver {
 
     /// Returns `false` if the group has moved on without this member.
     async fn commit_last(&mut self, commit: Commit) -> Result<bool, ProviderError> {
-        if self.commit.is_some() {
+        // An evicted member's commit cannot succeed, and waiting for it would only delay the next join.
+        if self.commit.is_some() && !self.is_evicted() {
             self.finish_commit().await?;
         }
         let Some(member) = self.member.as_deref() else { return Ok(true) };
