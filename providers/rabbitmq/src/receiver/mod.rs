@@ -32,8 +32,7 @@ use crate::{letter, message, names};
 
 /// The factor by which a listener may hold more than its workers ask for.
 const OVERSIZE_FACTOR: usize = 4;
-/// The smallest window of a listener that finds itself a single active consumer. It cannot be resized, so it must suit fast
-/// jobs, and slow ones within RabbitMQ's `consumer_timeout`.
+/// The smallest window of a single active consumer with several workers. It cannot grow when the later ones subscribe.
 const MIN_SINGLE_ACTIVE_PREFETCH: u16 = 32;
 /// The time between checks whether a window that may grow is what limits its listener. Each takes two round trips.
 const GROWTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -242,7 +241,7 @@ impl RabbitReceiver {
             return wanted;
         }
         match self.reader.prefetch() {
-            0 if self.subscription.is_exclusive => wanted,
+            0 if self.subscription.is_exclusive || self.subscription.is_ordered => wanted,
             0 => wanted.max(MIN_SINGLE_ACTIVE_PREFETCH),
             current => current,
         }
