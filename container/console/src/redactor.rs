@@ -6,7 +6,7 @@ use std::sync::Arc;
 use corriere_core::{Body, Message};
 use serde_json::Value;
 
-const MASK: &str = "[redacted]";
+pub(crate) const MASK: &str = "[redacted]";
 
 /// A bean that changes what the console shows of each message, download and saga state. The stored message stays as it is,
 /// and a retry uses that. The texts of errors are not redacted.
@@ -23,6 +23,7 @@ pub struct Redactor(Arc<dyn Fn(&mut Message) + Send + Sync>);
 
 impl Redactor {
     /// Creates a redactor that calls `redact` with a writable copy of each message. A saga's state is a text message.
+    /// So is Avro, as JSON; if it cannot be decoded, its whole body is masked beforehand.
     pub fn new(redact: impl Fn(&mut Message) + Send + Sync + 'static) -> Self {
         Self(Arc::new(redact))
     }

@@ -8,12 +8,12 @@ use corriere_templates::MessageConverter;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
-use crate::redactor::{Redactor, bytes_of};
+use crate::redactor::{MASK, Redactor, bytes_of};
 
 /// The number of messages that one request of a search examines, if it has to look at their views.
 pub(crate) const SEARCHED_VIEWS: usize = 1_000;
 const PREVIEW_BYTES: usize = 200;
-/// How long one request waits for a schema registry in all. After that, it shows the bytes.
+/// How long one request waits for a schema registry in all.
 const SCHEMA_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Presents the messages of one request.
@@ -37,7 +37,12 @@ impl<'a> Viewer<'a> {
         if self.is_verbatim() {
             return message.clone();
         }
-        let body = self.decode(message).await.unwrap_or_else(|| message.body().clone());
+        let body = match self.decode(message).await {
+            Some(decoded) => decoded,
+            // A redactor that expects JSON would leave the strings in it readable.
+            None if !self.redactors.is_empty() && is_framed(message.body()) => Body::text(MASK),
+            None => message.body().clone(),
+        };
         // A clone would be read-only, and would also have the message in the form of its protocol.
         let mut view = Message::new(body);
         view.headers_mut().clone_from(message.headers());
@@ -52,13 +57,18 @@ impl<'a> Viewer<'a> {
     async fn decode(&self, message: &Message) -> Option<Body> {
         let converter = self.converter.as_ref()?;
         let schemas = converter.schemas()?;
-        if !matches!(message.body(), Body::Bytes(_)) {
+        if !is_framed(message.body()) {
             return None;
         }
         timeout_at(self.deadline, schemas.fetch(message)).await.ok()?.ok()?;
         let value: Value = converter.decode(message).ok()?;
         Some(Body::text(value.to_string()))
     }
+}
+
+/// Returns whether `body` begins with the marker of the Schema Registry's framing.
+fn is_framed(body: &Body) -> bool {
+    bytes_of(body).is_some_and(|bytes| bytes.starts_with(&[0]))
 }
 
 /// Returns the beginning of a body, or `None` if it is neither text nor bytes.

@@ -60,3 +60,12 @@ async fn redacted_field_can_be_neither_read_nor_guessed_nor_overwritten() {
     assert_eq!(app.dead_letters().search("charge", "hunter2", None).await.unwrap().letters.len(), 1);
     assert!(app.dead_letters().search("charge", "wrong", None).await.unwrap().letters.is_empty());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn avro_that_cannot_be_decoded_does_not_slip_past_a_redactor() {
+    let (app, client) = start(payments().bean(Redactor::new(|_| {}))).await;
+    let avro = corriere_core::Message::from_bytes(b"\0\0\0\0\x01\x0ehunter2".to_vec());
+    app.template().unwrap().to("payments").send(&avro).await.unwrap();
+    wait_until("it has failed", || client.get("dead-letters/charge/causes")["count"] == 1).await;
+    assert_eq!(previews(&client.get("dead-letters/charge/letters")["letters"]), ["[redacted]"]);
+}

@@ -48,8 +48,10 @@ pub(super) async fn list(Extension(service): WithService) -> ApiResult<Json<Vec<
 
 pub(super) async fn message(
     Extension(service): WithService,
+    Extension(caller): WithCaller,
     Path(RowPath { data_source: name, row }): Path<RowPath>,
 ) -> ApiResult<Json<MessageData>> {
+    caller.audit(format!("view row {row} of outbox `{name}`"));
     match outbox_of(&service, &name)?.failing_message(row).await.map_err(ApiError::unavailable)? {
         Some(message) => Ok(Json(MessageData::from(&service.viewer(None).view(&message).await))),
         None => {
