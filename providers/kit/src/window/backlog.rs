@@ -1,6 +1,7 @@
 //! The messages that no consumer holds, and the state of each ordering key.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::hash::{BuildHasherDefault, Hasher};
 use std::mem::{replace, take};
 
 use corriere_core::SubscriptionId;
@@ -64,6 +65,28 @@ pub(super) struct KeyState {
     pub(super) failed: usize,
 }
 
+/// Spreads the ordering keys, which are hashes already. Each message looks up its key four times.
+#[derive(Default)]
+pub(super) struct KeyHasher(u64);
+
+impl Hasher for KeyHasher {
+    fn write_u64(&mut self, key: u64) {
+        // The table also needs the high bits, which a provider's own keys may not use.
+        const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+        self.0 = (self.0 ^ key).wrapping_mul(GOLDEN_RATIO);
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        for &byte in bytes {
+            self.write_u64(byte.into());
+        }
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
+
 /// Every move of an entry goes through [`Self::relocate`], which does the accounting.
 #[derive(Debug)]
 pub(crate) struct Backlog<T> {
@@ -75,7 +98,7 @@ pub(crate) struct Backlog<T> {
     /// The messages whose dead letters have not been confirmed, by arrival.
     rejected: HashMap<u64, (Entry<T>, Cause)>,
     waiting_bytes: usize,
-    pub(super) keys: HashMap<u64, KeyState>,
+    pub(super) keys: HashMap<u64, KeyState, BuildHasherDefault<KeyHasher>>,
     /// The tags to acknowledge.
     pub(crate) acks: Vec<T>,
     /// The rejected messages whose dead letters must be published.
@@ -94,7 +117,7 @@ impl<T> Backlog<T> {
             delayed: BTreeMap::new(),
             rejected: HashMap::new(),
             waiting_bytes: 0,
-            keys: HashMap::new(),
+            keys: HashMap::default(),
             acks: Vec::new(),
             new_dead_letters: Vec::new(),
             retries: Vec::new(),
