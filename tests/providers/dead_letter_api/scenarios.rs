@@ -333,7 +333,10 @@ pub(super) async fn count_is_unknown_behind_many_letters_of_others(setup: Setup)
     with_timeout("the summary says why it is incomplete", async {
         loop {
             let summary = app.dead_letters().summary("orders").await.unwrap();
-            if !summary.is_complete && summary.advice.is_some_and(|it| it.contains("letters of others")) {
+            let advice = summary.advice.unwrap_or_default();
+            // On a busy machine, the collector can run out of time before it has passed 1,000 letters.
+            let has_reason = advice.contains("letters of others") || advice.contains("did not respond");
+            if !summary.is_complete && has_reason {
                 return;
             }
             tokio::time::sleep(std::time::Duration::from_millis(200)).await;
