@@ -1,4 +1,4 @@
-//! Start, validate and stop an [`Application`].
+//! Start, validate and stop an [`Application`](crate::Application).
 //!
 //! ```
 //! use corriere::prelude::*;
@@ -15,6 +15,6 @@
 //! ```
 
 pub use corriere_container::application::{
-    Application, ApplicationBuilder, ConfigNotice, Error, ListenerRegistrar, PlannedBean, PlannedFactory,
-    PlannedListener, ShutdownSignal, ValidationReport, termination_signal,
+    ConfigNotice, ListenerRegistrar, PlannedBean, PlannedFactory, PlannedListener, ShutdownSignal,
+    ValidationReport, termination_signal,
 };

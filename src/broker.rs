@@ -17,16 +17,6 @@
 //! }
 //! ```
 
-pub use corriere_broker::{
-    BranchState, BranchStatus, Broker, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStats,
-    DestinationStatus, DurableSubscription, InvalidSetting, MessageState, OperationCounts, PendingMessage,
-    QueueCursor, QueueHandle, Resolution, StartError, WaitReason, all,
-};
-#[cfg(feature = "broker-openwire")]
-pub use corriere_broker_host::BindError;
-#[cfg(feature = "sql")]
-pub use corriere_broker_host::SqlStoreError;
-pub use corriere_broker_host::{BrokerAccess, BrokerError};
-pub use corriere_core::provider::RemotePeer;
-pub use corriere_journal::OpenError;
-pub use corriere_store::{DiskUsage, LifetimeStats, ScrubStatus, StoreError, StoredId, SubscriptionName};
+pub use corriere_broker::{Broker, DestinationStats, OperationCounts, QueueCursor, QueueHandle, all};
+pub use corriere_broker_host::BrokerAccess;
+pub use corriere_store::LifetimeStats;

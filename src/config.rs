@@ -15,6 +15,5 @@
 //! ```
 
 pub use corriere_container::config::{
-    ConfigError, Destinations, Document, EffectiveConfig, Location, Origin, Setting, UnknownDestination,
-    json_schema,
+    ConfigError, Destinations, Document, EffectiveConfig, Location, Origin, UnknownDestination,
 };

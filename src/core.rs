@@ -26,19 +26,18 @@
 //! }
 //! ```
 
-pub use corriere_core::client::{ListenerFailure, Messages};
+pub use corriere_core::client::Messages;
 pub use corriere_core::error::{QueueError, UrlError, UrlOptionError};
 pub use corriere_core::id::MessageIdError;
 pub use corriere_core::provider::{
     Capabilities, Capability, Cause, CauseKind, Cursor, MemoryHolder, ProviderError, StartPosition,
-    SubscriptionKind,
 };
 pub use corriere_core::{
     AcknowledgeMode, Body, Clock, Connection, ConnectionFactory, ConnectionId, Consumer, ConsumerOptions,
     Delivery, DeliveryMode, Destination, DestinationError, DestinationKind, Error, Headers, Message,
     MessageError, MessageId, NativeRecord, Priority, Producer, Properties, QueueBrowser, RedeliveryOverrides,
-    RedeliveryPolicy, Release, Schedule, Selector, SelectorError, SendOptions, Session, SlowConsumer,
-    TemporaryDestination, Timestamp, Value, XaSession, Xid, with_session, with_session_sync,
+    Release, Schedule, Selector, SelectorError, SendOptions, Session, SlowConsumer, TemporaryDestination,
+    Timestamp, Value, XaSession, Xid, with_session,
 };
 
 /// Subscribe to the broker's events, such as a new connection or a slow consumer.
@@ -59,24 +58,13 @@ pub use corriere_core::{
 /// }
 /// ```
 pub mod advisory {
-    pub use corriere_core::advisory::{
-        Advisory, AdvisoryTopic, CONNECTION_TOPIC, CONSUMER_TOPICS, ConnectionDetails, ConsumerDetails,
-    };
+    pub use corriere_core::advisory::{Advisory, AdvisoryTopic, ConnectionDetails, ConsumerDetails};
 }
 
-/// The bodies of a [`Message`], and the names of the properties that the broker interprets.
+/// The bodies of a [`Message`].
 pub mod message {
     pub use corriere_core::message::{
-        BytesBody, BytesReader, BytesWriter, DELIVERY_TIME, DUPLICATE_ID, FromValue, GROUP_FIRST, GROUP_ID,
-        GROUP_SEQUENCE, MapBody, ObjectBody, REPLACE_KEY, RETAIN, RETAINED, StreamBody, StreamReader,
-        group_of_key,
-    };
-}
-
-/// The names of the properties of a message that has a [`Schedule`].
-pub mod schedule {
-    pub use corriere_core::schedule::{
-        CRON, DELAY, DELIVERIES, JOB_ID, NEXT_TIME, PERIOD, REPEAT, SUSPENDED,
+        BytesBody, BytesReader, BytesWriter, FromValue, MapBody, ObjectBody, StreamBody, StreamReader,
     };
 }
 

@@ -44,7 +44,7 @@
 //! | List, retry and discard dead letters | [`dead_letters`] |
 //! | Check health and inspect queues | [`observability`], `broker` |
 //! | Use connections, sessions and consumers, as in JMS | [`core`] |
-//! | Support another broker | `provider` and `conformance` (features of the same names) |
+//! | Support another broker | The crates `corriere-provider-kit` and `corriere-conformance`, which are exempt from semver |
 
 // Labels each optional item with its Cargo feature.
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -52,8 +52,6 @@
 // These files list the supported API, item by item. Whatever else the other crates make public is internal. A type
 // in the signature of a listed item must be listed too, unless that member is `#[doc(hidden)]`.
 
-#[cfg(feature = "broker-admin")]
-pub mod admin;
 pub mod application;
 #[cfg(feature = "asyncapi")]
 pub mod asyncapi;
@@ -61,8 +59,6 @@ pub mod beans;
 #[cfg(feature = "embedded")]
 pub mod broker;
 pub mod config;
-#[cfg(feature = "conformance")]
-pub mod conformance;
 #[cfg(feature = "console")]
 pub mod console;
 pub mod core;
@@ -78,8 +74,6 @@ pub mod observability;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 pub mod prelude;
-#[cfg(feature = "provider")]
-pub mod provider;
 pub mod service;
 #[cfg(feature = "sql")]
 pub mod sql;

@@ -1,10 +1,7 @@
 //! Inspect, pause, resize and stop running listeners. Start with
 //! [`Application::listener_registry`](crate::Application::listener_registry).
 
-pub use corriere_container::config::{
-    BatchSettings, CircuitBreakerSettings, IdempotentSettings, ListenerOptions, RateLimitSettings,
-};
 pub use corriere_container::listener_container::{
-    AbandonedInvocation, ContainerError, ContainerSettings, ContainerState, ContainerStatus, DeliveryOutcome,
-    ListenerContainer, ListenerRegistry, StopReport,
+    AbandonedInvocation, ContainerError, ContainerState, ContainerStatus, DeliveryOutcome, ListenerContainer,
+    ListenerRegistry, StopReport,
 };

@@ -17,7 +17,7 @@
 #[cfg(feature = "opentelemetry")]
 pub use corriere_container::observability::continue_trace;
 pub use corriere_container::observability::{
-    ComponentHealth, EscapedFields, Health, HealthReport, HealthStatus, LogWriter, log_filter,
+    ComponentHealth, EscapedFields, Health, HealthReport, HealthStatus, LogWriter,
 };
 #[cfg(any(feature = "prometheus", feature = "console"))]
 pub use corriere_observability::ManagementAccess;

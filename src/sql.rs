@@ -5,6 +5,6 @@
 pub use corriere_sql::UsePgPool;
 pub use corriere_sql::saga::{Deadline, Saga, SagaError, SagaSnapshot, SagaState, SagaTimeout, Sagas};
 pub use corriere_sql::{
-    BeginWrite, Dialect, Driver, Inbox, InboxError, MESSAGE_KEY, Outbox, OutboxStatus, SendInTransaction,
-    SendStatement, SqlConnection, SqlError, sqlx,
+    BeginWrite, Dialect, Driver, Inbox, Outbox, OutboxStatus, SendInTransaction, SendStatement,
+    SqlConnection, sqlx,
 };

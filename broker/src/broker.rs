@@ -78,6 +78,7 @@ impl Broker {
     /// messages.
     ///
     /// Clients keep running during the call, so two destinations may be described at slightly different times.
+    #[doc(hidden)]
     #[must_use]
     pub fn status(&self) -> BrokerStatus {
         let (mut status, holds) = self.0.query(|machine| (machine.summary(), machine.holds()));
@@ -100,6 +101,7 @@ impl Broker {
     }
 
     /// Returns the state of one destination, or `None` if it does not exist.
+    #[doc(hidden)]
     #[must_use]
     pub fn destination_status(&self, destination: &Destination) -> Option<DestinationStatus> {
         let now = self.0.now();
@@ -158,12 +160,14 @@ impl Broker {
     }
 
     /// Returns the open connections, oldest first.
+    #[doc(hidden)]
     #[must_use]
     pub fn connections(&self) -> Vec<ConnectionStatus> {
         self.0.query(crate::machine::Machine::connections)
     }
 
     /// Returns the open consumers, ordered by connection.
+    #[doc(hidden)]
     #[must_use]
     pub fn consumers(&self) -> Vec<ConsumerStatus> {
         self.0.query(crate::machine::Machine::consumers)
@@ -179,6 +183,7 @@ impl Broker {
     }
 
     /// Returns the prepared XA branches, oldest first, followed by the branches that an operator has completed.
+    #[doc(hidden)]
     #[must_use]
     pub fn in_doubt_branches(&self) -> Vec<BranchStatus> {
         self.0.query(crate::machine::Machine::in_doubt_branches)
@@ -194,6 +199,7 @@ impl Broker {
     /// # Errors
     /// Returns [`ProviderError::Xa`] if the branch is not in the state that `resolution` requires. Also fails
     /// if the broker or its store stops.
+    #[doc(hidden)]
     pub async fn resolve_branch(&self, xid: &Xid, resolution: Resolution) -> Result<(), ProviderError> {
         self.0.run_admin_request(AdminRequest::ResolveBranch(xid.clone(), resolution)).await.map(drop)
     }
@@ -241,6 +247,7 @@ impl Broker {
     }
 
     /// Returns all durable subscriptions, sorted by client id and name.
+    #[doc(hidden)]
     #[must_use]
     pub fn durable_subscriptions(&self) -> Vec<DurableSubscription> {
         self.0.query(crate::machine::Machine::durable_subscriptions)
@@ -303,6 +310,7 @@ impl Broker {
     /// # Errors
     /// Fails if the subscription does not exist or has a consumer, if `to` exists, or if only one of the two names
     /// is that of a shared subscription. Also fails if the store is full or the broker stops.
+    #[doc(hidden)]
     pub async fn rename_subscription(
         &self,
         from: SubscriptionName,

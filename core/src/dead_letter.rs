@@ -3,7 +3,9 @@
 use std::str::FromStr;
 
 use crate::destination::{Destination, DestinationKind};
-use crate::message::{DELIVERY_TIME, DUPLICATE_ID, GROUP_FIRST, Message, NativeRecord, REPLACE_KEY, Value};
+use crate::message::{
+    DELIVERY_TIME, DUPLICATE_ID, GROUP_FIRST, Message, NativeRecord, REPLACE_KEY, Value, set_amqp_sections,
+};
 use crate::provider::{Cause, ProviderError, SubscriptionKind};
 use crate::schedule::{CRON, DELAY, PERIOD, REPEAT};
 use crate::time::Timestamp;
@@ -211,7 +213,7 @@ pub fn restore(letter: &Message, origin: &Destination) -> Message {
     if let Some(copy) = letter.native_record() {
         match original_record(letter, copy) {
             Some(record) => message.set_native_record(record),
-            None => message.set_amqp_sections(None),
+            None => set_amqp_sections(&mut message, None),
         }
     }
     message

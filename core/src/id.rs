@@ -109,22 +109,7 @@ impl MessageId {
     /// property, the mark cannot be set by a sender whose ids the broker assigns, or be copied to another message.
     const RESEND_BIT: u64 = 1 << 62;
 
-    /// Returns the id under which to repeat this send if the broker must not see an id twice. The low 30 bits of
-    /// `salt` must differ for each repetition. Both sends have the same
-    /// [original id](crate::Message::original_id) if this id has the usual form. Intended for providers.
-    #[must_use]
-    pub fn for_resend(&self, salt: u64) -> Self {
-        let mark = Self::RESEND_BIT | ((salt << 32) % Self::RESEND_BIT);
-        let producer = match self.producer_parts() {
-            Some((connection, session, producer)) if u32::try_from(session).is_ok() => {
-                format!("{connection}:{}:{producer}", mark | session)
-            }
-            _ => format!("{}:{mark}:1", self.producer),
-        };
-        Self { producer: producer.into(), sequence: self.sequence }
-    }
-
-    /// Returns the id of the first send if this id is the result of [`Self::for_resend`].
+    /// Returns the id of the first send if this id is the result of [`resend_id`].
     pub(crate) fn before_resend(&self) -> Option<Self> {
         let (connection, session, producer) = self.producer_parts()?;
         if session / Self::RESEND_BIT != 1 {
@@ -140,6 +125,21 @@ impl MessageId {
         let (connection, session) = rest.rsplit_once(':')?;
         Some((connection, session.parse().ok()?, producer))
     }
+}
+
+/// Returns the id under which to repeat the send of `id` if the broker must not see an id twice. The low 30 bits of
+/// `salt` must differ for each repetition. Both sends have the same
+/// [original id](crate::Message::original_id) if `id` has the usual form. Intended for providers.
+#[must_use]
+pub fn resend_id(id: &MessageId, salt: u64) -> MessageId {
+    let mark = MessageId::RESEND_BIT | ((salt << 32) % MessageId::RESEND_BIT);
+    let producer = match id.producer_parts() {
+        Some((connection, session, producer)) if u32::try_from(session).is_ok() => {
+            format!("{connection}:{}:{producer}", mark | session)
+        }
+        _ => format!("{}:{mark}:1", id.producer),
+    };
+    MessageId { producer: producer.into(), sequence: id.sequence }
 }
 
 impl fmt::Display for MessageId {

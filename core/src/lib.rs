@@ -60,7 +60,6 @@ pub mod xml;
 pub use client::{
     AcknowledgeMode, Connection, ConnectionFactory, Consumer, ConsumerOptions, Delivery, Producer,
     QueueBrowser, Release, SendOptions, Session, SlowConsumer, TemporaryDestination, XaSession, with_session,
-    with_session_sync,
 };
 pub use destination::{Destination, DestinationError, DestinationKind};
 pub use destination_pattern::{DestinationPattern, PatternError};

@@ -179,6 +179,7 @@ impl RedeliveryOverrides {
     }
 
     /// Returns a copy of `policy` with these overrides applied.
+    #[doc(hidden)]
     #[must_use]
     pub fn apply_to(&self, policy: &RedeliveryPolicy) -> RedeliveryPolicy {
         let sets_delay =

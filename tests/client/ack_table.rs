@@ -4,9 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use corriere::listener::{AckMode, ListenerDef};
-use corriere::listener_container::{ContainerSettings, ListenerContainer};
+use corriere::listener::ListenerDef;
+use corriere::listener_container::ListenerContainer;
 use corriere::prelude::*;
+use corriere_container::listener::AckMode;
+use corriere_container::listener_container::ContainerSettings;
 use corriere_core::client::ListenerFailure;
 use corriere_core::provider::SubscriptionKind;
 use corriere_core::{AcknowledgeMode, Connection, Consumer, Destination, Session};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
+use corriere_core::client::{run_blocking_handler, run_handler};
 use corriere_core::{Connection, Consumer, Error, Session, with_session};
 use tokio::sync::{Semaphore, mpsc};
 
@@ -263,7 +264,7 @@ async fn closing_a_session_from_another_task_waits_for_the_running_handler() {
     let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
     let (gate, session_handle) = (Arc::new(Semaphore::new(0)), session.clone());
     let handler_gate = Arc::clone(&gate);
-    let handler = session.run_handler(async {
+    let handler = run_handler(&session, async {
         handler_gate.acquire().await.unwrap().forget();
         send_text(delivery.session(), &out, "answer").await;
         delivery.session().commit().await.unwrap();
@@ -299,7 +300,7 @@ async fn blocking_handler_can_close_session() {
     let runtime = tokio::runtime::Handle::current();
     let blocking = session.clone();
     let handler = tokio::task::spawn_blocking(move || {
-        blocking.run_blocking_handler(|| {
+        run_blocking_handler(&blocking, || {
             assert!(Session::current().is_some_and(|current| current.is_same(&blocking)));
             runtime.block_on(async {
                 blocking.close().await.unwrap();
@@ -318,20 +319,19 @@ async fn current_session_is_set_only_inside_a_handler() {
     let session = broker.session(Transacted).await;
     assert!(Session::current().is_none());
     let is_current = |session: &Session| Session::current().is_some_and(|current| current.is_same(session));
-    session
-        .run_handler(async {
-            assert!(is_current(&session));
-            tokio::spawn(async { assert!(Session::current().is_none(), "a spawned task does not join") })
-                .await
-                .unwrap();
-            let expected = session.clone();
-            tokio::spawn(with_session(session.clone(), async move {
-                assert!(Session::current().is_some_and(|current| current.is_same(&expected)));
-            }))
+    run_handler(&session, async {
+        assert!(is_current(&session));
+        tokio::spawn(async { assert!(Session::current().is_none(), "a spawned task does not join") })
             .await
             .unwrap();
-        })
-        .await;
+        let expected = session.clone();
+        tokio::spawn(with_session(session.clone(), async move {
+            assert!(Session::current().is_some_and(|current| current.is_same(&expected)));
+        }))
+        .await
+        .unwrap();
+    })
+    .await;
     assert!(Session::current().is_none());
     session.close().await.unwrap();
 }
@@ -347,12 +347,11 @@ async fn aborted_handler_does_not_block_close() {
     let handler = tokio::spawn({
         let session = session.clone();
         async move {
-            session
-                .run_handler(async move {
-                    let _held = delivery;
-                    std::future::pending::<()>().await;
-                })
-                .await;
+            run_handler(&session, async move {
+                let _held = delivery;
+                std::future::pending::<()>().await;
+            })
+            .await;
         }
     });
     run_other_tasks().await;
@@ -367,7 +366,7 @@ async fn nested_handler_can_close_the_session_of_the_outer_handler() {
     let connection = broker.connect().await;
     let outer = connection.create_session(Auto).await.unwrap();
     let inner = connection.create_session(Auto).await.unwrap();
-    let nested = outer.run_handler(inner.run_handler(async { outer.close().await }));
+    let nested = run_handler(&outer, run_handler(&inner, async { outer.close().await }));
     or_timeout(nested).await.unwrap();
     // The handler's close was deferred. Closing again waits for it to take effect.
     or_timeout(outer.close()).await.unwrap();
@@ -380,7 +379,7 @@ async fn handler_can_close_its_session_from_a_spawned_task() {
     let broker = TestBroker::start();
     let connection = broker.connect().await;
     let session = connection.create_session(Auto).await.unwrap();
-    let handler = session.run_handler(async {
+    let handler = run_handler(&session, async {
         let task_session = session.clone();
         tokio::spawn(with_session(session.clone(), async move { task_session.close().await })).await.unwrap()
     });

@@ -4,7 +4,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
-use corriere::conformance::{Feature, Suite};
+use corriere_conformance::{Feature, Suite};
 use corriere_tests::process::CloseStdinOnDrop;
 use corriere_tests::rabbitmq::free_port;
 

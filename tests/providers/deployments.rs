@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ::corriere::listener::{AckMode, ListenerDef, ListenerError, Shutdown};
-use ::corriere::listener_container::{ContainerSettings, ListenerContainer};
+use ::corriere::listener::{ListenerDef, ListenerError, Shutdown};
+use ::corriere::listener_container::ListenerContainer;
+use ::corriere_container::listener::AckMode;
+use ::corriere_container::listener_container::ContainerSettings;
 use corriere_core::{AcknowledgeMode, Destination};
 use corriere_templates::JsonConverter;
 use tokio::sync::Notify;

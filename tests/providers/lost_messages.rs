@@ -3,7 +3,8 @@
 use std::sync::{Arc, Mutex};
 
 use corriere::listener::{ListenerDef, Shutdown};
-use corriere::listener_container::{ContainerSettings, ListenerContainer};
+use corriere::listener_container::ListenerContainer;
+use corriere_container::listener_container::ContainerSettings;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Delivery, Destination};
 use corriere_templates::{JmsTemplate, JsonConverter};
 use corriere_tests::fault_proxy::FaultProxy;

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use ::corriere::listener::{AckMode, ListenerDef, ListenerError};
-use ::corriere::listener_container::{ContainerSettings, ListenerContainer};
+use ::corriere::listener::{ListenerDef, ListenerError};
+use ::corriere::listener_container::ListenerContainer;
+use ::corriere_container::listener::AckMode;
+use ::corriere_container::listener_container::ContainerSettings;
 use corriere_core::{ConnectionFactory, Delivery, Destination, Message};
 use corriere_templates::JsonConverter;
 use corriere_tests::fault_proxy::FaultProxy;

@@ -3,6 +3,7 @@
 use std::pin::pin;
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
+use corriere_core::client::pipeline_acks;
 use corriere_core::{Clock, ConsumerOptions, Timestamp};
 
 use crate::peer::{Peer, eventually, first_deliveries, next_unacked, or_timeout, receive_summaries, text};
@@ -69,7 +70,7 @@ async fn adaptive_prefetch_grows_and_pipelined_acks_settle_every_message(peer: &
                 delivery.acknowledge_pipelined().await.unwrap();
             }
         };
-        session.pipeline_acks(pin!(consume)).await;
+        pipeline_acks(&session, pin!(consume)).await;
         assert_eq!(consumer.prefetch(), if peer.is_rabbitmq() { 250 } else { 512 });
         or_timeout(connection.close()).await.unwrap();
         peer.assert_requeued(peer.drain(&q, 10).await, &first_deliveries(191..=200));

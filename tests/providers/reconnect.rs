@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use corriere::listener_container::{ContainerSettings, ListenerContainer};
+use corriere::listener_container::ListenerContainer;
 use corriere::prelude::*;
 use corriere::templates::JsonConverter;
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
+use corriere_container::listener_container::ContainerSettings;
 use corriere_core::provider::SubscriptionKind;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Destination, RedeliveryPolicy};
 use corriere_journal::{JournalOptions, JournalStore};

@@ -4,8 +4,10 @@ use std::future::ready;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use ::corriere::listener::{AckMode, Batch, Disposition, ListenerDef, ListenerError, Shutdown};
-use ::corriere::listener_container::{ContainerSettings, ListenerContainer};
+use ::corriere::listener::{Batch, Disposition, ListenerDef, ListenerError, Shutdown};
+use ::corriere::listener_container::ListenerContainer;
+use ::corriere_container::listener::AckMode;
+use ::corriere_container::listener_container::ContainerSettings;
 use corriere_core::message::GROUP_ID;
 use corriere_core::{AcknowledgeMode, Delivery, Destination, Message, SendOptions};
 use corriere_templates::JsonConverter;

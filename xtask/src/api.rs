@@ -32,9 +32,8 @@ fn read_pages(directory: &Path, module: &str, pages: &mut Pages) -> Result<()> {
         let file_name = path.file_name().unwrap_or_default().to_string_lossy();
         let parts: Vec<_> = file_name.split('.').collect();
         match parts[..] {
-            // The prelude and the root only repeat the types of the other modules.
+            // The prelude only repeats the types of the other modules.
             ["prelude"] => {}
-            ["struct" | "enum", ..] if module == "corriere" => {}
             [name] => read_pages(&path, &format!("{module}::{name}"), pages)?,
             ["index", "html"] => {
                 pages.insert(module.to_owned(), std::fs::read_to_string(&path)?);

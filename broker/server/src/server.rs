@@ -4,9 +4,10 @@
 //! checks and metrics as an embedded one.
 
 use anyhow::{Result, bail};
-use corriere::broker::{BrokerAccess, BrokerError};
+use corriere::broker::BrokerAccess;
 use corriere::core::ProviderError;
 use corriere::{Application, ApplicationBuilder, Error};
+use corriere_broker_host::BrokerError;
 use corriere_container::extension::Signals;
 use futures_util::FutureExt;
 use serde_json::json;

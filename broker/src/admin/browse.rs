@@ -106,6 +106,7 @@ impl QueueCursor {
     /// The token is valid until the broker restarts.
     ///
     /// Returns `None` if the broker has stopped.
+    #[doc(hidden)]
     #[must_use]
     pub fn token_after(&self, message: &PendingMessage) -> Option<String> {
         self.cursor.map(|cursor| cursor.token_after(message.location))
@@ -129,6 +130,7 @@ impl QueueCursor {
     }
 
     /// Like [`Self::next`], but also returns the message's delivery state.
+    #[doc(hidden)]
     pub async fn next_with_state(&mut self) -> Option<Result<PendingMessage, StoreError>> {
         // A long backlog that is entirely in memory would otherwise occupy the worker thread.
         tokio::task::coop::consume_budget().await;

@@ -10,7 +10,7 @@ use corriere_templates::{ConversionError, TemplateError};
 
 use crate::beans::BeanError;
 use crate::config::{ConfigError, UnknownDestination};
-use crate::listener::{AckModeError, ConcurrencyError};
+use crate::listener::ConcurrencyError;
 use crate::listener_container::ContainerError;
 use crate::messages::MessagesError;
 use crate::service::ServiceError;
@@ -38,8 +38,7 @@ pub enum Error {
     /// The messages in the queues could not be read or changed.
     #[error(transparent)]
     Messages(#[from] MessagesError),
-    /// The embedded broker could not start, has failed or is not configured. Downcast the field to
-    /// `corriere::broker::BrokerError` to tell which.
+    /// The embedded broker could not start, has failed or is not configured.
     #[error(transparent)]
     Extension(Box<dyn StdError + Send + Sync>),
     /// An admin operation on a queue failed.
@@ -57,9 +56,6 @@ pub enum Error {
     /// A listener concurrency setting cannot be parsed.
     #[error(transparent)]
     Concurrency(#[from] ConcurrencyError),
-    /// An acknowledge mode string is invalid.
-    #[error(transparent)]
-    AckMode(#[from] AckModeError),
     /// A client operation failed, or a message or destination is invalid.
     #[error(transparent)]
     Client(#[from] corriere_core::Error),

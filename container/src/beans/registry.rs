@@ -45,7 +45,7 @@ impl Beans {
     /// Returns [`BeanError::NameInUse`] if another bean has the same name.
     pub fn add<T: Send + Sync + 'static>(
         &mut self,
-        name: impl Into<BeanName>,
+        name: impl Into<Arc<str>>,
         bean: Bean<T>,
     ) -> Result<(), BeanError> {
         let name = name.into();
@@ -100,6 +100,7 @@ impl Beans {
     /// # Errors
     /// Returns [`BeanError::NoSuchType`] if no bean has type `T`, or [`BeanError::Ambiguous`] if several do
     /// and none has the argument's name.
+    #[doc(hidden)]
     pub fn for_argument<T: ?Sized + Send + Sync + 'static>(
         &self,
         argument: Option<&str>,
@@ -121,7 +122,7 @@ impl Beans {
     ///
     /// # Errors
     /// See [`Beans::named`].
-    pub fn cloned<T: Clone + 'static>(&self, name: &str) -> Result<T, BeanError> {
+    pub(crate) fn cloned<T: Clone + 'static>(&self, name: &str) -> Result<T, BeanError> {
         let entry = self.existing(name)?;
         entry.bean.cloned::<T>().ok_or_else(|| entry.type_mismatch(inner_type_name::<T>()))
     }
@@ -130,7 +131,7 @@ impl Beans {
     ///
     /// # Errors
     /// See [`Beans::get`].
-    pub fn cloned_by_type<T: Clone + 'static>(&self) -> Result<T, BeanError> {
+    pub(crate) fn cloned_by_type<T: Clone + 'static>(&self) -> Result<T, BeanError> {
         self.select(None, inner_type_name::<T>(), BeanInstance::cloned::<T>)
     }
 
@@ -158,7 +159,7 @@ impl Beans {
 
     /// Returns `name: type` for every bean, in creation order.
     #[must_use]
-    pub fn descriptions(&self) -> Vec<String> {
+    pub(crate) fn descriptions(&self) -> Vec<String> {
         self.entries.iter().map(|entry| format!("`{}: {}`", entry.name, entry.bean.type_name())).collect()
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use corriere_core::message::{amqp_sections, set_amqp_sections};
 use corriere_core::{Body, Destination, Message, Timestamp, Value};
 
 use super::error::{Problem, Result};
@@ -174,9 +175,9 @@ impl Edit {
     /// Changes `letter`, which must be writable.
     pub(super) fn apply(&self, letter: &mut Message) -> Result<()> {
         let invalid = |error: corriere_core::MessageError| Problem::Invalid(error.to_string());
-        if letter.amqp_sections().is_some() && (self.body.is_some() || !self.properties.is_empty()) {
+        if amqp_sections(letter).is_some() && (self.body.is_some() || !self.properties.is_empty()) {
             // An AMQP consumer would get the message as it was before the edit.
-            letter.set_amqp_sections(None);
+            set_amqp_sections(letter, None);
         }
         if let Some(body) = &self.body {
             *letter.body_mut().map_err(invalid)? = body.clone();

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use corriere_core::client::run_blocking_handler;
 use corriere_templates::MessageConverter;
 use corriere_templates::send_middleware::Inputs;
 use parking_lot::Mutex;
@@ -23,7 +24,7 @@ pub async fn call_blocking(
     let session = invocation.session().clone();
     let converter = invocation.converter().clone();
     let (span, container) = (Span::current(), ContainerId::current());
-    let call = move || session.run_blocking_handler(|| span.in_scope(|| function(&*converter)));
+    let call = move || run_blocking_handler(&session, || span.in_scope(|| function(&*converter)));
     let delivery = invocation.delivery().clone();
     let call = move || HANDLED_MESSAGE.sync_scope(delivery, call);
     let inputs = Inputs::current();

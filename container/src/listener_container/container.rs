@@ -163,6 +163,7 @@ impl ListenerContainer {
     }
 
     /// Returns the settings that the container was created with, except that their `beans` field is empty.
+    #[doc(hidden)]
     #[must_use]
     pub fn settings(&self) -> &ContainerSettings {
         &self.shared().settings

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Context;
 use std::time::Duration;
 
-use corriere_core::client::{Output, OwnedSession, Rejected, Rejection};
+use corriere_core::client::{Output, OwnedSession, Rejected, Rejection, run_handler};
 use corriere_core::panic::catch_panic;
 use corriere_core::provider::{AckKind, Capability, Cause, CauseKind};
 use corriere_core::{Clock, Delivery, Error, Session};
@@ -449,7 +449,7 @@ impl<'a> Settler<'a> {
     /// Runs `code` with the session, the inputs and the span that the message's handler had.
     async fn run_user_code<F: Future>(&self, scope: Scope, code: Pin<&mut F>) -> F::Output {
         let inputs = self.shared.settings.send_chain.inputs(&scope.deliveries);
-        inputs.scope(self.session().session().run_handler(code)).instrument(scope.span).await
+        inputs.scope(run_handler(self.session().session(), code)).instrument(scope.span).await
     }
 
     /// Returns `None` if the worker has been abandoned, which ends its step.

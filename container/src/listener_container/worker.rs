@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use corriere_core::client::pipeline_acks;
 use corriere_core::provider::{ProviderError, SubscriptionKind};
 use corriere_core::{AcknowledgeMode, Consumer, ConsumerOptions, Delivery, Error, Session, with_session};
 use futures_util::future::{Either, select};
@@ -496,7 +497,7 @@ impl Worker {
         // One scope for all handler calls saves entering it for each message.
         let receiving = pin!(with_session(session.clone(), receiving));
         let settling = pin!(settler.run_with(receiving));
-        let next = self.shared.id.scope(session.pipeline_acks(settling)).await;
+        let next = self.shared.id.scope(pipeline_acks(session, settling)).await;
         if matches!(next, Next::Exit) {
             drain::leave_session(&self.shared, &settler.window.session);
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use corriere_core::message::{MapBody, ObjectBody, StreamBody};
+use corriere_core::message::{MapBody, ObjectBody, StreamBody, amqp_sections, set_amqp_sections};
 use corriere_core::{Body, DeliveryMode, Headers, Message, MessageId, Priority, Timestamp, Value};
 use serde::{Deserialize, Serialize};
 
@@ -103,7 +103,7 @@ impl From<&Message> for MessageData {
                 (Some(_), Some(id)) => Some(id.to_string()),
                 _ => None,
             },
-            amqp_sections: message.amqp_sections().map(|sections| BASE64_STANDARD.encode(sections)),
+            amqp_sections: amqp_sections(message).map(|sections| BASE64_STANDARD.encode(sections)),
             destination: headers.destination.as_ref().map(ToString::to_string),
             persistent: Some(headers.is_persistent()),
             priority: Some(headers.priority.level()),
@@ -132,7 +132,7 @@ impl TryFrom<MessageData> for Message {
     fn try_from(data: MessageData) -> Result<Self, InvalidMessage> {
         let mut message = Self::new(data.body.try_into()?);
         let sections = data.amqp_sections.map(|text| BASE64_STANDARD.decode(text)).transpose();
-        message.set_amqp_sections(sections.map_err(invalid("amqp_sections"))?.map(Into::into));
+        set_amqp_sections(&mut message, sections.map_err(invalid("amqp_sections"))?.map(Into::into));
         let (message_id, preserved_id) = match data.send_id {
             Some(send_id) => (Some(parse_id(&send_id, "send_id")?), data.id.map(Into::into)),
             None => (data.id.map(|id| parse_id(&id, "id")).transpose()?, None),

@@ -289,16 +289,6 @@ impl ConnectionFactory {
         }
     }
 
-    /// Returns the `jms.prefetchPolicy.boundedExtension` option. Default: `true`.
-    ///
-    /// In `Client` and `Individual` mode, the broker may dispatch one extra message for each message that the
-    /// application has received but not acknowledged. This option caps the number of extra messages at half
-    /// the prefetch size, rounded up.
-    #[must_use]
-    pub fn has_bounded_extension(&self) -> bool {
-        self.url.options.bounded_extension.unwrap_or(true)
-    }
-
     /// Returns the provider for the factory's URL, for code that uses the [provider SPI](crate::provider).
     ///
     /// # Errors
@@ -461,4 +451,14 @@ impl ConnectionFactory {
     pub(super) fn unstarted_warning(&self) -> Duration {
         self.url.options.unstarted_warning.unwrap_or(DEFAULT_UNSTARTED_WARNING_DELAY)
     }
+}
+
+/// Returns the `jms.prefetchPolicy.boundedExtension` option. Default: `true`.
+///
+/// In `Client` and `Individual` mode, the broker may dispatch one extra message for each message that the
+/// application has received but not acknowledged. This option caps the number of extra messages at half
+/// the prefetch size, rounded up.
+#[must_use]
+pub fn has_bounded_extension(factory: &ConnectionFactory) -> bool {
+    factory.url.options.bounded_extension.unwrap_or(true)
 }

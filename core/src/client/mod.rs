@@ -20,7 +20,7 @@ mod url;
 pub use connection::Connection;
 #[doc(hidden)]
 pub use delay_store::DelayStore;
-pub use factory::ConnectionFactory;
+pub use factory::{ConnectionFactory, has_bounded_extension};
 pub use names::validate_name;
 #[doc(hidden)]
 pub use session::{
@@ -29,7 +29,8 @@ pub use session::{
 };
 pub use session::{
     AcknowledgeMode, Consumer, ConsumerOptions, Delivery, ListenerFailure, Messages, Producer, QueueBrowser,
-    Release, SendOptions, Session, XaSession, set_send_headers, with_session, with_session_sync,
+    Release, SendOptions, Session, XaSession, pipeline_acks, run_blocking_handler, run_handler,
+    set_send_headers, with_session,
 };
 pub use slow_consumer::SlowConsumer;
 pub use temporary::TemporaryDestination;

@@ -7,7 +7,8 @@ use bytes::Bytes;
 
 use super::fields::{DecodeError, FieldReader, TooLong, put_bytes, put_count, put_option, put_u32, put_u64};
 use crate::message::{
-    Body, BytesBody, DeliveryMode, Headers, MapBody, ObjectBody, Priority, StreamBody, Value,
+    Body, BytesBody, DeliveryMode, Headers, MapBody, ObjectBody, Priority, StreamBody, Value, amqp_sections,
+    set_amqp_sections,
 };
 use crate::{Destination, DestinationKind, Message, MessageId, Timestamp};
 
@@ -73,7 +74,7 @@ pub fn put_payload(out: &mut Vec<u8>, message: &Message) -> Result<(), TooLong> 
     put_option(out, headers.reply_to.as_ref(), put_destination)?;
     put_option(out, headers.message_type.as_deref(), put_text)?;
     put_option(out, headers.preserved_id.as_deref(), put_text)?;
-    put_option(out, message.amqp_sections(), |out, sections| put_bytes(out, sections))?;
+    put_option(out, amqp_sections(message), |out, sections| put_bytes(out, sections))?;
     put_map(out, message.properties().len(), message.properties().iter())?;
     put_body(out, message.body())
 }
@@ -105,7 +106,7 @@ pub fn read_message(summary: Summary, payload: &Bytes) -> Result<Message, Decode
     let mut message = Message::new(read_body(fields, payload)?);
     fields.finish()?;
     *message.headers_mut() = headers;
-    message.set_amqp_sections(amqp_sections);
+    set_amqp_sections(&mut message, amqp_sections);
     for (name, value) in properties {
         message.properties_mut_unchecked().set_unchecked(name, value);
     }

@@ -322,18 +322,6 @@ impl Message {
         }
     }
 
-    /// Returns the original encoding of a message from an AMQP 1.0 client, which AMQP consumers must receive
-    /// unchanged. Intended for providers and stores.
-    #[must_use]
-    pub fn amqp_sections(&self) -> Option<&Bytes> {
-        if let Original::Amqp(sections) = self.original.as_deref()? { Some(sections) } else { None }
-    }
-
-    /// Sets the [original AMQP encoding](Self::amqp_sections). Sending the message through a session clears it.
-    pub fn set_amqp_sections(&mut self, sections: Option<Bytes>) {
-        self.original = sections.map(|sections| Arc::new(Original::Amqp(sections)));
-    }
-
     /// Returns the Kafka record or the NATS message that this message was received as.
     #[must_use]
     pub fn native_record(&self) -> Option<&NativeRecord> {
@@ -567,12 +555,24 @@ impl Message {
     }
 }
 
+/// Returns the original encoding of a message from an AMQP 1.0 client, which AMQP consumers must receive
+/// unchanged. Intended for providers and stores.
+#[must_use]
+pub fn amqp_sections(message: &Message) -> Option<&Bytes> {
+    if let Original::Amqp(sections) = message.original.as_deref()? { Some(sections) } else { None }
+}
+
+/// Sets the [original AMQP encoding](amqp_sections). Sending the message through a session clears it.
+pub fn set_amqp_sections(message: &mut Message, sections: Option<Bytes>) {
+    message.original = sections.map(|sections| Arc::new(Original::Amqp(sections)));
+}
+
 impl PartialEq for Message {
     fn eq(&self, other: &Self) -> bool {
         self.headers == other.headers
             && self.properties == other.properties
             && self.body == other.body
-            && self.amqp_sections() == other.amqp_sections()
+            && amqp_sections(self) == amqp_sections(other)
     }
 }
 

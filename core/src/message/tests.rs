@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::MessageId;
+use crate::id::resend_id;
 
 fn one_of_each_kind() -> [Message; 6] {
     let mut map = MapBody::new();
@@ -199,7 +200,7 @@ fn object_constructor_sets_the_content_type_and_type_name_properties() {
 fn sending_a_received_message_gives_it_a_new_identity() {
     let mut message = Message::from_text("order");
     message.headers_mut().preserved_id = Some("ID:AMQP_ULONG:1".into());
-    message.set_amqp_sections(Some("sections".into()));
+    set_amqp_sections(&mut message, Some("sections".into()));
     assert_eq!(message.headers().jms_message_id().as_deref(), Some("ID:AMQP_ULONG:1"));
     let (queue, id) = ("queue://next".parse().unwrap(), "ID:p:2".parse().unwrap());
     crate::client::set_send_headers(
@@ -210,7 +211,7 @@ fn sending_a_received_message_gives_it_a_new_identity() {
         crate::Timestamp(1),
     );
     assert_eq!(
-        (message.headers().jms_message_id().as_deref(), message.amqp_sections()),
+        (message.headers().jms_message_id().as_deref(), amqp_sections(&message)),
         (Some("ID:p:2"), None)
     );
 }
@@ -230,7 +231,7 @@ fn original_id_differs_between_users_who_choose_the_same_message_id() {
 fn resend_has_the_original_id_of_the_same_users_first_send() {
     let first: MessageId = "ID:shop-1:2:3:4".parse().unwrap();
     for (salt, user) in [(0, "alice"), (u64::MAX, "alice"), (1, "eve")] {
-        let resend = first.for_resend(salt);
+        let resend = resend_id(&first, salt);
         assert_ne!(resend, first);
         assert!(resend.producer.starts_with("ID:shop-1:"), "{resend}");
         let mut message = Message::from_text("order");

@@ -122,7 +122,8 @@ async fn dead_letters(app: &Application) -> Result<DeadLetters, RunError> {
     for queue in ["dead_orders", "dead_emails"] {
         let mut browser = broker.browse(&app.destinations().queue(queue)?);
         while let Some(message) = browser.next().await {
-            let cause = message?.property::<String>("dlqDeliveryFailureCause").ok().flatten();
+            let message = message.map_err(|error| RunError::DeadLetter(error.to_string()))?;
+            let cause = message.property::<String>("dlqDeliveryFailureCause").ok().flatten();
             dead_letters.add(cause.as_deref().unwrap_or("no cause"));
         }
     }

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere::broker::StoreError;
 use corriere::config::UnknownDestination;
 use corriere::core::ProviderError;
 use corriere::prelude::*;
@@ -28,7 +27,7 @@ pub(crate) enum RunError {
     #[error("broker failed: {0}")]
     Broker(ProviderError),
     #[error("cannot read a dead letter: {0}")]
-    DeadLetter(#[from] StoreError),
+    DeadLetter(String),
     #[error("{label} path {name:?} is not valid UTF-8")]
     NonUtf8Path { label: &'static str, name: PathBuf },
     #[error("cannot create a temporary data directory: {0}")]

@@ -4,6 +4,8 @@
 //! the acknowledgement modes, redelivery, dead letters, ordering by key and transactions. The chapter
 //! "Writing a provider" of the user guide has a complete example.
 //!
+//! This interface is exempt from semver: any release may change it, so depend on an exact version.
+//!
 //! A connection runs three kinds of task:
 //!
 //! - The *router* executes commands in submission order and buffers transactions.
@@ -29,6 +31,10 @@ mod subscription;
 mod window;
 
 pub use async_trait::async_trait;
+pub use corriere_core::RedeliveryPolicy;
+pub use corriere_core::provider::{
+    ConnectOptions, LagGauge, Password, PasswordSource, SubscriptionKind, TlsFiles,
+};
 
 pub use self::checks::invalid_destination;
 pub use self::context::Context;

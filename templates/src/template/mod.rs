@@ -138,13 +138,6 @@ impl JmsTemplate {
         self.with_settings(|settings| settings.converter = converter)
     }
 
-    /// Returns a clone that resolves destination names with `resolver`. The default destination and the reply
-    /// destination are already resolved and do not change.
-    #[must_use]
-    pub fn with_destination_resolver(&self, resolver: Arc<dyn DestinationResolver>) -> Self {
-        self.with_settings(|settings| settings.resolver = resolver)
-    }
-
     fn with_settings(&self, change: impl FnOnce(&mut Settings)) -> Self {
         let mut settings = (*self.settings).clone();
         change(&mut settings);

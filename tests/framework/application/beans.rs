@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Mutex;
 
-use corriere::beans::Bean;
+use corriere::Bean;
 use corriere::prelude::*;
 
 use crate::{application, startup_errors};

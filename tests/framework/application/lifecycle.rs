@@ -155,12 +155,9 @@ fn top_level_error_type_wraps_other_errors_and_is_smaller_than_128_bytes() {
     fn parse_concurrency(text: &str) -> Result<corriere::listener::Concurrency, Error> {
         Ok(text.parse()?)
     }
-    fn parse_ack_mode(text: &str) -> Result<corriere::listener::AckMode, Error> {
-        Ok(text.parse()?)
-    }
     assert!(matches!(resolve("a").unwrap_err(), Error::Destination(_)));
     assert!(matches!(set_invalid_property(&mut Message::from_text("")).unwrap_err(), Error::Client(_)));
-    assert!(empty_queue_name().is_err() && parse_concurrency("0").is_err() && parse_ack_mode("x").is_err());
+    assert!(empty_queue_name().is_err() && parse_concurrency("0").is_err());
     // Clippy's `result_large_err` fires at 128 bytes.
     assert!(size_of::<Error>() < 128, "{} bytes", size_of::<Error>());
     assert!(size_of::<corriere::config::ConfigError>() < 128);

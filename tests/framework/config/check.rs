@@ -1,6 +1,6 @@
 //! Tests for the validation report, which lists each effective value with its origin and masks secrets.
 
-use corriere::application::Application;
+use corriere::Application;
 use corriere::config::Document;
 use corriere::prelude::*;
 

@@ -2,6 +2,7 @@
 //! connection URL.
 
 use corriere::core::{ConnectionFactory, Destination};
+use corriere_core::client::has_bounded_extension;
 
 use crate::errors;
 
@@ -26,7 +27,7 @@ async fn configuration_keys_are_applied_to_the_connection_factory() {
     assert_eq!(factory.prefetch(&Destination::queue("q").unwrap()), 7);
     assert_eq!(factory.prefetch(&Destination::topic("t").unwrap()), 1_000);
     assert_eq!((factory.durable_prefetch(), factory.browser_prefetch()), (8, 9));
-    assert!(!factory.has_bounded_extension() && factory.optimizes_acknowledge());
+    assert!(!has_bounded_extension(&factory) && factory.optimizes_acknowledge());
     let _first = factory.create_connection().await.unwrap();
     let second = factory.create_connection().await.unwrap_err().to_string();
     assert!(second.contains("client id `counter 1 & 2 = 100%` is in use"), "{second}");

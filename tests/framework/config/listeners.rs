@@ -1,9 +1,9 @@
 //! Tests of listener settings: `enabled`, ack modes, prefetch and durable subscriptions.
 
-use corriere::application::Application;
+use corriere::Application;
 use corriere::config::Document;
-use corriere::listener::AckMode;
 use corriere::prelude::*;
+use corriere_container::listener::AckMode;
 
 use crate::first_lines;
 

@@ -1,11 +1,11 @@
 //! Tests which source wins when a setting is given more than once, and how references between components are
 //! resolved.
 
-use corriere::ApplicationBuilder;
-use corriere::application::{Application, PlannedListener};
+use corriere::application::PlannedListener;
 use corriere::config::{ConfigError, Document};
-use corriere::listener::AckMode;
 use corriere::prelude::*;
+use corriere::{Application, ApplicationBuilder};
+use corriere_container::listener::AckMode;
 
 use crate::first_lines;
 

@@ -1,7 +1,7 @@
 //! Tests that errors and `Debug` output do not reveal secrets that come from placeholders or bean settings.
 
 use corriere::__private::BeanSettings;
-use corriere::application::Application;
+use corriere::Application;
 use corriere::config::Document;
 use corriere::prelude::*;
 

@@ -7,7 +7,7 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use corriere::application::Application;
+use corriere::Application;
 use corriere::config::{ConfigError, Document};
 use corriere::prelude::*;
 use tokio::sync::Mutex;

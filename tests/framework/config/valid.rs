@@ -4,12 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use corriere::config::Origin;
-use corriere::core::{DeliveryMode, Destination, Priority, RedeliveryOverrides, RedeliveryPolicy};
-use corriere::listener::{AckMode, Concurrency};
+use corriere::core::{DeliveryMode, Destination, Priority, RedeliveryOverrides};
+use corriere::listener::Concurrency;
 use corriere::templates::ReceiveTimeout;
 use corriere_broker_host::config::DeadLetterConfig;
 use corriere_container::config::Preset;
-use corriere_core::DestinationPattern;
+use corriere_container::listener::AckMode;
+use corriere_core::{DestinationPattern, RedeliveryPolicy};
 
 use crate::{BrokerTable, read};
 

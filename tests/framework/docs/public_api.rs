@@ -97,6 +97,13 @@ fn exported_items_match_the_snapshot() {
     );
 }
 
+/// Each path is a promise. To add one beyond the limit, remove another.
+#[test]
+fn api_has_at_most_300_paths() {
+    let paths = exports(&read("src/lib.rs"), root()).unwrap().len();
+    assert!(paths <= 300, "the API has {paths} paths");
+}
+
 #[test]
 fn exports_that_do_not_name_each_item_are_rejected() {
     for source in [

@@ -85,7 +85,7 @@ async fn duplicate_id_works_or_is_refused(_: TestApp) {
         }
         // Another sender's id does not keep a handler from forwarding its message.
         let mut foreign = Message::from_text("2");
-        foreign.set_property(corriere::core::message::DUPLICATE_ID, "theirs").unwrap();
+        foreign.set_property(corriere_core::message::DUPLICATE_ID, "theirs").unwrap();
         app.template().to("a").send(&foreign.received(1)).await.unwrap();
         let expected: &[i64] = if works { &[1, 2] } else { &[2] };
         assert_eq!(drain::<i64>(&app, "a").await, expected, "{provider}");

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use corriere::core::{Message, SendOptions};
-use corriere::listener::AckMode;
-use corriere::listener_container::{ContainerSettings, DeliveryOutcome};
+use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;
+use corriere_container::listener::AckMode;
+use corriere_container::listener_container::ContainerSettings;
 
 use crate::listeners::support::{Fixture, Log, UnackedDeliveries, json, queue, with_timeout};
 

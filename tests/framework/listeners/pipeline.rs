@@ -8,11 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere::core::{ConnectionFactory, SendOptions};
-use corriere::listener::{AckMode, ListenerDef};
-use corriere::listener_container::{ContainerSettings, DeliveryOutcome, ListenerContainer};
+use corriere::listener::ListenerDef;
+use corriere::listener_container::{DeliveryOutcome, ListenerContainer};
 use corriere::middleware::{ErrorHandler, async_trait};
 use corriere::prelude::*;
 use corriere_broker::{BrokerConfig, DestinationPolicy};
+use corriere_container::listener::AckMode;
+use corriere_container::listener_container::ContainerSettings;
 use corriere_core::DestinationPattern;
 use corriere_core::provider::{
     Capabilities, Capability, Command, Confirmation, Confirmer, ProviderConnection, ProviderError,

@@ -1,8 +1,9 @@
 //! Tests for listener replies, and for what happens to a handler's sends when the handler fails.
 
-use corriere::core::{ConnectionFactory, RedeliveryPolicy, SendOptions};
+use corriere::core::{ConnectionFactory, SendOptions};
 use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;
+use corriere_core::RedeliveryPolicy;
 use corriere_tests::log_capture::LogCapture;
 use tracing::Level;
 

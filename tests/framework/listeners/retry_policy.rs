@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use corriere::core::SendOptions;
-use corriere::listener_container::ContainerSettings;
 use corriere::prelude::*;
+use corriere_container::listener_container::ContainerSettings;
 use corriere_tests::log_capture::LogCapture;
 
 use crate::listeners::support::{Fixture, Log, json, queue, wait_until};

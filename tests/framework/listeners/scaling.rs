@@ -1,8 +1,9 @@
 //! Tests for scaling a listener container's workers, changing its concurrency and pausing it.
 
-use corriere::listener::{AckMode, Concurrency};
+use corriere::listener::Concurrency;
 use corriere::listener_container::{ContainerError, ContainerState, ListenerContainer};
 use corriere::prelude::*;
+use corriere_container::listener::AckMode;
 
 use crate::listeners::support::{Fixture, Log, wait_until, with_timeout};
 

@@ -11,9 +11,9 @@ use corriere::core::{
     Session,
 };
 use corriere::listener::{Concurrency, ListenerDef};
-use corriere::listener_container::{ContainerSettings, DeliveryOutcome, ListenerContainer};
+use corriere::listener_container::{DeliveryOutcome, ListenerContainer};
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
-use corriere_container::listener_container::{DeliveryObserver, DeliveryReport};
+use corriere_container::listener_container::{ContainerSettings, DeliveryObserver, DeliveryReport};
 use corriere_store::MemoryStore;
 use corriere_templates::{JsonConverter, MessageConverter};
 use corriere_tests::client_helpers::receive_available;

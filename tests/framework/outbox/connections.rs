@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
-use corriere::sql::MESSAGE_KEY;
+use corriere_core::identity::MESSAGE_KEY;
 use corriere_tests::client_helpers::{or_timeout, wait_until};
 use corriere_tests::databases::Database;
 use corriere_tests::fault_proxy::FaultProxy;

@@ -1,7 +1,7 @@
 //! Test scenarios for handlers that take an `Inbox` argument.
 
 use corriere::prelude::*;
-use corriere::sql::MESSAGE_KEY;
+use corriere_core::identity::MESSAGE_KEY;
 use sqlx::Executor;
 
 use crate::outbox::support::{Fixture, add_effect};

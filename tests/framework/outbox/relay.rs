@@ -2,7 +2,8 @@
 
 use corriere::core::ConnectionFactory;
 use corriere::prelude::*;
-use corriere::sql::{Driver, MESSAGE_KEY, Outbox};
+use corriere::sql::{Driver, Outbox};
+use corriere_core::identity::MESSAGE_KEY;
 use corriere_core::provider::{Command, ProviderConnection, ProviderError, ProviderScheme, Receipt};
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 use futures_util::future::join_all;

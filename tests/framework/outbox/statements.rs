@@ -1,7 +1,8 @@
 //! Tests sends with one statement for any driver. `tests/drivers` runs it with others than `sqlx`.
 
 use corriere::prelude::*;
-use corriere::sql::{Dialect, MESSAGE_KEY, SendStatement};
+use corriere::sql::{Dialect, SendStatement};
+use corriere_core::identity::MESSAGE_KEY;
 use corriere_tests::databases::Database;
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
 

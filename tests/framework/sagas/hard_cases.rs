@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use corriere::middleware::{ErrorHandler, async_trait};
 use corriere::prelude::*;
-use corriere::sql::MESSAGE_KEY;
 use corriere::testing::RunningTestApp;
+use corriere_core::identity::MESSAGE_KEY;
 use corriere_sql::saga::{MAX_QUEUED_MESSAGES, SagaStore};
 use corriere_tests::broker_helpers::vm_factory;
 use corriere_tests::client_helpers::{or_timeout, run_other_tasks};

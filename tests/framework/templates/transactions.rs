@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::client::with_session;
+use corriere_core::client::{run_handler, with_session};
 use corriere_core::provider::Cause;
 use corriere_core::{AcknowledgeMode, Consumer, Destination, Message, Release, Session};
 use corriere_templates::{ConversionError, JmsTemplate, ReceiveTimeout, TemplateError};
@@ -34,7 +34,7 @@ impl Listener {
         else {
             return false;
         };
-        match or_timeout(self.session.run_handler(handler(&delivery))).await {
+        match or_timeout(run_handler(&self.session, handler(&delivery))).await {
             Ok(()) if self.session.is_transacted() => self.session.commit().await.unwrap(),
             Ok(()) => delivery.acknowledge().await.unwrap(),
             Err(error) => {

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use corriere::core::Destination;
 use corriere::prelude::*;
-use corriere::sql::MESSAGE_KEY;
 use corriere_core::identity;
+use corriere_core::identity::MESSAGE_KEY;
 use corriere_tests::databases::Database;
 use corriere_tests::random::{Random, env_u64};
 use serde_json::json;

@@ -380,7 +380,7 @@ async fn durable_subscriptions_create_lasting_demand_to_and_from_activemq() {
         subscriber.close().await.unwrap();
         to.unsubscribe(name).await.unwrap();
     }
-    let collects = |it: &corriere::broker::DurableSubscription| it.name.starts_with("messages-");
+    let collects = |it: &corriere_broker::DurableSubscription| it.name.starts_with("messages-");
     wait_until("the demand ends", || !app.broker().unwrap().durable_subscriptions().iter().any(collects))
         .await;
     app.stop().await;

@@ -12,7 +12,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ::corriere::listener::{ListenerDef, ListenerError};
-use ::corriere::listener_container::{ContainerSettings, ListenerContainer};
+use ::corriere::listener_container::ListenerContainer;
+use ::corriere_container::listener_container::ContainerSettings;
 use corriere_core::message::GROUP_ID;
 use corriere_core::{AcknowledgeMode, Consumer, Delivery, Destination, Message, SendOptions, Session};
 use corriere_templates::JsonConverter;

@@ -16,8 +16,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use corriere::jms_listener;
-use corriere::listener_container::{ContainerSettings, ListenerContainer};
+use corriere::listener_container::ListenerContainer;
 use corriere_broker::BrokerConfig;
+use corriere_container::listener_container::ContainerSettings;
 use corriere_core::DeliveryMode::{self, NonPersistent, Persistent};
 use corriere_core::{Clock, ConnectionFactory, Timestamp};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use corriere::listener::{AckMode, ListenerDef};
-use corriere::listener_container::{ContainerSettings, ListenerContainer};
+use corriere::listener::ListenerDef;
+use corriere::listener_container::ListenerContainer;
 use corriere::prelude::*;
 use corriere_broker::BrokerConfig;
+use corriere_container::listener::AckMode;
+use corriere_container::listener_container::ContainerSettings;
 use corriere_core::{Clock, ConnectionFactory, Timestamp};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_store::MemoryStore;

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use corriere::beans::Beans;
 use corriere::core::{ConnectionId, Delivery, MessageId};
-use corriere::listener::{AckMode, Concurrency};
-use corriere::listener_container::{ContainerSettings, DeliveryOutcome, ListenerContainer};
+use corriere::listener::Concurrency;
+use corriere::listener_container::{DeliveryOutcome, ListenerContainer};
 use corriere::prelude::{Bean, ListenerError, jms_listener};
 use corriere::templates::JsonConverter;
-use corriere_container::listener_container::{DeliveryObserver, DeliveryReport};
+use corriere_container::listener::AckMode;
+use corriere_container::listener_container::{ContainerSettings, DeliveryObserver, DeliveryReport};
 use corriere_core::provider::SubscriptionKind;
 
 use crate::chaos::clients::Client;

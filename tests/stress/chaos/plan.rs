@@ -2,7 +2,7 @@
 //! gives the same plan, but timing still varies between runs.
 
 use corriere::core::AcknowledgeMode::{self, Auto, Client, DupsOk, Individual, Transacted};
-use corriere::listener::AckMode;
+use corriere_container::listener::AckMode;
 
 use corriere_tests::random::Random;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use corriere_broker::Broker;
 use corriere_core::AcknowledgeMode::{self, Auto, Client, Transacted};
+use corriere_core::client::run_handler;
 use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{Consumer, Delivery, Destination, Error, Message, Release, SendOptions, Session};
 use tokio::task::{JoinError, JoinSet};
@@ -405,20 +406,19 @@ impl Actor {
             let handler = tokio::spawn({
                 let (session, settles) = (session.clone(), Arc::clone(&settles));
                 async move {
-                    session
-                        .run_handler(async {
-                            for _ in 0..steps {
-                                tokio::task::yield_now().await;
-                            }
-                            // There is no cancellation point between here and submitting the ack.
-                            settles.store(true, Ordering::SeqCst);
-                            if fails {
-                                delivery.release(redeliver()).await.unwrap();
-                            } else {
-                                delivery.acknowledge().await.unwrap();
-                            }
-                        })
-                        .await;
+                    run_handler(&session, async {
+                        for _ in 0..steps {
+                            tokio::task::yield_now().await;
+                        }
+                        // There is no cancellation point between here and submitting the ack.
+                        settles.store(true, Ordering::SeqCst);
+                        if fails {
+                            delivery.release(redeliver()).await.unwrap();
+                        } else {
+                            delivery.acknowledge().await.unwrap();
+                        }
+                    })
+                    .await;
                 }
             });
             if self.random.one_in(3) {

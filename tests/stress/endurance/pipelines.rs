@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use corriere::listener::AckMode;
-use corriere::listener_container::{ContainerSettings, ListenerContainer};
+use corriere::listener_container::ListenerContainer;
 use corriere::prelude::*;
 use corriere_broker::{DestinationPolicy, FullPolicy};
+use corriere_container::listener::AckMode;
+use corriere_container::listener_container::ContainerSettings;
 use corriere_core::{AcknowledgeMode, Clock, DestinationPattern};
 use corriere_store::MemoryStore;
 use corriere_templates::JsonConverter;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use corriere::core::AcknowledgeMode::{Auto, Client, DupsOk, Transacted};
-use corriere::core::message::DUPLICATE_ID;
 use corriere::core::{Destination, Message, MessageId, Schedule, SendOptions};
 use corriere::templates::JmsTemplate;
 use corriere_admin::{AdminOptions, AdminServer};
+use corriere_core::message::DUPLICATE_ID;
 use serde_json::{Value, json};
 
 use super::fixture::{

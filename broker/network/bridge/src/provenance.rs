@@ -195,6 +195,8 @@ pub(crate) fn consumer_selector(combined: &str) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
+    use corriere_core::id::resend_id;
+
     use super::*;
 
     #[test]
@@ -233,7 +235,7 @@ mod tests {
     fn every_transfer_of_a_publication_has_its_original_id() {
         let first = MessageId { producer: "ID:shop:1:1".into(), sequence: 1 };
         // The queue's copy, the subscribers' copy, a repeated transfer, and the transfer of a client's resend.
-        let sends = [first.clone(), first.clone(), first.clone(), first.for_resend(1)];
+        let sends = [first.clone(), first.clone(), first.clone(), resend_id(&first, 1)];
         for (sequence, id) in (1_u64..).zip(sends) {
             let mut message = Message::from_text("order");
             message.headers_mut().message_id = Some(id);

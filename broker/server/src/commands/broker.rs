@@ -78,7 +78,7 @@ impl Options {
                 .fmt_fields(corriere::observability::EscapedFields)
                 .boxed()
         };
-        let mut filter = corriere::observability::log_filter();
+        let mut filter = corriere_container::observability::log_filter();
         let warns = filter.would_enable("corriere_container", &tracing::Level::WARN);
         for (quiet, level) in [
             // Raft logs every retry. The replication crate reports the same problems at a limited rate.

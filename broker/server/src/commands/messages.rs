@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use corriere::core::schedule::{CRON, DELAY};
 use corriere_admin::model::{
     BodyData, BrowsePage, BrowsedMessage, MessageData, ReceiveRequest, ReceiveResponse, SendRequest,
     SendResponse, TypedValue,
 };
+use corriere_core::schedule::{CRON, DELAY};
 use serde_json::json;
 use ureq::http::Method;
 

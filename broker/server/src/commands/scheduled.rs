@@ -1,9 +1,9 @@
 //! The `corriere scheduled` command, which manages scheduled messages.
 
 use anyhow::Result;
-use corriere::core::schedule::{DELIVERIES, NEXT_TIME, SUSPENDED};
 use corriere::core::{Message, Schedule};
 use corriere_admin::model::{BrowsedMessage, ScheduleInfo};
+use corriere_core::schedule::{DELIVERIES, NEXT_TIME, SUSPENDED};
 
 use super::messages::{browse, preview};
 use super::operations::{Filter, execute};

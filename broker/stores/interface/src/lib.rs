@@ -1,5 +1,7 @@
 //! The message store interface. The broker submits batches of operations and receives one completion per
 //! batch.
+//!
+//! This interface is exempt from semver: any release may change it.
 
 mod fact;
 #[doc(hidden)]

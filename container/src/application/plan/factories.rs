@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use corriere_core::broker_url::{partition_options, split_options};
+use corriere_core::client::has_bounded_extension;
 use corriere_core::error::UrlError;
 use corriere_core::provider::{ProviderScheme, missing_feature, provider_for};
 use corriere_core::url_option::UrlOptionError;
@@ -58,7 +59,7 @@ impl NamedFactory {
         };
         let durable = Some(self.factory.durable_prefetch().to_string());
         let browser = Some(self.factory.browser_prefetch().to_string());
-        let bounded = Some(self.factory.has_bounded_extension().to_string());
+        let bounded = Some(has_bounded_extension(&self.factory).to_string());
         let optimizes = Some(self.factory.optimizes_acknowledge().to_string());
         let keys: [(&[&str], _, _); 6] = [
             (&["prefetch", "queue"], "jms.prefetchPolicy.queuePrefetch", prefetch("queue")),

@@ -41,6 +41,7 @@ pub struct PlannedListener {
     /// the bean has been created.
     pub message_converter: Option<String>,
     /// The effective container settings.
+    #[doc(hidden)]
     pub settings: ContainerSettings,
     pub(crate) job: Option<JobSettings>,
 }

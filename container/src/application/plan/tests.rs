@@ -7,6 +7,7 @@ use corriere_broker::BrokerConfig;
 use corriere_broker_host::config::EmbeddedBrokerConfig;
 use corriere_broker_host::{broker_settings, journal_options};
 use corriere_config::schema::{KeySchema, Kind, Shape, TABLES, TableSchema};
+use corriere_core::client::has_bounded_extension;
 use corriere_journal::JournalOptions;
 
 use super::*;
@@ -81,7 +82,7 @@ fn effective_settings(text: &str) -> String {
     for NamedFactory { name, factory, .. } in plan.factories {
         let [queue, topic] = ["queue://q", "topic://t"].map(|name| name.parse().expect("valid destination"));
         let (queue, topic) = (factory.prefetch(&queue), factory.prefetch(&topic));
-        effective_settings.push(format!("{name} {queue} {topic} {}", factory.has_bounded_extension()));
+        effective_settings.push(format!("{name} {queue} {topic} {}", has_bounded_extension(&factory)));
         let (durable, browser) = (factory.durable_prefetch(), factory.browser_prefetch());
         effective_settings.push(format!("{durable} {browser} {}", factory.optimizes_acknowledge()));
     }

@@ -26,26 +26,27 @@ use super::{Session, SessionInner};
 use crate::id::SubscriptionId;
 use crate::provider::{Ack, AckKind, Command, Receipt};
 
-impl Session {
-    /// Runs `future`, which is a receive loop, and batches the acks that it makes with
-    /// [`Delivery::acknowledge_pipelined`](crate::Delivery::acknowledge_pipelined).
-    ///
-    /// The acks are flushed whenever `future` suspends or completes, so cancelling it loses no acks.
-    pub fn pipeline_acks<F: Future>(&self, mut future: Pin<&mut F>) -> impl Future<Output = F::Output> {
-        poll_fn(move |context| {
-            // The session lock orders these updates with the acks of other threads.
-            self.inner.is_listener_running.store(true, Ordering::Relaxed);
-            let poll = future.as_mut().poll(context);
-            self.inner.is_listener_running.store(false, Ordering::Relaxed);
-            for (subscription, tracker) in &mut self.inner.state.lock().subscriptions {
-                tracker.acked_at = None;
-                if tracker.batching().flush_point == FlushPoint::Suspension {
-                    self.inner.flush_batch(*subscription, tracker);
-                }
+/// Runs `future`, which is a receive loop, and batches the acks that it makes with
+/// [`Delivery::acknowledge_pipelined`](crate::Delivery::acknowledge_pipelined).
+///
+/// The acks are flushed whenever `future` suspends or completes, so cancelling it loses no acks.
+pub fn pipeline_acks<F: Future>(
+    session: &Session,
+    mut future: Pin<&mut F>,
+) -> impl Future<Output = F::Output> {
+    poll_fn(move |context| {
+        // The session lock orders these updates with the acks of other threads.
+        session.inner.is_listener_running.store(true, Ordering::Relaxed);
+        let poll = future.as_mut().poll(context);
+        session.inner.is_listener_running.store(false, Ordering::Relaxed);
+        for (subscription, tracker) in &mut session.inner.state.lock().subscriptions {
+            tracker.acked_at = None;
+            if tracker.batching().flush_point == FlushPoint::Suspension {
+                session.inner.flush_batch(*subscription, tracker);
             }
-            poll
-        })
-    }
+        }
+        poll
+    })
 }
 
 impl SessionInner {

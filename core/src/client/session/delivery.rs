@@ -242,7 +242,7 @@ impl Delivery {
         }
     }
 
-    /// Acknowledges only this message, without waiting for the broker. Inside [`Session::pipeline_acks`],
+    /// Acknowledges only this message, without waiting for the broker. Inside `pipeline_acks`,
     /// consecutive acks are combined. If a crash loses the ack, the message is redelivered. Does nothing in a
     /// transacted session, or if the message is already settled.
     ///
@@ -251,6 +251,7 @@ impl Delivery {
     ///
     /// # Errors
     /// See [`Delivery::acknowledge`].
+    #[doc(hidden)]
     pub async fn acknowledge_pipelined(&self) -> Result<(), Error> {
         let session = self.session.inner();
         session.check_usable("acknowledge")?;

@@ -59,11 +59,6 @@ pub fn with_session<F: Future>(session: Session, future: F) -> impl Future<Outpu
     SCOPE.scope(Scope::new(session), future)
 }
 
-/// Runs a blocking closure with `session` as the current session. See [`with_session`].
-pub fn with_session_sync<R>(session: Session, run: impl FnOnce() -> R) -> R {
-    SCOPE.sync_scope(Scope::new(session), run)
-}
-
 impl Session {
     /// Returns the session of the enclosing handler or [`with_session`] scope, if any.
     #[must_use]
@@ -71,21 +66,21 @@ impl Session {
     pub fn current() -> Option<Self> {
         SCOPE.try_with(|scope| scope.session.clone()).ok()
     }
+}
 
-    /// Runs `future` as a message handler, with this session as the current session.
-    ///
-    /// The session and its connection stay open until the handler returns, even if the handler itself calls
-    /// `close`.
-    pub async fn run_handler<F: Future>(&self, future: F) -> F::Output {
-        let _running = self.inner().handlers().enter();
-        with_session(self.clone(), future).await
-    }
+/// Runs `future` as a message handler, with `session` as the current session.
+///
+/// The session and its connection stay open until the handler returns, even if the handler itself calls
+/// `close`.
+pub async fn run_handler<F: Future>(session: &Session, future: F) -> F::Output {
+    let _running = session.inner().handlers().enter();
+    with_session(session.clone(), future).await
+}
 
-    /// Runs a blocking closure as a handler. See [`Session::run_handler`].
-    pub fn run_blocking_handler<R>(&self, run: impl FnOnce() -> R) -> R {
-        let _running = self.inner().handlers().enter();
-        with_session_sync(self.clone(), run)
-    }
+/// Runs a blocking closure as a handler. See [`run_handler`].
+pub fn run_blocking_handler<R>(session: &Session, run: impl FnOnce() -> R) -> R {
+    let _running = session.inner().handlers().enter();
+    SCOPE.sync_scope(Scope::new(session.clone()), run)
 }
 
 /// Counts the running handlers of a session.

@@ -6,6 +6,8 @@ use std::sync::Weak;
 
 use tokio::task::yield_now;
 
+use super::ack_batch::pipeline_acks;
+use super::handler::run_handler;
 use super::receiver::{Next, Receiver};
 use super::{AcknowledgeMode, Delivery, Release, Session, SessionInner};
 use crate::panic::catch_panic;
@@ -28,7 +30,8 @@ where
         let _guard = listener_lock.acquire().await;
         let Some(session) = session.upgrade().map(|session| Session::from_inner(&session)) else { return };
         // Register the handler before taking a message, so that a concurrent close waits for it.
-        session.run_handler(session.pipeline_acks(pin!(handle_batch(&session, &receiver, &listener)))).await;
+        run_handler(&session, pipeline_acks(&session, pin!(handle_batch(&session, &receiver, &listener))))
+            .await;
     }
 }
 

@@ -50,12 +50,13 @@ use crate::message::Message;
 use crate::provider::{AckKind, Cause, CauseKind, Receipt, RollbackReason};
 
 pub use crate::provider::AcknowledgeMode;
+pub use ack_batch::pipeline_acks;
 pub use blocked_time::BlockedTime;
 pub use browser::QueueBrowser;
 pub use capture::SendCapture;
 pub use consumer::{Consumer, Messages};
 pub use delivery::{Delivery, Release};
-pub use handler::{HandlerGuard, with_session, with_session_sync};
+pub use handler::{HandlerGuard, run_blocking_handler, run_handler, with_session};
 pub use listener::ListenerFailure;
 pub use loss::LossWatch;
 pub use owner::{
@@ -93,7 +94,7 @@ pub(super) struct SessionInner {
     mode: AcknowledgeMode,
     phase: AtomicU8,
     redelivery_requests: AtomicU64,
-    /// Whether the future of [`Session::pipeline_acks`] is being polled, and so will flush batched acks.
+    /// Whether the future of `pipeline_acks` is being polled, and so will flush batched acks.
     is_listener_running: AtomicBool,
     handlers: Handlers,
     listener_lock: Arc<ListenerLock>,

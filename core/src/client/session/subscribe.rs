@@ -9,6 +9,7 @@ use super::adaptive_prefetch::AdaptivePrefetch;
 use super::flush_timer::FlushTimer;
 use super::settlement::DeliveryTracker;
 use super::{Access, Session};
+use crate::client::factory::has_bounded_extension;
 use crate::dead_letter;
 use crate::destination::{Destination, DestinationKind};
 use crate::error::Error;
@@ -257,7 +258,7 @@ impl Session {
         let policy = AckPolicy {
             mode: inner.mode,
             is_topic: destination.is_topic(),
-            is_bounded: factory.has_bounded_extension(),
+            is_bounded: has_bounded_extension(factory),
             optimize: factory.optimize_acknowledge(),
         };
         let (id, buffer) = self.new_subscription(policy, prefetch, adaptive);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::Schedule;
+use corriere_core::id::resend_id;
 use corriere_core::provider::{Confirmation, ProviderError, Receipt, SendMessage};
 
 use super::commands::done;
@@ -91,7 +92,7 @@ impl State {
         }
         let headers = Arc::make_mut(message).headers_mut();
         headers.preserved_id = headers.jms_message_id().map(Into::into);
-        headers.message_id = headers.message_id.as_ref().map(|id| id.for_resend(self.resend_salt));
+        headers.message_id = headers.message_id.as_ref().map(|id| resend_id(id, self.resend_salt));
     }
 }
 

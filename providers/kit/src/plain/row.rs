@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::fmt::{self, Write};
 
 use bytes::Bytes;
+use corriere_core::message::{amqp_sections, set_amqp_sections};
 use corriere_core::{Message, MessageId, Value};
 use percent_encoding::percent_encode;
 use serde::de::{MapAccess, Visitor};
@@ -34,7 +35,7 @@ impl Stored {
         let mut writer = HeaderWriter::default();
         writer.write_headers(message);
         writer.write_text(BODY_TYPE, body_type(message.body()));
-        if let Some(sections) = message.amqp_sections() {
+        if let Some(sections) = amqp_sections(message) {
             writer.write(AMQP_SECTIONS, format_value(&Value::Bytes(sections.clone())));
         }
         for (index, (name, text)) in writer.headers.iter_mut().enumerate() {
@@ -72,7 +73,7 @@ impl Stored {
         }
         let mut message = decode_at(destination, &headers, &self.body);
         if let Some(Value::Bytes(sections)) = message.properties_mut_unchecked().remove(AMQP_SECTIONS) {
-            message.set_amqp_sections(Some(sections));
+            set_amqp_sections(&mut message, Some(sections));
         }
         if message.headers().message_id.is_none()
             && let Some(id) = foreign_id(&message)
@@ -149,7 +150,7 @@ mod tests {
     #[test]
     fn any_message_survives_in_ascii_without_a_nul() {
         let mut message = Message::from_text("é\0");
-        message.set_amqp_sections(Some(Bytes::from_static(b"\0\xff")));
+        set_amqp_sections(&mut message, Some(Bytes::from_static(b"\0\xff")));
         let headers = message.headers_mut();
         headers.destination = Some("topic://größe,queue://b".parse().unwrap());
         headers.message_id = Some(MessageId { producer: "foreign".into(), sequence: 7 });

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use corriere::listener::{AckMode, Disposition};
+use corriere::listener::Disposition;
+use corriere_container::listener::AckMode;
 use corriere_container::settlement::{Remedy, Setup};
 use corriere_tests::random::Random;
 

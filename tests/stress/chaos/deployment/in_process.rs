@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere::broker::Broker;
-use corriere::core::{Clock, RedeliveryPolicy};
+use corriere::core::Clock;
 use corriere_broker::BrokerConfig;
+use corriere_core::RedeliveryPolicy;
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_simulation::{CrashMode, SimFileSystem};

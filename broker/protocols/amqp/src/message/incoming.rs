@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use corriere_core::message::{BRIDGE_MESSAGE_ID, DELIVERY_TIME, GROUP_ID, GROUP_SEQUENCE};
+use corriere_core::message::{BRIDGE_MESSAGE_ID, DELIVERY_TIME, GROUP_ID, GROUP_SEQUENCE, set_amqp_sections};
 use corriere_core::{Body, DeliveryMode, Destination, Message, Priority, Properties, Timestamp, schedule};
 
 use super::sections::{DESTINATION_ANNOTATION, REPLY_TO_ANNOTATION, Sections};
@@ -54,7 +54,7 @@ pub(crate) fn decode(bytes: &[u8], target: Option<&Destination>, now: Timestamp)
         headers.expiration.get_or_insert(now.saturating_add(Duration::from_millis(ttl)));
     }
 
-    message.set_amqp_sections(Some(sections.copy_without_content().into()));
+    set_amqp_sections(&mut message, Some(sections.copy_without_content().into()));
     Ok(message)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The broker stores and filters JMS messages, which cannot represent every AMQP type. AMQP also requires that
 //! the *bare message* (properties, application properties and body) reaches the receiver unchanged. A message
-//! from an AMQP client therefore carries its original sections in `Message::amqp_sections`. The content
+//! from an AMQP client therefore carries its original sections in `amqp_sections`. The content
 //! of a text or binary body is omitted from them, so that it is stored only once.
 
 mod body;

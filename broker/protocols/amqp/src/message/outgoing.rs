@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use corriere_core::dead_letter::{ORIGINAL_DESTINATION, TIME};
-use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE};
+use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE, amqp_sections};
 use corriere_core::{Body, Message, Properties, Timestamp, Value as JmsValue};
 
 use super::sections::{
@@ -48,7 +48,7 @@ pub(crate) fn encode(
 /// appends nothing if the message has no original sections, if they name an unverified sender, or if they
 /// contradict the message that selectors and other protocols see.
 fn restore_original(buffer: &mut Vec<u8>, message: &Message, has_users: bool) -> Option<()> {
-    let sections = Sections::parse(message.amqp_sections()?).ok()?;
+    let sections = Sections::parse(amqp_sections(message)?).ok()?;
     let (original, _) = incoming::convert(&sections).ok()?;
     let (before, after) = (original.headers(), message.headers());
     // Qpid JMS exposes `user-id` as `JMSXUserID`, but a forwarded or forged message names another user there. An

@@ -1,5 +1,5 @@
 use corriere_core::client::set_send_headers;
-use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE, MapBody, StreamBody};
+use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE, MapBody, StreamBody, set_amqp_sections};
 use corriere_core::schedule::REPEAT;
 use corriere_core::{Body, Destination, Message, Priority, SendOptions, Timestamp, Value as JmsValue};
 
@@ -156,7 +156,7 @@ fn jms_message_survives_conversion_in_both_directions() {
         message.set_property("content_type", "application/json").unwrap().set_property("vip", true).unwrap();
 
         let mut converted = decode(&deliver(&message), None, NOW).unwrap();
-        converted.set_amqp_sections(None);
+        set_amqp_sections(&mut converted, None);
         assert_eq!(converted, message);
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::message::{
-    Body, BytesBody, DeliveryMode, MapBody, ObjectBody, Priority, StreamBody, Value,
+    Body, BytesBody, DeliveryMode, MapBody, ObjectBody, Priority, StreamBody, Value, set_amqp_sections,
 };
 use corriere_core::{ConnectionId, Destination, DestinationKind, Message, MessageId, Timestamp};
 use corriere_store::{DeliveryState, Fact, Hold, RemoveReason, SubscriptionName, readdress};
@@ -104,7 +104,7 @@ fn message() -> impl Strategy<Value = Message> {
         headers.correlation_id = correlation_id.map(Arc::from);
         headers.reply_to = reply_to;
         headers.message_type = message_type.clone().map(Arc::from);
-        message.set_amqp_sections(message_type.map(Bytes::from));
+        set_amqp_sections(&mut message, message_type.map(Bytes::from));
         message
     })
 }

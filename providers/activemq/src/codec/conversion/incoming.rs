@@ -1,8 +1,7 @@
 //! Converts OpenWire messages to core messages.
 
 use bytes::Bytes;
-use corriere_core::message::{GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE};
-use corriere_core::message::{Headers, Priority};
+use corriere_core::message::{GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE, Headers, Priority, set_amqp_sections};
 use corriere_core::schedule::JOB_ID;
 use corriere_core::{DeliveryMode, Properties, Timestamp, Value};
 
@@ -21,7 +20,7 @@ impl Message {
         *message.headers_mut() = self.headers()?;
         self.add_properties(message.properties_mut_unchecked(), limits)?;
         if let Some(Value::Bytes(sections)) = message.properties_mut_unchecked().remove(AMQP_SECTIONS) {
-            message.set_amqp_sections(Some(sections));
+            set_amqp_sections(&mut message, Some(sections));
         }
         if let Some(advisory) = advisory::read(self, message.properties()) {
             advisory.write_properties(message.properties_mut_unchecked());

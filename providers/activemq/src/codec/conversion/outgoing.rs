@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_core::advisory::Advisory;
-use corriere_core::message::{FORWARDED_FROM, GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE, Headers};
+use corriere_core::message::{FORWARDED_FROM, GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE, Headers, amqp_sections};
 use corriere_core::{Timestamp, Value};
 
 use super::{AMQP_SECTIONS, ConversionError, USER_ID, advisory, body, value};
@@ -114,7 +114,7 @@ fn write_message(
 ) -> Result<(), EncodeError> {
     let headers = message.headers();
     let id = WireId::of(headers).map_err(within("message_id"))?;
-    let sections = match message.amqp_sections() {
+    let sections = match amqp_sections(message) {
         Some(sections) if envelope.keeps_amqp_sections => Some(Value::Bytes(sections.clone())),
         _ => None,
     };

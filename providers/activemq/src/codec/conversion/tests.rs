@@ -1,7 +1,7 @@
 use std::io::Write;
 
 use bytes::Bytes;
-use corriere_core::message::{MapBody, ObjectBody, Priority, StreamBody};
+use corriere_core::message::{MapBody, ObjectBody, Priority, StreamBody, set_amqp_sections};
 use corriere_core::{Body, DeliveryMode, Destination, DestinationKind, Timestamp, Value};
 use flate2::Compression;
 use flate2::write::ZlibEncoder;
@@ -399,7 +399,7 @@ fn preserved_id_travels_beside_the_id_of_the_send_and_only_corriere_gets_amqp_se
     let mut message = corriere_core::Message::from_text("order");
     message.headers_mut().message_id = "ID:bridge:1:1:7".parse().ok();
     message.headers_mut().preserved_id = Some("ID:shop:1:1:3".into());
-    message.set_amqp_sections(Some("sections".into()));
+    set_amqp_sections(&mut message, Some("sections".into()));
     let for_java = Message::from_core(&message).unwrap();
     let id = for_java.message_id.as_ref().unwrap();
     assert_eq!((id.to_string().as_str(), id.producer_sequence_id), ("ID:shop:1:1:3", 7));
