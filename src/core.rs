@@ -34,7 +34,7 @@ pub use corriere_core::provider::{
 };
 pub use corriere_core::{
     AcknowledgeMode, Body, Clock, Connection, ConnectionFactory, ConnectionId, Consumer, ConsumerOptions,
-    Delivery, DeliveryMode, Destination, DestinationError, DestinationKind, Error, Headers, Message,
+    Delivery, DeliveryMode, Destination, DestinationError, DestinationKind, Headers, JmsError, Message,
     MessageError, MessageId, NativeRecord, Priority, Producer, Properties, QueueBrowser, RedeliveryOverrides,
     Release, Schedule, Selector, SelectorError, SendOptions, Session, SlowConsumer, TemporaryDestination,
     Timestamp, Value, XaSession, Xid, with_session,
@@ -44,9 +44,9 @@ pub use corriere_core::{
 ///
 /// ```
 /// use corriere::core::advisory::{Advisory, AdvisoryTopic};
-/// use corriere::core::{Destination, Error, Session};
+/// use corriere::core::{Destination, JmsError, Session};
 ///
-/// async fn watch_consumers(session: &Session) -> Result<(), Error> {
+/// async fn watch_consumers(session: &Session) -> Result<(), JmsError> {
 ///     let topic = AdvisoryTopic::Consumer.of(&Destination::queue("orders")?)?;
 ///     let advisories = session.create_consumer(&topic).await?;
 ///     while let Some(delivery) = advisories.receive().await? {

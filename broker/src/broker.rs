@@ -286,11 +286,11 @@ impl Broker {
         }
         let all = self.destinations();
         let names = all.iter().filter(|other| !other.is_topic()).map(Destination::name);
-        Err(QueueError::NotFound {
-            broker: self.name().to_owned(),
-            queue: name.to_owned(),
-            nearest: nearest(name, names).map(str::to_owned),
-        })
+        Err(QueueError::not_found(
+            self.name().to_owned(),
+            name.to_owned(),
+            nearest(name, names).map(str::to_owned),
+        ))
     }
 
     /// Returns an admin handle for the messages of a durable subscription.

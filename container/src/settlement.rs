@@ -17,7 +17,7 @@ use std::mem::{replace, take};
 use std::time::Duration;
 
 use corriere_config::AckMode;
-use corriere_core::Error;
+use corriere_core::JmsError;
 use corriere_core::client::{Access, Rejected, Rejection};
 use corriere_core::provider::{AckKind, Cause, CauseKind};
 
@@ -219,7 +219,7 @@ pub enum Action<M> {
     /// Return this many of the oldest messages at once, with the cause [`overtaken`].
     Requeue(usize),
     /// Tell the error handler about an error that belongs to no handler.
-    ReportError(Box<Error>),
+    ReportError(Box<JmsError>),
     /// Record the outcome of a message that has left the window.
     Report(M, Report),
 }
@@ -244,7 +244,7 @@ pub enum Step {
         is_alone: bool,
     },
     /// Wait for this long, or until the listener is paused or stopping. Call [`Machine::on_backed_off`].
-    BackOff(Duration, Box<Error>),
+    BackOff(Duration, Box<JmsError>),
     /// Tell the broker about the failure, and call [`Machine::on_released`].
     Release(Box<Release>),
     /// Roll back, return all that the session holds with this delay, and call [`Machine::on_released`].
@@ -328,7 +328,7 @@ enum Stage {
     /// The broker has rejected it, or else its handler or participant has failed.
     Failed(Option<Box<Rejection>>),
     /// A destination is full, and its retained outputs will be sent again.
-    BackingOff(Box<Error>),
+    BackingOff(Box<JmsError>),
     /// Its failure has been decided, and the broker must be told.
     Decided(Box<Decision>),
     /// It must return to the broker, behind an earlier message.
@@ -432,8 +432,8 @@ pub struct Machine<M, O> {
     waiters: usize,
     last_yield: Duration,
     /// The reason why the session must be replaced.
-    broken: Option<Box<Error>>,
-    unreported_error: Option<Box<Error>>,
+    broken: Option<Box<JmsError>>,
+    unreported_error: Option<Box<JmsError>>,
 }
 
 /// The worker and its handler.
@@ -750,7 +750,7 @@ impl<M, O> Machine<M, O> {
 
     /// Ends [`Action::Acknowledge`] or [`Step::Confirm`].
     #[inline]
-    pub fn on_acknowledged(&mut self, result: Result<(), Error>) {
+    pub fn on_acknowledged(&mut self, result: Result<(), JmsError>) {
         let Some(run) = self.end() else { return };
         match result {
             Ok(()) => {
@@ -775,7 +775,7 @@ impl<M, O> Machine<M, O> {
                 "the listener is paused or stopping, and the broker has not accepted its outputs within \
                  `send_timeout` ({timeout:?})"
             );
-            self.break_session(Error::IllegalState { operation: "send", reason }, 0);
+            self.break_session(JmsError::illegal_state("send", reason), 0);
         }
         Some(remedy)
     }
@@ -882,7 +882,7 @@ impl<M, O> Machine<M, O> {
             report: failed(DeliveryOutcome::Redelivered, unsettled_text(&error), false),
             holds_back: self.keeps_order(&self.window[position]),
         }));
-        if matches!(error, Error::TransactionRolledBack { .. }) {
+        if matches!(error, JmsError::TransactionRolledBack { .. }) {
             self.unreported_error = Some(Box::new(error));
         } else {
             self.break_session(error, run.len);
@@ -892,7 +892,7 @@ impl<M, O> Machine<M, O> {
     /// Returns whether sending the same outputs again keeps the guarantee of the listener's mode. Without a transacted
     /// listener, a duplicate is allowed but a lost output is not.
     fn can_resend(&self, rejection: &Rejection) -> bool {
-        let is_rolled_back = matches!(rejection.error, Error::TransactionRolledBack { .. });
+        let is_rolled_back = matches!(rejection.error, JmsError::TransactionRolledBack { .. });
         rejection.what != Rejected::Commit || !self.is_transacted() || (is_rolled_back && rejection.is_held)
     }
 
@@ -973,7 +973,7 @@ impl<M, O> Machine<M, O> {
     }
 
     /// Ends [`Step::Release`] or [`Step::Recover`].
-    pub fn on_released(&mut self, result: Result<(), Error>) {
+    pub fn on_released(&mut self, result: Result<(), JmsError>) {
         if self.end().is_none() {
             return;
         }
@@ -1021,7 +1021,7 @@ impl<M, O> Machine<M, O> {
     }
 
     /// Makes the worker replace its session, and returns the messages from `position` on to the broker.
-    fn break_session(&mut self, error: Error, position: usize) {
+    fn break_session(&mut self, error: JmsError, position: usize) {
         self.window.iter_mut().skip(position).for_each(Entry::overtake);
         if self.broken.is_none() {
             self.unreported_error = Some(Box::new(error.clone()));
@@ -1069,11 +1069,11 @@ fn failed(outcome: DeliveryOutcome, text: String, panicked: bool) -> Report {
     Report::Failed(Box::new(FailureReport { outcome, text, panicked, is_repetition: false }))
 }
 
-fn unsettled(error: &Error, is_repetition: bool) -> Report {
+fn unsettled(error: &JmsError, is_repetition: bool) -> Report {
     let (outcome, text) = (DeliveryOutcome::Unsettled, unsettled_text(error));
     Report::Failed(Box::new(FailureReport { outcome, text, panicked: false, is_repetition }))
 }
 
-fn unsettled_text(error: &Error) -> String {
+fn unsettled_text(error: &JmsError) -> String {
     format!("the listener returned Ok, but the message could not be settled: {error}")
 }

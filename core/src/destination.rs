@@ -298,6 +298,7 @@ pub enum DestinationError {
     Empty,
     /// The name is invalid.
     #[error("invalid destination name `{name}`: {reason}")]
+    #[non_exhaustive]
     Name {
         /// The name, truncated and with control characters escaped.
         name: String,
@@ -306,6 +307,7 @@ pub enum DestinationError {
     },
     /// An option is not recognised.
     #[error("destination `{name}`: unknown option `{option}`{}", did_you_mean(.nearest.as_ref()))]
+    #[non_exhaustive]
     UnknownOption {
         /// The destination name.
         name: String,
@@ -316,6 +318,7 @@ pub enum DestinationError {
     },
     /// An ActiveMQ option that Corriere does not support.
     #[error("destination `{name}`: option `{option}` is not supported")]
+    #[non_exhaustive]
     UnsupportedOption {
         /// The destination name.
         name: String,
@@ -324,6 +327,7 @@ pub enum DestinationError {
     },
     /// An option has an invalid value or appears twice.
     #[error("destination `{name}`: option `{option}` is `{value}`; expected {expected}")]
+    #[non_exhaustive]
     OptionValue {
         /// The destination name.
         name: String,

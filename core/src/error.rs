@@ -12,9 +12,10 @@ use crate::xa::XaCode;
 /// An error from a connection, session, producer or consumer (Jakarta Messaging 3.1, section 10.3).
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Error {
+pub enum JmsError {
     /// The call is not allowed in the current state, for example after a close (`IllegalStateException`).
     #[error("{operation} failed: {reason}")]
+    #[non_exhaustive]
     IllegalState {
         /// The name of the failed operation.
         operation: &'static str,
@@ -23,6 +24,7 @@ pub enum Error {
     },
     /// The transaction was rolled back instead of committed (`TransactionRolledBackException`).
     #[error("transaction rolled back: {reason}")]
+    #[non_exhaustive]
     TransactionRolledBack {
         /// The failure that caused the rollback.
         reason: String,
@@ -49,7 +51,19 @@ pub enum Error {
     Provider(ProviderError),
 }
 
-impl From<ProviderError> for Error {
+/// Constructors for Corriere's other crates, which cannot build a variant that may grow.
+#[doc(hidden)]
+impl JmsError {
+    pub fn illegal_state(operation: &'static str, reason: String) -> Self {
+        Self::IllegalState { operation, reason }
+    }
+
+    pub fn transaction_rolled_back(reason: String, is_full: bool) -> Self {
+        Self::TransactionRolledBack { reason, is_full }
+    }
+}
+
+impl From<ProviderError> for JmsError {
     fn from(error: ProviderError) -> Self {
         match error {
             ProviderError::Unsupported(capability) => Self::Unsupported(capability),
@@ -61,7 +75,7 @@ impl From<ProviderError> for Error {
     }
 }
 
-impl Error {
+impl JmsError {
     /// Returns `true` if a destination or the broker is full or a quota is used up, whether a send or the commit of its
     /// transaction reports that.
     #[must_use]
@@ -115,6 +129,7 @@ impl Error {
 pub enum UrlError {
     /// The URL has no scheme.
     #[error("`{url}` has no scheme; expected something like `vm://local`")]
+    #[non_exhaustive]
     NoScheme {
         /// The URL.
         url: String,
@@ -124,12 +139,14 @@ pub enum UrlError {
         "`{url}`: credentials before the host are not supported; use the options `jms.userName` and \
          `jms.password`, as in `tcp://HOST:PORT?jms.userName=USER&jms.password=PASSWORD`"
     )]
+    #[non_exhaustive]
     UserInfo {
         /// The URL, without its options and with the credentials replaced by `***`.
         url: String,
     },
     /// The URL has both a password and a password file.
     #[error("`{url}`: set only one of `jms.password` and `jms.passwordFile`")]
+    #[non_exhaustive]
     TwoPasswords {
         /// The URL, without its options.
         url: String,
@@ -142,12 +159,14 @@ pub enum UrlError {
     MisplacedPassword,
     /// The URL has no host or broker name.
     #[error("`{url}` has no host or broker name; expected something like `vm://local`")]
+    #[non_exhaustive]
     NoTarget {
         /// The URL.
         url: String,
     },
     /// The URL's TLS options conflict with each other or with the URL scheme.
     #[error("`{url}`: {reason}")]
+    #[non_exhaustive]
     Tls {
         /// The URL, without its options.
         url: String,
@@ -156,6 +175,7 @@ pub enum UrlError {
     },
     /// A `failover:` URL has an invalid broker list or conflicting options.
     #[error("`{url}`: {reason}")]
+    #[non_exhaustive]
     Failover {
         /// The URL, without its options.
         url: String,
@@ -164,6 +184,7 @@ pub enum UrlError {
     },
     /// The URL's scheme is not available here.
     #[error("`{url}`: {reason}")]
+    #[non_exhaustive]
     Scheme {
         /// The URL, without its options.
         url: String,
@@ -181,6 +202,7 @@ pub enum UrlError {
 pub enum QueueError {
     /// The queue does not exist.
     #[error("broker `{broker}` has no queue `{queue}`{}", nearest.as_ref().map(|nearest| format!("; did you mean `{nearest}`?")).unwrap_or_default())]
+    #[non_exhaustive]
     NotFound {
         /// The broker name.
         broker: String,
@@ -195,4 +217,12 @@ pub enum QueueError {
     /// The broker or its store stopped during the operation.
     #[error(transparent)]
     Broker(#[from] ProviderError),
+}
+
+/// Constructors for Corriere's other crates, which cannot build a variant that may grow.
+#[doc(hidden)]
+impl QueueError {
+    pub fn not_found(broker: String, queue: String, nearest: Option<String>) -> Self {
+        Self::NotFound { broker, queue, nearest }
+    }
 }

@@ -96,6 +96,7 @@ pub const AMQP_NO_PREFIX: &str = "ID:AMQP_NO_PREFIX:";
 /// }
 /// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
 pub struct MessageId {
     /// The producer id, unique across hosts and restarts.
     pub producer: Arc<str>,
@@ -108,6 +109,13 @@ impl MessageId {
     /// session number of the first send. Clients count their sessions from 1, so they never reach this bit. Unlike a
     /// property, the mark cannot be set by a sender whose ids the broker assigns, or be copied to another message.
     const RESEND_BIT: u64 = 1 << 62;
+
+    /// Creates the id of a producer's send with the number `sequence`.
+    #[must_use]
+    #[inline]
+    pub fn new(producer: Arc<str>, sequence: u64) -> Self {
+        Self { producer, sequence }
+    }
 
     /// Returns the id of the first send if this id is the result of [`resend_id`].
     pub(crate) fn before_resend(&self) -> Option<Self> {

@@ -64,7 +64,7 @@ pub use client::{
 pub use destination::{Destination, DestinationError, DestinationKind};
 pub use destination_pattern::{DestinationPattern, PatternError};
 pub use discard::DiscardReason;
-pub use error::Error;
+pub use error::JmsError;
 pub use id::{ConnectionId, MessageId, ProducerId, SessionId, SubscriptionId, TransactionId, Xid};
 pub use message::{
     Body, DeliveryMode, Headers, Message, MessageError, NativeRecord, Priority, Properties, Value,

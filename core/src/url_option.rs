@@ -23,6 +23,7 @@ pub struct UrlOption<T> {
 pub enum UrlOptionError {
     /// An option is not recognised.
     #[error("`{url}`: unknown option `{option}`{}", did_you_mean(.nearest.as_ref()))]
+    #[non_exhaustive]
     Unknown {
         /// The URL, without its options.
         url: String,
@@ -33,6 +34,7 @@ pub enum UrlOptionError {
     },
     /// An option appears more than once.
     #[error("`{url}`: duplicate option `{option}`")]
+    #[non_exhaustive]
     Duplicate {
         /// The URL, without its options.
         url: String,
@@ -41,6 +43,7 @@ pub enum UrlOptionError {
     },
     /// An option has an invalid or unsupported value.
     #[error("`{url}`: option `{option}` is `{value}`; expected {expected}")]
+    #[non_exhaustive]
     Value {
         /// The URL, without its options.
         url: String,
@@ -51,6 +54,14 @@ pub enum UrlOptionError {
         /// A description of the valid values.
         expected: &'static str,
     },
+}
+
+/// Constructors for Corriere's other crates, which cannot build a variant that may grow.
+#[doc(hidden)]
+impl UrlOptionError {
+    pub fn value(url: String, option: &'static str, value: String, expected: &'static str) -> Self {
+        Self::Value { url, option, value, expected }
+    }
 }
 
 /// Percent-decodes the options in `query` and applies them to `target`.

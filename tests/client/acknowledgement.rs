@@ -3,7 +3,7 @@
 
 use corriere_core::AcknowledgeMode::{Auto, Client};
 use corriere_core::provider::Cause;
-use corriere_core::{Error, Release};
+use corriere_core::{JmsError, Release};
 
 use crate::support::{
     TestBroker, first, first_deliveries, next, nth, or_timeout, queue, receive_summaries, send_text,
@@ -80,7 +80,7 @@ async fn acknowledging_a_message_fails_after_its_session_is_closed() {
         or_timeout(m1.release(redeliver())).await.unwrap_err(),
         or_timeout(session.acknowledge()).await.unwrap_err(),
     ] {
-        assert!(matches!(error, Error::IllegalState { .. }), "{error:?}");
+        assert!(matches!(error, JmsError::IllegalState { .. }), "{error:?}");
     }
     assert!(!m1.is_settled());
     assert_eq!(broker.drain(&q).await, [nth("m1", 2)]);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{Body, Destination, Error, Message, QueueBrowser, SendOptions};
+use corriere_core::{Body, Destination, JmsError, Message, QueueBrowser, SendOptions};
 
 use crate::support::{
     TestBroker, first, first_deliveries, next, or_timeout, queue, run_other_tasks, send_text,
@@ -149,7 +149,7 @@ async fn reading_from_a_closed_browser_fails_but_its_session_stays_usable() {
     let error = or_timeout(other.next()).await.unwrap_err();
     assert_eq!(error.to_string(), "browse failed: the session is closed");
     other.close().await.unwrap();
-    assert!(matches!(session.create_browser(&q).await, Err(Error::IllegalState { .. })));
+    assert!(matches!(session.create_browser(&q).await, Err(JmsError::IllegalState { .. })));
     assert_eq!(broker.drain(&q).await, first_deliveries(2..=3));
 }
 
@@ -161,7 +161,7 @@ async fn browser_reports_lost_connection() {
     let mut browser = session.create_browser(&queue("q")).await.unwrap();
     broker.broker.stop();
     let error = or_timeout(browser.next()).await.unwrap_err();
-    assert!(matches!(error, Error::Provider(ProviderError::ConnectionLost)), "{error:?}");
+    assert!(matches!(error, JmsError::Provider(ProviderError::ConnectionLost)), "{error:?}");
     assert!(session.create_browser(&queue("q")).await.is_err());
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::client::{run_blocking_handler, run_handler};
-use corriere_core::{Connection, Consumer, Error, Session, with_session};
+use corriere_core::{Connection, Consumer, JmsError, Session, with_session};
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::support::{
@@ -70,7 +70,7 @@ impl Fixture {
     async fn run<F, R>(&self, action: F)
     where
         F: Fn() -> R + Send + Sync + 'static,
-        R: Future<Output = Result<(), Error>> + Send + 'static,
+        R: Future<Output = Result<(), JmsError>> + Send + 'static,
     {
         let (result_tx, mut result_rx) = mpsc::unbounded_channel();
         self.consumer
@@ -129,7 +129,7 @@ async fn message_is_acknowledged_even_if_its_listener_closes_the_session() {
         })
         .await;
     fixture.assert_only_first_consumed().await;
-    assert!(matches!(fixture.session.create_producer(None).await, Err(Error::IllegalState { .. })));
+    assert!(matches!(fixture.session.create_producer(None).await, Err(JmsError::IllegalState { .. })));
     fixture.finish_busy_listener().await;
 }
 
@@ -278,7 +278,7 @@ async fn closing_a_session_from_another_task_waits_for_the_running_handler() {
         })
         .await;
         assert!(
-            matches!(consumer.receive().await, Err(Error::IllegalState { .. })),
+            matches!(consumer.receive().await, Err(JmsError::IllegalState { .. })),
             "a closing session rejects new receives"
         );
         gate.add_permits(1);
@@ -286,7 +286,7 @@ async fn closing_a_session_from_another_task_waits_for_the_running_handler() {
     };
     or_timeout(async { tokio::join!(handler, closing) }).await;
     assert_eq!((broker.stats(&q).acknowledged, broker.stats(&out).enqueued), (1, 1));
-    assert!(matches!(session.commit().await, Err(Error::IllegalState { .. })));
+    assert!(matches!(session.commit().await, Err(JmsError::IllegalState { .. })));
 }
 
 #[tokio::test]
@@ -370,7 +370,7 @@ async fn nested_handler_can_close_the_session_of_the_outer_handler() {
     or_timeout(nested).await.unwrap();
     // The handler's close was deferred. Closing again waits for it to take effect.
     or_timeout(outer.close()).await.unwrap();
-    assert!(matches!(outer.acknowledge().await, Err(Error::IllegalState { .. })));
+    assert!(matches!(outer.acknowledge().await, Err(JmsError::IllegalState { .. })));
     inner.acknowledge().await.unwrap();
 }
 
@@ -385,5 +385,5 @@ async fn handler_can_close_its_session_from_a_spawned_task() {
     });
     or_timeout(handler).await.unwrap();
     or_timeout(session.close()).await.unwrap();
-    assert!(matches!(session.acknowledge().await, Err(Error::IllegalState { .. })));
+    assert!(matches!(session.acknowledge().await, Err(JmsError::IllegalState { .. })));
 }

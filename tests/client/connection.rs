@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{ConnectionFactory, Error, Message};
+use corriere_core::{ConnectionFactory, JmsError, Message};
 
 use crate::support::{
     HANG_TIMEOUT, Log, TestBroker, eventually, first, first_deliveries, next, nth, or_timeout, queue,
@@ -127,7 +127,8 @@ async fn close_cascades_to_sessions_producers_and_consumers() {
     closed.unwrap();
     assert_eq!(waiting.unwrap().map(|delivery| delivery.delivery_count()), None);
     assert!(!connection.is_open());
-    let assert_closed = |error: Error| assert!(matches!(error, Error::IllegalState { .. }), "{error:?}");
+    let assert_closed =
+        |error: JmsError| assert!(matches!(error, JmsError::IllegalState { .. }), "{error:?}");
     assert_closed(connection.start().unwrap_err());
     assert_closed(connection.stop().unwrap_err());
     assert_closed(connection.create_session(Auto).await.unwrap_err());
@@ -186,7 +187,7 @@ async fn url_with_an_unknown_option_unknown_broker_or_unknown_scheme_is_rejected
 
     let absent = ConnectionFactory::from_url("vm://missing-broker").unwrap();
     let error = absent.create_connection().await.unwrap_err();
-    assert!(matches!(error, Error::Provider(ProviderError::Unreachable { .. })), "{error:?}");
+    assert!(matches!(error, JmsError::Provider(ProviderError::Unreachable { .. })), "{error:?}");
     assert!(error.to_string().contains("vm://missing-broker"), "{error}");
     assert!(error.to_string().contains(broker.broker.name()), "{error}");
 
@@ -288,12 +289,12 @@ async fn pending_receives_fail_when_the_broker_stops() {
     let (one, other, ()) =
         or_timeout(async { tokio::join!(consumer.receive(), pulling.receive(), stop) }).await;
     for outcome in [one, other] {
-        assert_eq!(outcome.unwrap_err(), Error::Provider(ProviderError::ConnectionLost));
+        assert_eq!(outcome.unwrap_err(), JmsError::Provider(ProviderError::ConnectionLost));
     }
     assert!(!connection.is_open());
     let error = session.send(&q, &Message::from_text("late"), &corriere_core::SendOptions::default()).await;
-    assert_eq!(error.unwrap_err(), Error::Provider(ProviderError::ConnectionLost));
-    assert_eq!(session.acknowledge().await.unwrap_err(), Error::Provider(ProviderError::ConnectionLost));
+    assert_eq!(error.unwrap_err(), JmsError::Provider(ProviderError::ConnectionLost));
+    assert_eq!(session.acknowledge().await.unwrap_err(), JmsError::Provider(ProviderError::ConnectionLost));
     eventually("the log", || {
         let lines = log.lines_with("message listener stopped");
         if lines == 1 { Ok(()) } else { Err(format!("{lines} lines")) }

@@ -2,7 +2,7 @@
 
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::provider::ProviderError;
-use corriere_core::{AcknowledgeMode, Destination, Error, Session};
+use corriere_core::{AcknowledgeMode, Destination, JmsError, Session};
 
 use crate::support::{TestBroker, first_deliveries, queue, receive_summaries, try_receive_text};
 
@@ -41,16 +41,16 @@ async fn durable_consumer_requires_a_non_temporary_topic_and_a_valid_subscriptio
     let temporary = session.create_temporary_topic().await.unwrap();
     for destination in [&queue("q"), temporary.destination()] {
         let error = session.create_durable_consumer(destination, "audit").await.unwrap_err();
-        assert!(matches!(error, Error::Provider(ProviderError::InvalidDestination { .. })), "{error:?}");
+        assert!(matches!(error, JmsError::Provider(ProviderError::InvalidDestination { .. })), "{error:?}");
     }
     for name in ["", "a\nb", &"n".repeat(1_025)] {
         let error = session.create_durable_consumer(&topic(), name).await.unwrap_err();
         assert!(
-            matches!(error, Error::IllegalState { operation: "create_durable_consumer", .. }),
+            matches!(error, JmsError::IllegalState { operation: "create_durable_consumer", .. }),
             "{error:?}"
         );
         let error = session.unsubscribe(name).await.unwrap_err();
-        assert!(matches!(error, Error::IllegalState { operation: "unsubscribe", .. }), "{error:?}");
+        assert!(matches!(error, JmsError::IllegalState { operation: "unsubscribe", .. }), "{error:?}");
         assert!(!error.to_string().contains('\n') && error.to_string().len() < 200, "{error}");
     }
     assert!(broker.broker.durable_subscriptions().is_empty());
@@ -65,7 +65,7 @@ async fn invalid_client_id_is_rejected_before_connecting() {
         (&"i".repeat(1_025), "…`: it is longer than 1,024 bytes"),
     ] {
         let error = broker.factory("").with_client_id(id).create_connection().await.unwrap_err();
-        assert!(matches!(error, Error::IllegalState { operation: "create_connection", .. }), "{error:?}");
+        assert!(matches!(error, JmsError::IllegalState { operation: "create_connection", .. }), "{error:?}");
         assert!(error.to_string().contains(expected), "{error}");
     }
 }

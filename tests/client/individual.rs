@@ -1,7 +1,7 @@
 //! Tests the `Individual` ack mode and the `acknowledge` methods of a delivery, a consumer and a session.
 
 use corriere_core::AcknowledgeMode::{self, Auto, Client, DupsOk, Individual, Transacted};
-use corriere_core::{Consumer, Delivery, Error};
+use corriere_core::{Consumer, Delivery, JmsError};
 
 use crate::recorder::{connect, take_commands};
 use crate::support::{TestBroker, first, next, nth, or_timeout, queue, receive_summaries, text};
@@ -105,7 +105,7 @@ async fn messages_of_a_closed_consumer_can_be_acknowledged_only_through_the_sess
         receive_summaries(&consumer, 1).await;
         consumer.close().await.unwrap();
         let error = consumer.acknowledge().await.unwrap_err();
-        assert!(matches!(error, Error::IllegalState { .. }), "{error:?}");
+        assert!(matches!(error, JmsError::IllegalState { .. }), "{error:?}");
         assert_eq!(broker.stats(&q).acknowledged, 0);
         session.acknowledge().await.unwrap();
         session.close().await.unwrap();

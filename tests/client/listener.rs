@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{Connection, Consumer, Delivery, Error};
+use corriere_core::{Connection, Consumer, Delivery, JmsError};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::support::{
@@ -50,7 +50,7 @@ async fn consumer_with_a_listener_rejects_receive_calls_and_a_second_listener() 
         consumer.receive_unacked().await.unwrap_err(),
         consumer.set_message_listener(|_| async { Ok(()) }).unwrap_err(),
     ] {
-        assert!(matches!(&error, Error::IllegalState { .. }), "{error:?}");
+        assert!(matches!(&error, JmsError::IllegalState { .. }), "{error:?}");
         assert!(error.to_string().contains("has a message listener"), "{error}");
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{Error, Message, SendOptions};
+use corriere_core::{JmsError, Message, SendOptions};
 
 use crate::support::{
     Log, TestBroker, broker_config, first, next, or_timeout, queue, receive_summaries, run_other_tasks,
@@ -75,7 +75,7 @@ async fn blocked_send_times_out_without_blocking_acks() {
     assert_eq!(broker.stats(&q).acknowledged, 1);
     broker.clock.advance(Duration::from_millis(1));
     let error = or_timeout(send).await.unwrap().unwrap_err();
-    let Error::Provider(ProviderError::MemoryFull { destination, waited, limit, .. }) = &error else {
+    let JmsError::Provider(ProviderError::MemoryFull { destination, waited, limit, .. }) = &error else {
         panic!("{error:?}");
     };
     assert_eq!(
@@ -167,7 +167,9 @@ async fn memory_full_error_reports_the_memory_used_by_each_queue_including_the_d
     let no_wait = SendOptions::default().with_timeout(Duration::ZERO);
     for _ in 0..2 {
         let error = session.send(&q, &large("m2"), &no_wait).await.unwrap_err();
-        let Error::Provider(ProviderError::MemoryFull { holders, .. }) = &error else { panic!("{error:?}") };
+        let JmsError::Provider(ProviderError::MemoryFull { holders, .. }) = &error else {
+            panic!("{error:?}")
+        };
         let names: Vec<_> = holders.iter().map(|holder| &*holder.destination).collect();
         assert_eq!(names, ["queue://DLQ.q", "queue://other"]);
         assert_eq!(holders.iter().map(|holder| holder.bytes).sum::<u64>(), broker.broker.memory_used());

@@ -2,13 +2,13 @@
 
 use corriere_core::AcknowledgeMode::{Auto, Client, DupsOk, Individual, Transacted};
 use corriere_core::provider::{Capabilities, Capability, ProviderConnection, ProviderError, ProviderScheme};
-use corriere_core::{ConnectionFactory, Error, Message, MessageError, Priority, SendOptions};
+use corriere_core::{ConnectionFactory, JmsError, Message, MessageError, Priority, SendOptions};
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 
 use crate::support::{TestBroker, first, next, queue, receive_summaries, send_text};
 
-fn assert_illegal_state(error: &Error, fragment: &str) {
-    assert!(matches!(error, Error::IllegalState { .. }), "{error:?}");
+fn assert_illegal_state(error: &JmsError, fragment: &str) {
+    assert!(matches!(error, JmsError::IllegalState { .. }), "{error:?}");
     assert!(error.to_string().contains(fragment), "{error}");
 }
 
@@ -65,7 +65,7 @@ async fn send_with_missing_or_conflicting_destination_fails() {
     let session = broker.session(Auto).await;
     let producer = session.create_producer(None).await.unwrap();
     let error = producer.send(&Message::from_text("m")).await.unwrap_err();
-    assert!(matches!(&error, Error::Provider(ProviderError::InvalidDestination { .. })), "{error:?}");
+    assert!(matches!(&error, JmsError::Provider(ProviderError::InvalidDestination { .. })), "{error:?}");
     producer.send_with(Some(&q), &Message::from_text("m"), &SendOptions::default()).await.unwrap();
     let bound = session.create_producer(Some(&q)).await.unwrap();
     let conflicting =
@@ -79,7 +79,9 @@ async fn send_with_missing_or_conflicting_destination_fails() {
 #[test]
 fn priority_above_nine_is_rejected() {
     for level in [10, 255] {
-        assert_eq!(Priority::new(level).unwrap_err(), MessageError::Priority { level });
+        assert!(
+            matches!(Priority::new(level), Err(MessageError::Priority { level: found, .. }) if found == level)
+        );
     }
 }
 
@@ -132,14 +134,14 @@ async fn client_rejects_features_that_the_provider_does_not_support() {
         [(DupsOk, Capability::DupsOkAcknowledge), (Individual, Capability::IndividualAcknowledge)]
     {
         let error = connection.create_session(mode).await.unwrap_err();
-        assert_eq!(error, Error::Unsupported(capability));
+        assert_eq!(error, JmsError::Unsupported(capability));
         assert!(error.to_string().contains(&capability.to_string()), "{error}");
     }
     let session = connection.create_session(Auto).await.unwrap();
     let browser = session.create_browser(&queue("q")).await.unwrap_err();
-    assert_eq!(browser, Error::Unsupported(Capability::Browse));
+    assert_eq!(browser, JmsError::Unsupported(Capability::Browse));
     for rejected in [session.create_temporary_queue().await, session.create_temporary_topic().await] {
-        assert_eq!(rejected.unwrap_err(), Error::Unsupported(Capability::TemporaryDestinations));
+        assert_eq!(rejected.unwrap_err(), JmsError::Unsupported(Capability::TemporaryDestinations));
     }
     assert!(broker.broker.destinations().is_empty());
     send_text(&session, &queue("q"), "m").await;

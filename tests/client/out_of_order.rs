@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use corriere_core::AcknowledgeMode::Individual;
-use corriere_core::Error;
+use corriere_core::JmsError;
 use tokio::sync::Notify;
 
 use crate::support::{TestBroker, nth, or_timeout, queue, run_other_tasks, text};
@@ -22,7 +22,7 @@ async fn ack_from_another_thread_fails_after_the_connection_is_closed() {
         runtime.block_on(async move { or_timeout(m5.acknowledge()).await })
     });
     let error = acknowledged.join().unwrap().unwrap_err();
-    assert!(matches!(error, Error::IllegalState { .. }), "{error:?}");
+    assert!(matches!(error, JmsError::IllegalState { .. }), "{error:?}");
     assert_eq!(broker.drain(&q).await, [nth("m5", 2)]);
 }
 

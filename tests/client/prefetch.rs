@@ -2,7 +2,7 @@
 
 use corriere_broker::{BrokerConfig, DestinationPolicy};
 use corriere_core::AcknowledgeMode::{Auto, Client, Individual, Transacted};
-use corriere_core::{Consumer, ConsumerOptions, Destination, DestinationPattern, Error};
+use corriere_core::{Consumer, ConsumerOptions, Destination, DestinationPattern, JmsError};
 
 use crate::support::{
     TestBroker, broker_config, eventually, first_deliveries, next, or_timeout, queue, receive_summaries,
@@ -204,7 +204,7 @@ async fn prefetch_cannot_be_changed_to_or_from_zero() {
         (&pull, 5, "create a new consumer with prefetch 5"),
     ] {
         let error = consumer.set_prefetch(prefetch).await.unwrap_err();
-        assert!(matches!(error, Error::IllegalState { operation: "set_prefetch", .. }), "{error:?}");
+        assert!(matches!(error, JmsError::IllegalState { operation: "set_prefetch", .. }), "{error:?}");
         assert!(error.to_string().contains(fragment), "{error}");
     }
     assert_eq!((window.prefetch(), pull.prefetch()), (5, 0));

@@ -8,7 +8,7 @@ use std::sync::Mutex;
 
 use corriere_core::AcknowledgeMode::Transacted;
 use corriere_core::provider::{Command, ProviderConnection, ProviderScheme, Receipt};
-use corriere_core::{ConnectionFactory, Error, SubscriptionId};
+use corriere_core::{ConnectionFactory, JmsError, SubscriptionId};
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 
 use crate::support::{
@@ -33,7 +33,7 @@ async fn commit_fails_and_rolls_back_if_the_broker_rejects_an_ack() {
         send_text(&session, &out, &format!("m{number}")).await;
     }
     let error = or_timeout(session.commit()).await.unwrap_err();
-    assert!(matches!(error, Error::TransactionRolledBack { .. }), "{error:?}");
+    assert!(matches!(error, JmsError::TransactionRolledBack { .. }), "{error:?}");
     assert!(error.to_string().contains("subscription"), "{error}");
     assert_eq!(broker.stats(&out).enqueued, 0, "none of the sends may be committed");
     for (name, consumer) in [(&q, &consumer), (&other, &other_consumer)] {

@@ -5,13 +5,14 @@ use std::task::Poll;
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{Destination, Error, Message, SendOptions, Session};
+use corriere_core::{Destination, JmsError, Message, SendOptions, Session};
 
 use crate::support::{TestBroker, next, or_timeout, queue, send_text, text, try_receive_text};
 
 #[track_caller]
-fn assert_invalid(error: &Error, destination: &Destination, fragment: &str) {
-    let Error::Provider(ProviderError::InvalidDestination { destination: reported, reason }) = error else {
+fn assert_invalid(error: &JmsError, destination: &Destination, fragment: &str) {
+    let JmsError::Provider(ProviderError::InvalidDestination { destination: reported, reason }) = error
+    else {
         panic!("{error:?}");
     };
     assert_eq!(*reported, destination.to_string());
@@ -161,9 +162,9 @@ async fn temporary_destination_outlives_its_handle_but_not_its_connection() {
     let temporary_topic = session.create_temporary_topic().await.unwrap();
     connection.close().await.unwrap();
     assert!(broker.broker.destinations().is_empty());
-    assert!(matches!(temporary_topic.delete().await, Err(Error::IllegalState { .. })));
-    assert!(matches!(session.create_temporary_queue().await, Err(Error::IllegalState { .. })));
-    assert!(matches!(consumer.receive_no_wait().await, Err(Error::IllegalState { .. })));
+    assert!(matches!(temporary_topic.delete().await, Err(JmsError::IllegalState { .. })));
+    assert!(matches!(session.create_temporary_queue().await, Err(JmsError::IllegalState { .. })));
+    assert!(matches!(consumer.receive_no_wait().await, Err(JmsError::IllegalState { .. })));
 }
 
 #[tokio::test]

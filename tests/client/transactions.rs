@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::provider::Cause;
-use corriere_core::{Error, Message, Release, SendOptions};
+use corriere_core::{JmsError, Message, Release, SendOptions};
 
 use crate::support::{
     TestBroker, broker_config, first, first_deliveries, next, nth, or_timeout, queue, receive_summaries,
@@ -39,7 +39,7 @@ async fn commit_fails_and_rolls_back_if_a_send_was_rejected() {
     let send_error = outcomes.into_iter().find_map(Result::err).unwrap();
 
     let error = session.commit().await.unwrap_err();
-    assert!(matches!(&error, Error::TransactionRolledBack { .. }), "{error:?}");
+    assert!(matches!(&error, JmsError::TransactionRolledBack { .. }), "{error:?}");
     assert!(error.to_string().contains(&send_error.to_string()), "{error}");
     assert_eq!(broker.stats(&q).enqueued, 0);
     assert_eq!(receive_summaries(&consumer, 1).await, [nth("m1", 2)]);
@@ -81,7 +81,7 @@ async fn commit_fails_and_rolls_back_if_a_send_was_cancelled() {
     .await;
     drop(send);
     let error = or_timeout(session.commit()).await.unwrap_err();
-    assert!(matches!(&error, Error::TransactionRolledBack { .. }), "{error:?}");
+    assert!(matches!(&error, JmsError::TransactionRolledBack { .. }), "{error:?}");
     assert!(error.to_string().contains("was dropped"), "{error}");
     assert_eq!(broker.broker.memory_used(), filled);
     session.commit().await.unwrap();
@@ -143,7 +143,7 @@ async fn messages_received_during_a_failing_commit_belong_to_the_next_transactio
         assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(2..=3));
         broker.clock.advance(Duration::from_secs(1));
         or_timeout(send).await.unwrap().unwrap_err();
-        assert!(matches!(or_timeout(commit).await, Err(Error::TransactionRolledBack { .. })));
+        assert!(matches!(or_timeout(commit).await, Err(JmsError::TransactionRolledBack { .. })));
 
         session.commit().await.unwrap();
         assert_eq!(broker.stats(&q).acknowledged, 2, "prefetch {prefetch}");
@@ -226,7 +226,7 @@ async fn cancelling_a_send_during_a_commit_rolls_back_only_the_next_transaction(
     or_timeout(blocked_send).await.unwrap().unwrap();
     or_timeout(commit).await.unwrap().unwrap();
     send_text(&session, &q, "sent beside it").await;
-    assert!(matches!(session.commit().await, Err(Error::TransactionRolledBack { .. })));
+    assert!(matches!(session.commit().await, Err(JmsError::TransactionRolledBack { .. })));
     assert_eq!(broker.stats(&q).enqueued, 1);
 }
 
@@ -312,7 +312,7 @@ async fn failed_commit_causes_redelivery_even_if_the_consumer_is_already_closed(
     consumer.close().await.unwrap();
     session.send(&out, &Message::from_bytes(vec![0; 20_000]), &no_wait()).await.unwrap_err();
     let error = session.commit().await.unwrap_err();
-    assert!(matches!(error, Error::TransactionRolledBack { .. }), "{error:?}");
+    assert!(matches!(error, JmsError::TransactionRolledBack { .. }), "{error:?}");
     let new_consumer = session.create_consumer(&q).await.unwrap();
     assert_eq!(receive_summaries(&new_consumer, 2).await, [nth("m1", 2), first("m2")]);
     session.commit().await.unwrap();

@@ -2,7 +2,7 @@
 
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{AcknowledgeMode, Destination, Error, Session};
+use corriere_core::{AcknowledgeMode, Destination, JmsError, Session};
 
 use crate::support::{
     TestBroker, first, first_deliveries, nth, or_timeout, receive_summaries, send_text, try_receive_text,
@@ -20,9 +20,9 @@ async fn reader(broker: &TestBroker, mode: AcknowledgeMode) -> Session {
     connection.create_session(mode).await.unwrap()
 }
 
-fn assert_in_use(outcome: Result<(), Error>) {
+fn assert_in_use(outcome: Result<(), JmsError>) {
     match outcome.unwrap_err() {
-        Error::Provider(ProviderError::SubscriptionInUse { name, client_id, holder }) => {
+        JmsError::Provider(ProviderError::SubscriptionInUse { name, client_id, holder }) => {
             assert_eq!((name.as_str(), client_id.as_str()), ("daily", "reader"));
             assert!(!holder.is_empty());
         }
@@ -66,7 +66,7 @@ async fn durable_subscribe_and_unsubscribe_fail_without_a_client_id_but_leave_th
         or_timeout(session.create_durable_consumer(&topic(), "daily")).await.map(drop).unwrap_err(),
         or_timeout(session.unsubscribe("daily")).await.unwrap_err(),
     ] {
-        assert!(matches!(error, Error::IllegalState { .. }), "{error:?}");
+        assert!(matches!(error, JmsError::IllegalState { .. }), "{error:?}");
         assert!(error.to_string().contains("jms.clientID"), "{error}");
     }
     assert!(broker.broker.durable_subscriptions().is_empty());

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use corriere::Application;
 use corriere::broker::BrokerAccess;
-use corriere_core::{Connection, ConnectionFactory, Error};
+use corriere_core::{Connection, ConnectionFactory, JmsError};
 use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::certificates::Certificates;
 use corriere_tests::client_helpers::{HANG_TIMEOUT, wait_until};
@@ -203,7 +203,7 @@ async fn java_client_logs_in_with_a_certificate_a_token_and_a_directory_password
 }
 
 /// Connects as `user`. Errors that the broker reports later are added to `errors`.
-async fn connect(app: &Application, user: &str, errors: &Arc<Mutex<String>>) -> Result<Connection, Error> {
+async fn connect(app: &Application, user: &str, errors: &Arc<Mutex<String>>) -> Result<Connection, JmsError> {
     let factory = ConnectionFactory::from_url(&app.listen_urls()[0])?.with_credentials(user, "right");
     let errors = Arc::clone(errors);
     factory.set_exception_listener(move |error| errors.lock().unwrap().push_str(&error.to_string()));

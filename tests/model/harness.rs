@@ -324,7 +324,7 @@ impl Harness {
         let client = self.session(session);
         client.last = None;
         client.sequence += 1;
-        let id = MessageId { producer: Arc::clone(&client.identity), sequence: client.sequence };
+        let id = MessageId::new(Arc::clone(&client.identity), client.sequence);
         let producer = client.producer;
         let mut message = Message::from_bytes(vec![7; spec.size]);
         let headers = message.headers_mut();

@@ -1,7 +1,7 @@
 //! Tests of the acknowledgement modes.
 
 use corriere_core::AcknowledgeMode::{Auto, Client, DupsOk, Individual, Transacted};
-use corriere_core::Error;
+use corriere_core::JmsError;
 use corriere_core::provider::Capability;
 
 use crate::peer::{
@@ -70,7 +70,7 @@ async fn individual_mode_acknowledges_only_the_specified_message(peer: &Peer) {
     let connection = peer.connect(IMMEDIATE_REDELIVERY).await;
     let session = or_timeout(connection.create_session(Individual)).await;
     if !connection.capabilities().has(Capability::IndividualAcknowledge) {
-        assert_eq!(session.unwrap_err(), Error::Unsupported(Capability::IndividualAcknowledge));
+        assert_eq!(session.unwrap_err(), JmsError::Unsupported(Capability::IndividualAcknowledge));
         return;
     }
     let session = session.unwrap();
@@ -90,7 +90,7 @@ async fn dups_ok_mode_acknowledges_received_messages(peer: &Peer) {
     let connection = peer.connect(IMMEDIATE_REDELIVERY).await;
     let session = or_timeout(connection.create_session(DupsOk)).await;
     if !connection.capabilities().has(Capability::DupsOkAcknowledge) {
-        assert_eq!(session.unwrap_err(), Error::Unsupported(Capability::DupsOkAcknowledge));
+        assert_eq!(session.unwrap_err(), JmsError::Unsupported(Capability::DupsOkAcknowledge));
         return;
     }
     let session = session.unwrap();

@@ -7,7 +7,7 @@ use corriere_broker::BrokerConfig;
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::client::with_session;
 use corriere_core::{
-    Clock, ConnectionFactory, DeliveryMode, Destination, Error, Message, SendOptions, Session,
+    Clock, ConnectionFactory, DeliveryMode, Destination, JmsError, Message, SendOptions, Session,
 };
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_store::MemoryStore;
@@ -134,7 +134,7 @@ async fn check_full_queue(earlier_destinations: usize, window_bytes: usize) {
         or_timeout(session.send(&q, &message, &non_persistent())).await.unwrap();
     }
     let error = or_timeout(session.send(&q, &message, &non_persistent())).await.unwrap_err();
-    assert!(matches!(error, Error::Provider(error) if error.is_resource_exhausted()));
+    assert!(matches!(error, JmsError::Provider(error) if error.is_resource_exhausted()));
     let other = queue("other");
     or_timeout(session.send(&other, &Message::from_text("not blocked"), &non_persistent())).await.unwrap();
 

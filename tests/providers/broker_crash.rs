@@ -2,13 +2,13 @@
 
 use corriere_core::AcknowledgeMode::{Client, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{Error, Message, SendOptions};
+use corriere_core::{JmsError, Message, SendOptions};
 
 use crate::peer::{IMMEDIATE_REDELIVERY, Peer, next, or_timeout};
 
-fn assert_lost<T: std::fmt::Debug>(outcome: Result<T, Error>) {
+fn assert_lost<T: std::fmt::Debug>(outcome: Result<T, JmsError>) {
     match outcome.unwrap_err() {
-        Error::Provider(error) => assert!(error.ends_connection(), "{error}"),
+        JmsError::Provider(error) => assert!(error.ends_connection(), "{error}"),
         other => panic!("{other}"),
     }
 }
@@ -43,5 +43,5 @@ async fn broker_crash_causes_pending_and_subsequent_client_calls_to_fail() {
     assert_lost(or_timeout(connection.create_session(Client)).await);
     or_timeout(connection.close()).await.unwrap();
     let rejected = or_timeout(peer.factory("").create_connection()).await.unwrap_err();
-    assert!(matches!(rejected, Error::Provider(ProviderError::Unreachable { .. })), "{rejected}");
+    assert!(matches!(rejected, JmsError::Provider(ProviderError::Unreachable { .. })), "{rejected}");
 }

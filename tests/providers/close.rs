@@ -1,7 +1,7 @@
 //! Tests that messages are requeued when a consumer, session or connection is closed or dropped.
 
 use corriere_core::AcknowledgeMode::{Client, Transacted};
-use corriere_core::Error;
+use corriere_core::JmsError;
 use corriere_core::provider::Command;
 
 use crate::peer::{
@@ -86,9 +86,9 @@ async fn operations_fail_after_close(peer: &Peer) {
     let waiting = async { or_timeout(consumer.receive()).await.unwrap().is_none() };
     let closing = async { or_timeout(connection.close()).await.unwrap() };
     assert!(tokio::join!(waiting, closing).0, "closing the connection ends a pending receive");
-    assert!(matches!(or_timeout(consumer.receive()).await, Err(Error::IllegalState { .. })));
+    assert!(matches!(or_timeout(consumer.receive()).await, Err(JmsError::IllegalState { .. })));
     let sent = or_timeout(producer.send(&corriere_core::Message::from_text("m"))).await;
-    assert!(matches!(sent, Err(Error::IllegalState { .. })));
+    assert!(matches!(sent, Err(JmsError::IllegalState { .. })));
     or_timeout(session.close()).await.unwrap();
     or_timeout(connection.close()).await.unwrap();
 }

@@ -1,7 +1,7 @@
 //! Tests of connection setup, capabilities and connection errors.
 
 use corriere_core::provider::{Capability, ProviderError};
-use corriere_core::{ConnectionFactory, Error};
+use corriere_core::{ConnectionFactory, JmsError};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
@@ -25,7 +25,7 @@ async fn client_id_is_exclusive_to_one_connection(peer: &Peer) {
         assert!(!error.to_string().contains(first.id().as_str()), "connection id disclosed: {error}");
     }
     match error {
-        Error::Provider(ProviderError::ClientIdInUse { client_id: rejected, holder }) => {
+        JmsError::Provider(ProviderError::ClientIdInUse { client_id: rejected, holder }) => {
             assert_eq!(rejected, client_id);
             assert!(!holder.is_empty());
         }
@@ -51,7 +51,7 @@ async fn connection_reports_the_capabilities_of_its_broker(peer: &Peer) {
 
 async fn unreachable_reason(url: &str) -> String {
     match or_timeout(ConnectionFactory::from_url(url).unwrap().create_connection()).await.unwrap_err() {
-        Error::Provider(ProviderError::Unreachable { url: reported, reason }) => {
+        JmsError::Provider(ProviderError::Unreachable { url: reported, reason }) => {
             assert_eq!(reported, url);
             reason
         }
@@ -93,6 +93,6 @@ async fn server_that_does_not_speak_openwire_is_reported_as_unreachable() {
 async fn connection_url_must_include_a_port() {
     let factory = ConnectionFactory::from_url("tcp://localhost").unwrap();
     let error = or_timeout(factory.create_connection()).await.unwrap_err();
-    assert!(matches!(error, Error::Provider(ProviderError::Address { .. })), "{error}");
+    assert!(matches!(error, JmsError::Provider(ProviderError::Address { .. })), "{error}");
     assert_eq!(error.to_string(), "invalid broker URL `tcp://localhost`: expected `tcp://HOST:PORT`");
 }

@@ -2,7 +2,7 @@
 
 use corriere_core::AcknowledgeMode::{Auto, Client, DupsOk, Individual, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{ConsumerOptions, Error};
+use corriere_core::{ConsumerOptions, JmsError};
 
 use crate::peer::{
     IMMEDIATE_REDELIVERY, Peer, first, first_deliveries, next, nth, or_timeout, receive_summaries, send_text,
@@ -108,10 +108,10 @@ async fn unsubscribe_fails_if_the_subscription_is_unknown_or_in_use(peer: &Peer)
     let prices = peer.topic("prices");
     let (_connection, session) = peer.session_with_client_id("billing", Auto).await;
     let error = or_timeout(session.unsubscribe("audit")).await.unwrap_err();
-    assert!(matches!(error, Error::Provider(ProviderError::UnknownSubscription { .. })), "{error:?}");
+    assert!(matches!(error, JmsError::Provider(ProviderError::UnknownSubscription { .. })), "{error:?}");
     let consumer = or_timeout(session.create_durable_consumer(&prices, "audit")).await.unwrap();
     let error = or_timeout(session.unsubscribe("audit")).await.unwrap_err();
-    assert!(matches!(error, Error::Provider(ProviderError::SubscriptionInUse { .. })), "{error:?}");
+    assert!(matches!(error, JmsError::Provider(ProviderError::SubscriptionInUse { .. })), "{error:?}");
     peer.send_numbered(&prices, 1).await;
     assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(1..=1));
     or_timeout(consumer.close()).await.unwrap();
@@ -123,7 +123,7 @@ async fn durable_subscription_allows_only_one_consumer_at_a_time(peer: &Peer) {
     let (_connection, session) = peer.session_with_client_id("billing", Auto).await;
     let consumer = or_timeout(session.create_durable_consumer(&prices, "audit")).await.unwrap();
     let error = or_timeout(session.create_durable_consumer(&prices, "audit")).await.unwrap_err();
-    assert!(matches!(error, Error::Provider(ProviderError::SubscriptionInUse { .. })), "{error:?}");
+    assert!(matches!(error, JmsError::Provider(ProviderError::SubscriptionInUse { .. })), "{error:?}");
     peer.send_numbered(&prices, 1).await;
     assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(1..=1));
     or_timeout(consumer.close()).await.unwrap();
@@ -145,7 +145,7 @@ async fn durable_subscription_operations_require_a_client_id(peer: &Peer) {
         let error = rejected.unwrap_err();
         assert!(error.to_string().starts_with(&format!("{operation} failed: ")), "{error}");
         match error {
-            Error::IllegalState { operation: reported, reason } => {
+            JmsError::IllegalState { operation: reported, reason, .. } => {
                 assert_eq!(reported, operation);
                 assert!(reason.contains("jms.clientID"), "{reason}");
             }

@@ -2,7 +2,7 @@
 
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::provider::ProviderError;
-use corriere_core::{Connection, Error};
+use corriere_core::{Connection, JmsError};
 
 use crate::peer::{IMMEDIATE_REDELIVERY, Peer, first_deliveries, or_timeout, receive_summaries, send_text};
 
@@ -63,7 +63,7 @@ async fn connect(peer: &Peer, options: &str) -> Connection {
                 connection.start().unwrap();
                 return connection;
             }
-            Err(Error::Provider(ProviderError::ClientIdInUse { .. })) => tokio::task::yield_now().await,
+            Err(JmsError::Provider(ProviderError::ClientIdInUse { .. })) => tokio::task::yield_now().await,
             Err(other) => panic!("{other}"),
         }
     }

@@ -10,7 +10,7 @@ use corriere::prelude::JmsTemplate;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::AcknowledgeMode::{Auto, Individual, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Error, Message, SendOptions, Session};
+use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, JmsError, Message, SendOptions, Session};
 use corriere_store::MemoryStore;
 use corriere_tests::fault_proxy::FaultProxy;
 use futures_util::FutureExt;
@@ -97,7 +97,7 @@ async fn stale_deliveries_settle_nothing(peer: &Peer) {
     wait_until("the messages are dispatched again", || consumer.buffered() == 3).await;
 
     let error = acknowledged.acknowledge().await.unwrap_err();
-    assert!(matches!(error, Error::Provider(ProviderError::Interrupted { .. })), "{error}");
+    assert!(matches!(error, JmsError::Provider(ProviderError::Interrupted { .. })), "{error}");
     released.release(redeliver(None)).await.unwrap();
     let mut texts = Vec::new();
     for _ in 0..3 {
@@ -125,7 +125,7 @@ async fn interrupted_transaction_rolls_back(peer: &Peer) {
         client.reconnect().await;
         send_text(session, &output, "after").await;
         let error = or_timeout(session.commit()).await.unwrap_err();
-        assert!(matches!(error, Error::TransactionRolledBack { .. }), "{error}");
+        assert!(matches!(error, JmsError::TransactionRolledBack { .. }), "{error}");
     }
     next(&consumer).await;
     send_text(session, &output, "retried").await;
@@ -178,7 +178,7 @@ async fn commit_is_in_doubt_if_the_broker_response_is_lost() {
     send_text(&client.session, &peer.queue("doubt"), "m1").await;
     client.proxy.cut_after_receiving(0);
     let error = or_timeout(client.session.commit()).await.unwrap_err();
-    assert!(matches!(error, Error::Provider(ProviderError::CommitInDoubt { .. })), "{error}");
+    assert!(matches!(error, JmsError::Provider(ProviderError::CommitInDoubt { .. })), "{error}");
 }
 
 #[tokio::test]
@@ -194,7 +194,7 @@ async fn send_that_timed_out_during_an_outage_is_not_sent_later() {
         broker.stop();
         let sent =
             or_timeout(session.send(&queue, &Message::from_text("late"), &SendOptions::default())).await;
-        assert!(matches!(sent, Err(Error::Provider(ProviderError::Unreachable { .. }))), "{sent:?}");
+        assert!(matches!(sent, Err(JmsError::Provider(ProviderError::Unreachable { .. }))), "{sent:?}");
         broker = start();
         wait_until("the connection has resumed", || !session.connection().is_interrupted()).await;
         send_text(&session, &queue, "m1").await;

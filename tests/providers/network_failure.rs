@@ -2,7 +2,7 @@
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Individual, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{Connection, ConnectionFactory, Error, Message, SendOptions};
+use corriere_core::{Connection, ConnectionFactory, JmsError, Message, SendOptions};
 use corriere_tests::fault_proxy::FaultProxy;
 
 use crate::peer::{
@@ -74,7 +74,7 @@ async fn ack_fails_after_a_disconnect_and_the_message_is_redelivered() {
         runtime.block_on(async move { or_timeout(m5.acknowledge()).await })
     });
     let error = acknowledged.join().unwrap().unwrap_err();
-    assert!(matches!(&error, Error::Provider(error) if error.ends_connection()), "{error:?}");
+    assert!(matches!(&error, JmsError::Provider(error) if error.ends_connection()), "{error:?}");
     assert_eq!(peer.drain(&q, 1).await, [nth("m5", 2)]);
 }
 
@@ -82,7 +82,9 @@ async fn connect_with_retry(factory: &ConnectionFactory) -> Connection {
     loop {
         match or_timeout(factory.create_connection()).await {
             Ok(connection) => return connection,
-            Err(Error::Provider(ProviderError::ClientIdInUse { holder, .. })) => assert!(!holder.is_empty()),
+            Err(JmsError::Provider(ProviderError::ClientIdInUse { holder, .. })) => {
+                assert!(!holder.is_empty())
+            }
             Err(other) => panic!("{other}"),
         }
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
@@ -109,7 +111,7 @@ async fn broker_frees_the_client_id_and_requeues_the_messages_when_a_connection_
         assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(1..=1));
         let rejected = or_timeout(factory.create_connection()).await.unwrap_err();
         match rejected {
-            Error::Provider(ProviderError::ClientIdInUse { client_id: reported, holder }) => {
+            JmsError::Provider(ProviderError::ClientIdInUse { client_id: reported, holder }) => {
                 assert_eq!(reported, client_id);
                 assert!(!holder.is_empty());
             }
@@ -189,7 +191,7 @@ async fn partially_sent_message_is_discarded() {
         proxy.cut_after_sending(size / 2);
         let sent =
             or_timeout(session.send(&q, &Message::from_bytes(body(size)), &SendOptions::default())).await;
-        assert!(matches!(&sent, Err(Error::Provider(error)) if error.ends_connection()), "{sent:?}");
+        assert!(matches!(&sent, Err(JmsError::Provider(error)) if error.ends_connection()), "{sent:?}");
         let other = peer.session(Auto).await;
         send_text(&other, &q, "m1").await;
         assert_eq!(

@@ -179,7 +179,7 @@ async fn received_message_can_be_cleared_and_resent(peer: &Peer) {
     message.set_property("a", 1).unwrap().set_property("b", 1).unwrap();
     let mut received = round_trip(peer, &message).await;
     let rejected = received.set_property("a", 2).unwrap_err();
-    assert_eq!(rejected, MessageError::NotWriteable { part: "properties" });
+    assert!(matches!(rejected, MessageError::NotWriteable { part: "properties", .. }), "{rejected}");
     received.clear_properties();
     received.set_property("a", 3).unwrap();
     let resent = round_trip(peer, &received).await;

@@ -8,7 +8,7 @@ use corriere::ApplicationBuilder;
 use corriere::prelude::*;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{ConnectionFactory, Destination, Error, SendOptions, identity};
+use corriere_core::{ConnectionFactory, Destination, JmsError, SendOptions, identity};
 use corriere_tests::certificates::Certificates;
 use corriere_tests::http_client::get;
 use corriere_tests::log_capture::LogCapture;
@@ -243,7 +243,7 @@ async fn commit_does_not_acknowledge_the_received_message_if_rabbitmq_rejects_a_
     send_text(&session, &out, "m1").await;
     let error = or_timeout(session.commit()).await.unwrap_err();
     assert!(
-        matches!(&error, Error::TransactionRolledBack { reason, is_full: true } if reason.contains("queue is full")),
+        matches!(&error, JmsError::TransactionRolledBack { reason, is_full: true, .. } if reason.contains("queue is full")),
         "{error}"
     );
     or_timeout(session.connection().close()).await.unwrap();
@@ -507,7 +507,7 @@ async fn provider_reports_tls_errors_denied_access_and_resource_alarms() {
     broker.control(0, "set_vm_memory_high_watermark 0");
     let options = SendOptions::default().with_timeout(Duration::from_secs(5));
     let error = or_timeout(session.send(&q, &Message::from_text("blocked"), &options)).await.unwrap_err();
-    assert!(matches!(&error, Error::Provider(error) if error.is_resource_exhausted()), "{error}");
+    assert!(matches!(&error, JmsError::Provider(error) if error.is_resource_exhausted()), "{error}");
     let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 1)).await.unwrap();
     for _ in 0..10 {
         or_timeout(next(&consumer).await.acknowledge()).await.unwrap();

@@ -5,7 +5,7 @@ mod demos;
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{Consumer, ConsumerOptions, Destination, Error, Message, SendOptions, Session};
+use corriere_core::{Consumer, ConsumerOptions, Destination, JmsError, Message, SendOptions, Session};
 
 use crate::peer::{Kind, Peer, first_deliveries, next, nth, or_timeout, receive_summaries, send_text, text};
 
@@ -103,7 +103,7 @@ async fn join(
     session: &Session,
     topic: &Destination,
     is_durable: bool,
-) -> Result<Consumer, Error> {
+) -> Result<Consumer, JmsError> {
     // On PostgreSQL, consumers do not take turns: a message goes to the one that claims it first.
     let options = ConsumerOptions::default().with_prefetch((peer.kind == Kind::Postgres).then_some(0));
     if is_durable {
@@ -137,7 +137,7 @@ async fn shared_subscription_divides_messages_among_connections(peer: &Peer) {
         assert_eq!(consumer.receive_no_wait().await.unwrap().is_some(), is_durable || peer.is_rabbitmq());
         let deletion = session.unsubscribe_shared("s").await;
         assert_eq!(
-            matches!(deletion, Err(Error::Provider(ProviderError::SubscriptionInUse { .. }))),
+            matches!(deletion, Err(JmsError::Provider(ProviderError::SubscriptionInUse { .. }))),
             is_durable
         );
         consumer.close().await.unwrap();

@@ -1,7 +1,9 @@
 //! Tests of selectors, exclusive consumers and consumer priority.
 
 use corriere_core::AcknowledgeMode::Auto;
-use corriere_core::{ConsumerOptions, Destination, Error, Message, Priority, Selector, SendOptions, Session};
+use corriere_core::{
+    ConsumerOptions, Destination, JmsError, Message, Priority, Selector, SendOptions, Session,
+};
 
 use crate::peer::{Peer, first_deliveries, next, or_timeout, receive_summaries, send_text, text};
 
@@ -54,7 +56,7 @@ async fn selectors_filter_messages_for_queue_consumers_topic_subscribers_and_bro
         }
     }
     let invalid = session.create_consumer_with_selector(&peer.queue("q"), "a OR JMSReplyTo IS NULL").await;
-    assert!(matches!(invalid, Err(Error::Selector(error)) if error.column == 6));
+    assert!(matches!(invalid, Err(JmsError::Selector(error)) if error.column == 6));
 }
 
 /// Spot-checks selector syntax end to end. The unit tests of `Selector` cover the full language.

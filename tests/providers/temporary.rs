@@ -71,7 +71,7 @@ async fn send(client: &Client, destination: &Destination) -> Result<Confirmation
     client.request(open).await.unwrap();
     let mut message = Message::from_text("m");
     message.headers_mut().destination = Some(destination.clone());
-    message.headers_mut().message_id = Some(MessageId { producer: identity, sequence: 1 });
+    message.headers_mut().message_id = Some(MessageId::new(identity, 1));
     let send = SendMessage { producer, message: Arc::new(message), transaction: None, timeout: None };
     client.request(Command::Send(send)).await
 }

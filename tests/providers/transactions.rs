@@ -1,7 +1,7 @@
 //! Tests that the sends and receives of a local transaction commit or roll back together.
 
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
-use corriere_core::{DeliveryMode, Destination, Error, Message, SendOptions};
+use corriere_core::{DeliveryMode, Destination, JmsError, Message, SendOptions};
 
 use crate::peer::{
     DeliverySummary, Peer, first, first_deliveries, nth, or_timeout, receive_summaries, send_text, text,
@@ -121,7 +121,7 @@ async fn commit_fails_and_rolls_back_if_a_send_was_cancelled(peer: &Peer) {
     drop(send);
     if polled.is_pending() {
         let error = or_timeout(session.commit()).await.unwrap_err();
-        assert!(matches!(error, Error::TransactionRolledBack { .. }), "{error}");
+        assert!(matches!(error, JmsError::TransactionRolledBack { .. }), "{error}");
         assert_eq!(receive_summaries(&consumer, 1).await, [nth("m1", 2)]);
     }
     or_timeout(session.commit()).await.unwrap();
@@ -147,7 +147,7 @@ async fn commit_after_sending_to_a_deleted_temporary_queue_fails_only_on_activem
         return;
     }
     let error = committed.unwrap_err();
-    assert!(matches!(error, Error::TransactionRolledBack { .. }), "{error}");
+    assert!(matches!(error, JmsError::TransactionRolledBack { .. }), "{error}");
     assert_eq!(receive_summaries(&consumer, 1).await, [nth("m1", 2)]);
     or_timeout(session.commit()).await.unwrap();
     assert_eq!(peer.drain(&out, 0).await, []);

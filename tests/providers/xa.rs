@@ -1,7 +1,7 @@
 //! Tests of XA transactions in the Rust client.
 
 use corriere_core::xa::{Vote, XaCode};
-use corriere_core::{Error, Message, SendOptions, XaSession, Xid};
+use corriere_core::{JmsError, Message, SendOptions, XaSession, Xid};
 
 use crate::peer::{IMMEDIATE_REDELIVERY, Peer, first, next, nth, receive_summaries, redeliver, send_text};
 
@@ -31,7 +31,7 @@ fn xid(peer: &Peer, number: u8) -> Xid {
     Xid { format: 1, global: peer.queue("xa").to_string().into(), branch: vec![number].into() }
 }
 
-fn code<T>(result: Result<T, Error>) -> Option<XaCode> {
+fn code<T>(result: Result<T, JmsError>) -> Option<XaCode> {
     result.err().map(|error| error.xa_code())
 }
 

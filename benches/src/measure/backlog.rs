@@ -112,7 +112,7 @@ pub(super) async fn compaction(directory: &Path) -> Result<Value> {
     let segments: Vec<_> =
         files.iter().filter(|it| !it.file_name().to_string_lossy().starts_with("spare")).collect();
     let remaining = || segments.iter().filter(|segment| segment.path().exists()).count();
-    running.broker().delete_destination(&deleted).await.map_err(corriere::core::Error::from)?;
+    running.broker().delete_destination(&deleted).await.map_err(corriere::core::JmsError::from)?;
     let start = Instant::now();
     while remaining() == segments.len() && start.elapsed() < Duration::from_secs(120) {
         tokio::time::sleep(Duration::from_millis(20)).await;

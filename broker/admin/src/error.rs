@@ -102,11 +102,11 @@ impl From<ProviderError> for ApiError {
     }
 }
 
-impl From<corriere_core::Error> for ApiError {
-    fn from(error: corriere_core::Error) -> Self {
+impl From<corriere_core::JmsError> for ApiError {
+    fn from(error: corriere_core::JmsError) -> Self {
         match error {
-            corriere_core::Error::Provider(error) => error.into(),
-            corriere_core::Error::TransactionRolledBack { .. } => Self::new(StatusCode::CONFLICT, error),
+            corriere_core::JmsError::Provider(error) => error.into(),
+            corriere_core::JmsError::TransactionRolledBack { .. } => Self::new(StatusCode::CONFLICT, error),
             _ => Self::bad_request(error),
         }
     }

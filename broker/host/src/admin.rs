@@ -87,8 +87,8 @@ fn config_error(setting: &Setting<String>, error: StartError) -> ConfigError {
     match error {
         StartError::Bind(error) => invalid_address(location, &error),
         // The address is omitted, because it may come from a secret environment variable.
-        StartError::Address { reason, .. } => ConfigError::Invalid { location, reason: reason.to_owned() },
-        other => ConfigError::Invalid { location, reason: other.to_string() },
+        StartError::Address { reason, .. } => ConfigError::invalid(location, reason.to_owned()),
+        other => ConfigError::invalid(location, other.to_string()),
     }
 }
 

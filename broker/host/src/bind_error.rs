@@ -7,7 +7,8 @@ use corriere_net::BindError;
 
 /// Returns the error for the invalid listen address at `location`.
 pub(crate) fn invalid_address(location: Location, error: &BindError) -> ConfigError {
-    ConfigError::Listen { description: describe_bind_error(&location, error), location }
+    let description = describe_bind_error(&location, error);
+    ConfigError::listen(location, description)
 }
 
 /// Formats a bind error for display directly after `location`, the place where the address was configured.

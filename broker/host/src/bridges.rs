@@ -94,20 +94,21 @@ pub(crate) fn start_directions(
 
 /// Returns the two ends of a bridge: the embedded broker first, then the remote broker.
 fn peers(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> Result<(Peer, Peer), ConfigError> {
-    let invalid_name = || ConfigError::Value {
-        location: config.location.clone(),
-        found: format!("named `{}`", config.name),
-        expected:
+    let invalid_name = || {
+        ConfigError::value(
+            config.location.clone(),
+            format!("named `{}`", config.name),
             "the name of the other broker, which must differ from `broker.name` and consist of letters, \
                    digits, `.`, `_` and `-`"
                 .to_owned(),
+        )
     };
     let peer = |name: &str, url: &str| {
         let location = &config.url.location;
         let factory = ConnectionFactory::from_url(url).map_err(|source| {
             location.error(
                 || "a broker URL such as \"tcp://mq2.example.com:61616\"".to_owned(),
-                |location| ConfigError::ConnectionFactory { location, source: Box::new(source) },
+                |location| ConfigError::connection_factory(location, Box::new(source)),
             )
         })?;
         factory.broker_urls().iter().try_for_each(|url| check_address(url, location))?;

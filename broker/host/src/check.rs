@@ -49,7 +49,7 @@ pub(crate) fn features(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors
 }
 
 fn missing_feature(location: &Location, feature: &str) -> ConfigError {
-    ConfigError::Invalid { location: location.clone(), reason: cargo_feature::required(feature) }
+    ConfigError::invalid(location.clone(), cargo_feature::required(feature))
 }
 
 pub(crate) fn store(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
@@ -57,7 +57,7 @@ pub(crate) fn store(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
     let mut reject = |location: Option<&Location>, requirement: &str| {
         if let Some(location) = location {
             let reason = format!("this setting requires {requirement}");
-            problems.push(ConfigError::Invalid { location: location.clone(), reason });
+            problems.push(ConfigError::invalid(location.clone(), reason));
         }
     };
     match (table.persistent, table.has_store()) {

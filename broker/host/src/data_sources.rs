@@ -39,7 +39,7 @@ pub(crate) fn check(table: &EmbeddedBrokerConfig, plan: &Planned<'_>, problems: 
                 "data source `{name}` would send its committed messages to a broker that keeps them in memory, and loses \
                  them on exit; set `broker.data_directory`, or accept the loss with `broker.persistent = false`"
             );
-            problems.push(ConfigError::Invalid { location: data_source.location.clone(), reason });
+            problems.push(ConfigError::invalid(data_source.location.clone(), reason));
         }
     }
 }

@@ -146,7 +146,7 @@ impl Discovery {
 }
 
 fn invalid(location: &Location, reason: impl Into<String>) -> ConfigError {
-    ConfigError::Invalid { location: location.clone(), reason: reason.into() }
+    ConfigError::invalid(location.clone(), reason.into())
 }
 
 fn multicast_error(location: &Location, error: &io::Error) -> ConfigError {

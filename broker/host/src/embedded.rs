@@ -71,16 +71,15 @@ impl EmbeddedBroker {
         if let Some(url) = &table.store.url
             && let Err(error) = database::options(table, &url.value, local_journal(table))
         {
-            problems.push(ConfigError::Invalid { location: url.location.clone(), reason: error.to_string() });
+            problems.push(ConfigError::invalid(url.location.clone(), error.to_string()));
         }
         if table.standby && !table.has_store() {
-            problems.push(ConfigError::Value {
-                location: corriere_config::Location::in_code("broker.standby"),
-                found: "true, but the broker keeps its messages in memory".to_owned(),
-                expected:
-                    "a store that is shared with the master (`broker.data_directory` or `broker.store.url`)"
-                        .to_owned(),
-            });
+            problems.push(ConfigError::value(
+                corriere_config::Location::in_code("broker.standby"),
+                "true, but the broker keeps its messages in memory".to_owned(),
+                "a store that is shared with the master (`broker.data_directory` or `broker.store.url`)"
+                    .to_owned(),
+            ));
         }
         if let Err(error) = broker_settings(table).validate() {
             let names = table.policies.values().flat_map(|it| [&it.dead_letter_queue, &it.expiry_queue]);
@@ -95,7 +94,7 @@ impl EmbeddedBroker {
                 _ => checked.find(|setting| setting.value == error.value).map(|setting| &setting.location),
             };
             if let Some(location) = location {
-                problems.push(ConfigError::Invalid { location: location.clone(), reason: error.reason });
+                problems.push(ConfigError::invalid(location.clone(), error.reason));
             }
         }
         #[cfg(feature = "bridge")]

@@ -131,7 +131,7 @@ fn reject_delivery_settings(table: &EmbeddedBrokerConfig, problems: &mut ConfigE
              effect; remove them, and set `redelivery` under `[listeners]` or `[listener_containers]`",
             table.name
         );
-        problems.push(ConfigError::Invalid { location: location.clone(), reason });
+        problems.push(ConfigError::invalid(location.clone(), reason));
     }
 }
 

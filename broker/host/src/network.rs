@@ -34,7 +34,7 @@ pub(crate) fn build(broker: &EmbeddedBrokerConfig) -> Result<Network, ConfigErro
 
 #[cfg(any(feature = "security", feature = "tls"))]
 fn invalid(location: &corriere_config::Location, reason: impl std::fmt::Display) -> ConfigError {
-    ConfigError::Invalid { location: location.clone(), reason: reason.to_string() }
+    ConfigError::invalid(location.clone(), reason.to_string())
 }
 
 #[cfg(feature = "security")]

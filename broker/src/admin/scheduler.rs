@@ -98,7 +98,7 @@ async fn browse(
                     .set_unchecked("dlqOriginalDestination", target.as_str().into());
             }
             let headers = reply.headers_mut();
-            headers.message_id = Some(MessageId { producer: Arc::clone(&request_id), sequence });
+            headers.message_id = Some(MessageId::new(Arc::clone(&request_id), sequence));
             headers.delivery_mode = DeliveryMode::NonPersistent;
             headers.expiration = None;
             if replies.import(vec![reply]).await? == 0 {

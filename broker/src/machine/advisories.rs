@@ -306,10 +306,9 @@ impl Advisories {
         let mut subscribers = candidates.map(|(_, it)| it).filter(is_subscribed).peekable();
         subscribers.peek()?;
         // The time keeps the ids unique across restarts, because a failover client discards repeated ids.
-        let id = self.last_id.get_or_insert_with(|| MessageId {
-            producer: format!("ID:advisory-{}:0:0", now.0).into(),
-            sequence: 0,
-        });
+        let id = self
+            .last_id
+            .get_or_insert_with(|| MessageId::new(format!("ID:advisory-{}:0:0", now.0).into(), 0));
         id.sequence += 1;
         let message = notice.to_message(id.clone(), now);
         let is_selected = |it: &&Subscriber| {

@@ -576,7 +576,12 @@ fn has_same_content(this: &Arc<Message>, that: &Arc<Message>) -> bool {
     if Arc::ptr_eq(this, that) {
         return true;
     }
-    let common = |it: &Message| Headers { destination: None, delivery_count: 0, ..it.headers().clone() };
+    let common = |it: &Message| {
+        let mut headers = it.headers().clone();
+        headers.destination = None;
+        headers.delivery_count = 0;
+        headers
+    };
     // Copies that were loaded together already share their bytes, which saves comparing megabytes.
     let shares_bytes = match (this.body(), that.body()) {
         (message::Body::Text(Some(this)), message::Body::Text(Some(that))) => Arc::ptr_eq(this, that),

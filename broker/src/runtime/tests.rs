@@ -68,7 +68,7 @@ fn send(runtime: &BrokerRuntime, queue: &str, expires_in: Option<u64>) -> Comman
     let mut message = Message::from_text("body");
     let headers = message.headers_mut();
     headers.destination = Some(Destination::queue(queue).unwrap());
-    headers.message_id = Some(MessageId { producer: queue.into(), sequence: 1 });
+    headers.message_id = Some(MessageId::new(queue.into(), 1));
     headers.timestamp = runtime.now().wall();
     headers.expiration = expires_in.map(|milliseconds| Timestamp(runtime.now().wall().0 + milliseconds));
     let message = Arc::new(message);

@@ -111,13 +111,13 @@ impl Policy {
                 "expected at least {MIN_TOKEN_CHARS} printable ASCII characters without spaces, such as the output of \
                  `openssl rand -hex 16`"
             );
-            problems.push(ConfigError::Invalid { location: token.location.clone(), reason });
+            problems.push(ConfigError::invalid(token.location.clone(), reason));
         }
         if let Some(hosts) = &config.console_hosts
             && hosts.value.iter().any(|name| name.contains([':', '*', '/']))
         {
             let reason = "expected host names without a scheme, a port or a wildcard".to_owned();
-            problems.push(ConfigError::Invalid { location: hosts.location.clone(), reason });
+            problems.push(ConfigError::invalid(hosts.location.clone(), reason));
         }
     }
 

@@ -11,7 +11,7 @@ use corriere_container::dead_letters::{Access, DeadLetters, Summary};
 use corriere_container::listener_container::{ContainerSettings, ListenerContainer, ListenerRegistry};
 use corriere_container::messages::{Messages, QueueSummary, State};
 use corriere_core::provider::{Capability, LagGauge};
-use corriere_core::{AcknowledgeMode, Error};
+use corriere_core::{AcknowledgeMode, JmsError};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -233,7 +233,7 @@ fn known_backlog(settings: &ContainerSettings) -> Option<u64> {
 }
 
 /// Counts the first messages of the listener's queue. Returns `None` if it cannot be browsed.
-async fn browse_backlog(settings: &ContainerSettings) -> Result<Option<Amount>, Error> {
+async fn browse_backlog(settings: &ContainerSettings) -> Result<Option<Amount>, JmsError> {
     let queue = &settings.destination;
     if queue.is_topic() || !queue.is_physical() {
         return Ok(None);

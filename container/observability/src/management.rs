@@ -147,5 +147,5 @@ fn address(config: &ManagementConfig) -> Result<Option<Setting<SocketAddr>>, Con
 }
 
 fn invalid(location: &Location, reason: &str) -> ConfigError {
-    ConfigError::Invalid { location: location.clone(), reason: reason.to_owned() }
+    ConfigError::invalid(location.clone(), reason.to_owned())
 }

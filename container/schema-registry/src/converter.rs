@@ -31,7 +31,7 @@ impl RegistryConverter {
             Ok(format) => Ok((frame, format)),
             Err(Failure::Refused(reason)) => Err(unreadable(message, &frame, reason)),
             Err(Failure::Unreachable(reason) | Failure::Denied(reason)) => {
-                Err(ConversionError::Unavailable { reason })
+                Err(ConversionError::unavailable(reason))
             }
         }
     }
@@ -53,7 +53,7 @@ impl MessageConverter for RegistryConverter {
             return JsonConverter::new().to_message(value);
         }
         let Some((id, schema)) = writer.version.get() else {
-            return Err(ConversionError::Unavailable { reason: self.writers.outage().unwrap_or_default() });
+            return Err(ConversionError::unavailable(self.writers.outage().unwrap_or_default()));
         };
         let mut body = frame::header(*id);
         schema.write(&json, &mut body).map_err(ConversionError::write)?;
@@ -97,7 +97,7 @@ impl SchemaSource for RegistryConverter {
             match self.cache.fetch(frame.schema_id).await {
                 Ok(_) | Err(Failure::Refused(_)) => Ok(()),
                 Err(Failure::Unreachable(reason) | Failure::Denied(reason)) => {
-                    Err(ConversionError::Unavailable { reason })
+                    Err(ConversionError::unavailable(reason))
                 }
             }
         })
@@ -105,7 +105,7 @@ impl SchemaSource for RegistryConverter {
 
     fn check_writable(&self) -> Result<(), ConversionError> {
         match self.writers.outage() {
-            Some(reason) => Err(ConversionError::Unavailable { reason }),
+            Some(reason) => Err(ConversionError::unavailable(reason)),
             None => Ok(()),
         }
     }

@@ -1,6 +1,7 @@
 //! The script that creates everything of ours in PostgreSQL.
 
-use corriere_database::{Namespace, Schema, SqlError};
+use corriere_container::application::Error;
+use corriere_database::{Namespace, Schema};
 
 use crate::{dead_letters, outbox, retries, saga};
 
@@ -19,7 +20,7 @@ use crate::{dead_letters, outbox, retries, saga};
 ///
 /// # Errors
 /// Fails unless `schema` has 1 to 63 lower-case letters, digits and `_`, and starts with no digit.
-pub fn migrations(schema: &str) -> Result<String, SqlError> {
+pub fn migrations(schema: &str) -> Result<String, Error> {
     let components = [
         corriere_postgres::SCHEMA,
         outbox::tables::SCHEMA,
@@ -27,5 +28,6 @@ pub fn migrations(schema: &str) -> Result<String, SqlError> {
         dead_letters::SCHEMA,
         retries::SCHEMA,
     ];
-    Ok(Schema::postgres_script(&components, &Namespace::postgres(schema)?))
+    let namespace = Namespace::postgres(schema).map_err(|error| Error::Database(error.into()))?;
+    Ok(Schema::postgres_script(&components, &namespace))
 }

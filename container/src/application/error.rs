@@ -3,13 +3,16 @@
 use std::error::Error as StdError;
 use std::fmt;
 
-use corriere_core::error::{QueueError, UrlError};
+use corriere_core::error::{QueueError, UrlError, UrlOptionError};
+use corriere_core::id::MessageIdError;
 use corriere_core::provider::ProviderError;
-use corriere_core::{DestinationError, MessageError};
+use corriere_core::{DestinationError, MessageError, SelectorError};
+use corriere_templates::send_middleware::SendMiddlewareError;
 use corriere_templates::{ConversionError, TemplateError};
 
 use crate::beans::BeanError;
 use crate::config::{ConfigError, UnknownDestination};
+use crate::dead_letters::DeadLetterError;
 use crate::listener::ConcurrencyError;
 use crate::listener_container::ContainerError;
 use crate::messages::MessagesError;
@@ -38,6 +41,15 @@ pub enum Error {
     /// The messages in the queues could not be read or changed.
     #[error(transparent)]
     Messages(#[from] MessagesError),
+    /// Dead letters could not be read, retried or discarded.
+    #[error(transparent)]
+    DeadLetters(#[from] DeadLetterError),
+    /// The outbox, a saga or a schema in a data source could not be read.
+    #[error(transparent)]
+    Database(Box<dyn StdError + Send + Sync>),
+    /// A message id cannot be parsed.
+    #[error(transparent)]
+    MessageId(#[from] MessageIdError),
     /// The embedded broker could not start, has failed or is not configured.
     #[error(transparent)]
     Extension(Box<dyn StdError + Send + Sync>),
@@ -58,7 +70,7 @@ pub enum Error {
     Concurrency(#[from] ConcurrencyError),
     /// A client operation failed, or a message or destination is invalid.
     #[error(transparent)]
-    Client(#[from] corriere_core::Error),
+    Client(#[from] corriere_core::JmsError),
     /// The configuration is valid, but the application was not started because `CORRIERE_CHECK` is set.
     #[error("configuration is valid; not starting because `CORRIERE_CHECK` is set")]
     CheckOnly,
@@ -111,6 +123,24 @@ impl From<UrlError> for Error {
 impl From<ProviderError> for Error {
     fn from(error: ProviderError) -> Self {
         Self::Client(error.into())
+    }
+}
+
+impl From<SelectorError> for Error {
+    fn from(error: SelectorError) -> Self {
+        Self::Client(error.into())
+    }
+}
+
+impl From<UrlOptionError> for Error {
+    fn from(error: UrlOptionError) -> Self {
+        UrlError::from(error).into()
+    }
+}
+
+impl From<SendMiddlewareError> for Error {
+    fn from(error: SendMiddlewareError) -> Self {
+        Self::Template(error.into())
     }
 }
 

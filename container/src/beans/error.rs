@@ -11,6 +11,7 @@ use thiserror::Error;
 pub enum BeanError {
     /// No bean has the requested type.
     #[error("no bean of type `{type_name}`; {}", beans(known))]
+    #[non_exhaustive]
     NoSuchType {
         /// The requested type.
         type_name: &'static str,
@@ -23,6 +24,7 @@ pub enum BeanError {
         names.len(),
         names.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
     )]
+    #[non_exhaustive]
     Ambiguous {
         /// The requested type.
         type_name: &'static str,
@@ -35,6 +37,7 @@ pub enum BeanError {
         did_you_mean_inline(nearest.as_ref()),
         beans(known)
     )]
+    #[non_exhaustive]
     NoSuchName {
         /// The requested name.
         name: String,
@@ -45,6 +48,7 @@ pub enum BeanError {
     },
     /// A bean with the requested name exists but does not have the requested type.
     #[error("bean `{name}` has type `{found}`, expected `{expected}`")]
+    #[non_exhaustive]
     TypeMismatch {
         /// The bean name.
         name: String,
@@ -55,6 +59,7 @@ pub enum BeanError {
     },
     /// A bean with this name is already registered.
     #[error("bean `{name}` already exists with type `{type_name}`")]
+    #[non_exhaustive]
     NameInUse {
         /// The duplicate name.
         name: String,

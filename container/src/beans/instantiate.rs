@@ -62,7 +62,7 @@ pub(crate) async fn instantiate(
                     *position = Some(beans.push(name, bean));
                 }
             }
-            Err(source) => problems.push(ConfigError::Bean { location, source: source.into() }),
+            Err(source) => problems.push(ConfigError::bean(location, source.into())),
         }
     }
     match problems.into_result(()) {

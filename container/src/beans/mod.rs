@@ -118,6 +118,7 @@ impl<T: ?Sized + fmt::Display> fmt::Display for Bean<T> {
 
 /// The type of a requested bean, used to validate dependencies at startup.
 #[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
 pub struct BeanRequest {
     /// Returns the type name, for error messages.
     pub type_name: fn() -> &'static str,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{
-    AcknowledgeMode, Connection, Consumer, Destination, Error, Message, QueueBrowser, Selector, Session,
+    AcknowledgeMode, Connection, Consumer, Destination, JmsError, Message, QueueBrowser, Selector, Session,
     dead_letter,
 };
 use tokio::time::{Instant, sleep};
@@ -93,7 +93,7 @@ impl Source for Browsed {
             factory = factory.with_client_id(&name[..name.floor_char_boundary(1_000)]);
         }
         let connection = match factory.create_connection().await {
-            Err(Error::Provider(ProviderError::ClientIdInUse { .. })) => return Err(Problem::Busy),
+            Err(JmsError::Provider(ProviderError::ClientIdInUse { .. })) => return Err(Problem::Busy),
             connection => connection?,
         };
         connection.start()?;
@@ -173,7 +173,7 @@ impl Scan {
             match self.session.create_browser(&queue).await {
                 Ok(browser) => (self.browser, self.has_access) = (Some((browser, 0)), true),
                 // The queues are alternatives, and the user needs no permission for one that the broker does not use.
-                Err(Error::Provider(ProviderError::Security { .. }))
+                Err(JmsError::Provider(ProviderError::Security { .. }))
                     if self.has_access || !self.queues.is_empty() => {}
                 Err(error) => return Err(error.into()),
             }
@@ -297,7 +297,7 @@ impl BrowsedReader {
         for (name, value) in names {
             selector += &format!(" AND ({name} IS NULL OR {name} = {})", quote(value));
         }
-        Ok(Selector::parse(&selector).map_err(Error::from)?)
+        Ok(Selector::parse(&selector).map_err(JmsError::from)?)
     }
 }
 

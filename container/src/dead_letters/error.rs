@@ -10,12 +10,14 @@ use corriere_core::Destination;
 pub enum DeadLetterError {
     /// The application has no such listener, or has stopped.
     #[error("the application has no listener `{listener}`")]
+    #[non_exhaustive]
     UnknownListener {
         /// The requested id.
         listener: String,
     },
     /// The listener has no such letter. Somebody may have retried or discarded it.
     #[error("listener `{listener}` has no dead letter `{}`", id.escape_debug())]
+    #[non_exhaustive]
     UnknownLetter {
         /// The listener's id.
         listener: String,
@@ -24,6 +26,7 @@ pub enum DeadLetterError {
     },
     /// A cursor or an edit is not valid.
     #[error("dead letters of listener `{listener}`: {reason}")]
+    #[non_exhaustive]
     Invalid {
         /// The listener's id.
         listener: String,
@@ -32,6 +35,7 @@ pub enum DeadLetterError {
     },
     /// The broker cannot do this, the listener is not running, or another action is in progress.
     #[error("dead letters of listener `{listener}`: {reason}")]
+    #[non_exhaustive]
     Refused {
         /// The listener's id.
         listener: String,
@@ -40,6 +44,7 @@ pub enum DeadLetterError {
     },
     /// The broker or the database has failed, or has denied access.
     #[error("dead letters of listener `{listener}` are unavailable: {reason}")]
+    #[non_exhaustive]
     Unavailable {
         /// The listener's id.
         listener: String,
@@ -86,8 +91,8 @@ impl Problem {
     }
 }
 
-impl From<corriere_core::Error> for Problem {
-    fn from(error: corriere_core::Error) -> Self {
+impl From<corriere_core::JmsError> for Problem {
+    fn from(error: corriere_core::JmsError) -> Self {
         Self::Unavailable(error.to_string())
     }
 }

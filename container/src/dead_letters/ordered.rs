@@ -11,7 +11,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use corriere_core::provider::{Cursor, ProviderError, StartPosition};
 use corriere_core::{
-    AcknowledgeMode, Connection, Consumer, Destination, Error, Message, Timestamp, dead_letter,
+    AcknowledgeMode, Connection, Consumer, Destination, JmsError, Message, Timestamp, dead_letter,
 };
 use parking_lot::Mutex;
 
@@ -155,7 +155,7 @@ impl OrderedReader {
             let mut harmless = options.clone();
             harmless.redelivery.get_or_insert_default().needs_free_returns = true;
             match session.create_consumer_with(&self.queue, &harmless).await {
-                Err(Error::Provider(ProviderError::InvalidDestination { .. })) => {}
+                Err(JmsError::Provider(ProviderError::InvalidDestination { .. })) => {}
                 opened => return Ok(opened?),
             }
             if !self.owner.owns_queues {

@@ -2,7 +2,7 @@
 
 use corriere_core::dead_letter::{self, Subscriber};
 use corriere_core::{
-    Clock, ConnectionFactory, Destination, Error, Message, RedeliveryPolicy, Selector, Value,
+    Clock, ConnectionFactory, Destination, JmsError, Message, RedeliveryPolicy, Selector, Value,
 };
 
 use super::model::DeadLetter;
@@ -31,7 +31,7 @@ pub(super) struct Owner {
 }
 
 impl Owner {
-    pub(super) fn of(container: &ListenerContainer, all: &[ListenerContainer]) -> Result<Self, Error> {
+    pub(super) fn of(container: &ListenerContainer, all: &[ListenerContainer]) -> Result<Self, JmsError> {
         let settings = container.settings();
         let ContainerSettings { factory, destination, subscription, cursor, .. } = settings;
         let provider = factory.provider()?;

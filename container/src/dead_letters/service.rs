@@ -91,7 +91,7 @@ impl Service {
     pub(super) async fn broker_source(&self, owner: &Arc<Owner>) -> Result<Option<Box<dyn Source>>> {
         let (connection, owner) = (self.connection(&owner.factory).await?, Arc::clone(owner));
         let can_browse = connection.capabilities().has(Capability::Browse);
-        let provider = owner.factory.provider().map_err(corriere_core::Error::from)?;
+        let provider = owner.factory.provider().map_err(corriere_core::JmsError::from)?;
         // A work queue on NATS can be a wildcard, and so can its dead-letter queue.
         let is_readable = |queue: &Destination| {
             queue.is_physical()

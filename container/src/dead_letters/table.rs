@@ -119,7 +119,7 @@ impl Source for Collected {
         let up_to = self.table.last_id(&self.owner).await?;
         let name = self.owner.replace(|it: char| !it.is_alphanumeric(), "_");
         let name = format!("dead-letters.{}", &name[..name.floor_char_boundary(200)]);
-        let queue = Destination::queue(&name).map_err(corriere_core::Error::from)?;
+        let queue = Destination::queue(&name).map_err(corriere_core::JmsError::from)?;
         let lease = Lease::take(self.table.lease(queue)).await?;
         Ok(Box::new(TableReader { source: self.clone(), filter, after: 0, up_to, lease }))
     }

@@ -26,22 +26,29 @@ pub struct ListenerDef {
     /// The listener id. Default: the function name.
     pub id: &'static str,
     /// The path of the module that defines the listener. For a closure, this is the path of the source file.
+    #[doc(hidden)]
     pub module: &'static str,
     /// The source location of the definition, as `file:line:column`.
+    #[doc(hidden)]
     pub location: &'static str,
     /// The settings specified in code, as key-value pairs with unexpanded placeholders. The `[listeners.ID]`
     /// table overrides them.
+    #[doc(hidden)]
     pub settings: Cow<'static, [(&'static str, Cow<'static, str>)]>,
     /// The handler's arguments, used to validate bean dependencies at startup.
     #[doc(hidden)]
     pub beans: &'static [BeanArgument],
     /// Whether the handler can return a reply.
+    #[doc(hidden)]
     pub replies: bool,
     /// Whether the handler is a plain `fn`, which runs on the blocking thread pool and cannot be aborted.
+    #[doc(hidden)]
     pub blocking: bool,
     /// Whether the handler has a [`Batch`](super::Batch) argument.
+    #[doc(hidden)]
     pub batch: bool,
     /// The name of the saga that the handler is a method of.
+    #[doc(hidden)]
     pub saga: Option<&'static str>,
     /// What a macro tells an extension about the listener. The container does not read it.
     #[doc(hidden)]

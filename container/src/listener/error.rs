@@ -308,7 +308,7 @@ impl IntoListenerError<false> for Box<dyn StdError> {
         let known = self.downcast::<ErrorWrapper>().map(|wrapper| wrapper.0);
         known
             .or_else(|other| other.downcast::<TemplateError>().map(|error| (*error).into()))
-            .or_else(|other| other.downcast::<corriere_core::Error>().map(|error| (*error).into()))
+            .or_else(|other| other.downcast::<corriere_core::JmsError>().map(|error| (*error).into()))
             .unwrap_or_else(|other| ListenerError::new(disposition_of(&*other), chain(&*other)))
     }
 }

@@ -6,7 +6,7 @@
 
 use std::sync::{Arc, Weak};
 
-use corriere_core::{Connection, ConnectionFactory, Destination, Error, SlowConsumer};
+use corriere_core::{Connection, ConnectionFactory, Destination, JmsError, SlowConsumer};
 use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 
@@ -58,7 +58,7 @@ impl ConnectionSource {
 
     /// Returns the shared connection if it is already open, and otherwise opens a new connection. The caller
     /// that releases the last `Arc` must close the connection.
-    pub(super) async fn connect(&self) -> Result<Arc<Connection>, Error> {
+    pub(super) async fn connect(&self) -> Result<Arc<Connection>, JmsError> {
         let mut current = self.slot.connection.lock().await;
         if let Some(open) = current.upgrade().filter(|connection| connection.is_open()) {
             return Ok(open);
@@ -69,7 +69,7 @@ impl ConnectionSource {
     }
 
     /// Opens and starts a new connection.
-    pub(super) async fn open(&self) -> Result<Arc<Connection>, Error> {
+    pub(super) async fn open(&self) -> Result<Arc<Connection>, JmsError> {
         let connection = Arc::new(self.factory.create_connection().await?);
         let slot = Arc::clone(&self.slot);
         connection.on_slow_consumer(move |slow| slot.report(slow))?;

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use corriere_core::provider::Capabilities;
-use corriere_core::{Connection, Error};
+use corriere_core::{Connection, JmsError};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, watch};
 use tokio_util::sync::CancellationToken;
@@ -49,12 +49,12 @@ impl Connector {
 
     /// Returns an open connection, retrying until a connection attempt succeeds. If the future is dropped,
     /// the next caller takes over reconnecting. `on_error` is called for each failed attempt.
-    pub(super) async fn connection(&self, worker: u64, on_error: impl Fn(&Error)) -> Connection {
+    pub(super) async fn connection(&self, worker: u64, on_error: impl Fn(&JmsError)) -> Connection {
         let main = self.main_connection(on_error).await;
         self.lanes.choose(worker, main, &self.source).await
     }
 
-    async fn main_connection(&self, on_error: impl Fn(&Error)) -> Connection {
+    async fn main_connection(&self, on_error: impl Fn(&JmsError)) -> Connection {
         let mut connection = self.connection.lock().await;
         if let Some(open) = connection.as_ref().filter(|connection| connection.is_open()) {
             return Connection::clone(open);
@@ -98,7 +98,12 @@ impl Connector {
     /// Otherwise it returns immediately, because the next reconnect attempt applies the delay.
     ///
     /// If several workers observe the same failure, `on_error` is called for only one of them.
-    pub(super) async fn on_failure(&self, error: &Error, connection: &Connection, on_error: impl Fn(&Error)) {
+    pub(super) async fn on_failure(
+        &self,
+        error: &JmsError,
+        connection: &Connection,
+        on_error: impl Fn(&JmsError),
+    ) {
         if !connection.is_open() {
             if self.failure.send_replace(Some(error.to_string())).is_none() {
                 on_error(error);
@@ -150,7 +155,7 @@ impl Connector {
         self.failure.send_replace(failure);
     }
 
-    fn report(&self, attempt: u32, error: &Error) {
+    fn report(&self, attempt: u32, error: &JmsError) {
         self.set_failure(Some(error.to_string()));
         // A quota counts as a refusal, because it can last while the broker serves everybody else.
         if error.is_full() || !error.is_back_pressure() {

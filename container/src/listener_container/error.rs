@@ -14,6 +14,7 @@ pub enum ContainerError {
         "listener `{listener}` has a maximum concurrency of {upper} on {destination}; a topic listener must \
          have concurrency 1 or be `shared`, because each worker would receive every message"
     )]
+    #[non_exhaustive]
     ConcurrentTopic {
         /// The listener's id.
         listener: String,
@@ -27,6 +28,7 @@ pub enum ContainerError {
         "listener `{listener}`: durable subscription `{subscription}` requires a topic, but the \
          destination is {destination}"
     )]
+    #[non_exhaustive]
     SubscriptionWithoutTopic {
         /// The listener's id.
         listener: String,
@@ -40,6 +42,7 @@ pub enum ContainerError {
         "listener `{listener}`: durable subscription `{subscription}` requires a client id; set \
          `client_id` on the listener or its connection factory"
     )]
+    #[non_exhaustive]
     NoClientId {
         /// The listener's id.
         listener: String,
@@ -49,6 +52,7 @@ pub enum ContainerError {
     /// The listener's settings or handler signature are incompatible, as in a batch listener that returns a
     /// reply.
     #[error("listener `{listener}` is misconfigured: found {found}; expected {expected}")]
+    #[non_exhaustive]
     Conflict {
         /// The listener's id.
         listener: String,
@@ -61,24 +65,28 @@ pub enum ContainerError {
     #[error(
         "the application already has a listener with id `{listener}`; unregister it or choose another id"
     )]
+    #[non_exhaustive]
     DuplicateId {
         /// The listener's id.
         listener: String,
     },
     /// A listener was registered or unregistered after the application began to stop.
     #[error("cannot register or unregister listener `{listener}`: the application has stopped")]
+    #[non_exhaustive]
     ApplicationStopped {
         /// The listener's id.
         listener: String,
     },
     /// The application has no listener with the requested id.
     #[error("the application has no listener with id `{listener}`")]
+    #[non_exhaustive]
     Unknown {
         /// The requested id.
         listener: String,
     },
     /// A bean that the listener requires cannot be resolved.
     #[error("listener `{listener}` cannot start: {source}")]
+    #[non_exhaustive]
     Bean {
         /// The listener's id.
         listener: String,
@@ -87,6 +95,7 @@ pub enum ContainerError {
     },
     /// The embedded broker rejected the listener's connection or consumer.
     #[error("listener `{listener}` cannot receive from the embedded broker: {reason}")]
+    #[non_exhaustive]
     Rejected {
         /// The listener's id.
         listener: String,
@@ -99,6 +108,7 @@ pub enum ContainerError {
          support; use a virtual topic: publish to `VirtualTopic.NAME`, and listen to the queue \
          `Consumer.SAGA.VirtualTopic.NAME`"
     )]
+    #[non_exhaustive]
     SagaNeedsVirtualTopic {
         /// The listener's id.
         listener: String,
@@ -107,12 +117,14 @@ pub enum ContainerError {
     },
     /// The container was started outside a tokio runtime.
     #[error("listener `{listener}` cannot start outside a tokio runtime")]
+    #[non_exhaustive]
     NoRuntime {
         /// The listener's id.
         listener: String,
     },
     /// The operation is not allowed because the container has been stopped.
     #[error("cannot {operation} listener `{listener}`: its container is stopped")]
+    #[non_exhaustive]
     Stopped {
         /// The listener's id.
         listener: String,

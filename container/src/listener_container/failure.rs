@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_core::panic::{catch_panic, catch_panic_sync};
 use corriere_core::provider::CauseKind;
-use corriere_core::{AcknowledgeMode, Delivery, Error};
+use corriere_core::{AcknowledgeMode, Delivery, JmsError};
 use corriere_templates::telemetry::SendObservation;
 use corriere_templates::{ConversionError, TemplateError, requests};
 
@@ -19,7 +19,7 @@ const FAILURE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot send reply: {0}")]
-pub(super) struct ReplyError(#[source] pub(super) Error);
+pub(super) struct ReplyError(#[source] pub(super) JmsError);
 
 #[derive(Debug, thiserror::Error)]
 #[error("an operator cancelled the handler")]
@@ -161,9 +161,9 @@ fn classify(error: &ListenerError) -> CauseKind {
             _ if matches!(error.downcast_ref(), Some(ConversionError::Unavailable { .. })) => {
                 return CauseKind::Resource;
             }
-            _ => error.downcast_ref::<Error>(),
+            _ => error.downcast_ref::<JmsError>(),
         };
-        if client_error.is_some_and(Error::is_back_pressure) {
+        if client_error.is_some_and(JmsError::is_back_pressure) {
             return CauseKind::Resource;
         }
         next = error.source();

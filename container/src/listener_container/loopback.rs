@@ -12,7 +12,7 @@ use corriere_core::provider::{
     ProviderConnection, ProviderError, Receipt, Subscribe,
 };
 use corriere_core::{
-    Clock, Connection, ConnectionFactory, ConnectionId, Consumer, Destination, Error, Message, Session,
+    Clock, Connection, ConnectionFactory, ConnectionId, Consumer, Destination, JmsError, Message, Session,
     SessionId, SubscriptionId, TransactionId,
 };
 use parking_lot::Mutex;
@@ -57,7 +57,7 @@ struct Pending {
 }
 
 impl Loopback {
-    pub(super) async fn connect(factory: &ConnectionFactory) -> Result<Self, Error> {
+    pub(super) async fn connect(factory: &ConnectionFactory) -> Result<Self, JmsError> {
         let state = Arc::<Mutex<State>>::default();
         let provider = LoopbackProvider { broker: factory.provider()?, state: Arc::clone(&state) };
         // The listener's own connection has the client id.
@@ -71,7 +71,7 @@ impl Loopback {
         &self,
         session: &Session,
         attempts: Vec<Attempt>,
-    ) -> Result<Consumer, Error> {
+    ) -> Result<Consumer, JmsError> {
         let queue = Destination::queue(&format!("retry.{}", ConnectionId::unique()))?;
         let prefetch = u32::try_from(attempts.len()).unwrap_or(u32::MAX);
         self.state.lock().expected.insert(queue.clone(), attempts);

@@ -10,7 +10,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use corriere_core::provider::AckKind;
-use corriere_core::{Delivery, Error, Message, with_session};
+use corriere_core::{Delivery, JmsError, Message, with_session};
 use tokio::sync::oneshot;
 
 use super::chain::Chain;
@@ -30,7 +30,7 @@ pub(crate) struct Retry {
 
 impl Retry {
     /// Connects for the sends of the handlers. The retry does not keep `container` running.
-    pub(crate) async fn begin(container: ListenerContainer) -> Result<Self, Error> {
+    pub(crate) async fn begin(container: ListenerContainer) -> Result<Self, JmsError> {
         let shared = Arc::clone(container.shared());
         drop(container);
         let loopback = Loopback::connect(&shared.settings.factory).await?;
@@ -90,7 +90,7 @@ pub(super) async fn handle(
     shutdown: &Shutdown,
     worker: u64,
     Offer { loopback, attempts, is_dead_letter }: Offer,
-) -> Result<(), Error> {
+) -> Result<(), JmsError> {
     let session = loopback.connection.create_session(shared.settings.acknowledge.session_mode()).await?;
     let consumer = loopback.consumer(&session, attempts).await?;
     let received = std::iter::from_fn(|| consumer.try_receive_unacked());

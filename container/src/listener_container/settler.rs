@@ -14,7 +14,7 @@ use std::time::Duration;
 use corriere_core::client::{Output, OwnedSession, Rejected, Rejection, run_handler};
 use corriere_core::panic::catch_panic;
 use corriere_core::provider::{AckKind, Capability, Cause, CauseKind};
-use corriere_core::{Clock, Delivery, Error, Session};
+use corriere_core::{Clock, Delivery, JmsError, Session};
 use futures_util::future::{Either, select, try_join_all};
 use parking_lot::MutexGuard;
 use tracing::{Instrument, Span};
@@ -357,7 +357,7 @@ impl<'a> Settler<'a> {
         stored
     }
 
-    async fn back_off(&self, delay: Duration, error: Box<Error>) {
+    async fn back_off(&self, delay: Duration, error: Box<JmsError>) {
         let (listener, error) = (self.shared.listener.id, error.to_string());
         tracing::warn!(listener, error, ?delay, "an output does not fit; retrying");
         tokio::select! {

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use corriere_core::Error;
+use corriere_core::JmsError;
 use corriere_core::client::OwnedSession;
 use corriere_core::panic::catch_panic_sync;
 use parking_lot::{Mutex, MutexGuard};
@@ -130,7 +130,7 @@ impl Shared {
     }
 
     /// Passes a container error, such as a lost connection, to the listener's error handler, if it has one.
-    pub(super) fn report_error(&self, error: &Error) {
+    pub(super) fn report_error(&self, error: &JmsError) {
         let listener = self.listener.id;
         if let Some(handler) = &self.chain().error_handler
             && let Err(panic) = catch_panic_sync(|| handler.on_container_error(Some(listener), error))

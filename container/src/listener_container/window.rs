@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use corriere_core::client::{Access, LossWatch, Output, OwnedSession, RunTransaction, SessionOwner};
 use corriere_core::provider::{CauseKind, ConsumerProblem};
-use corriere_core::{Delivery, Error, MessageId, Session};
+use corriere_core::{Delivery, JmsError, MessageId, Session};
 use corriere_templates::telemetry::SendObservation;
 use futures_util::task::AtomicWaker;
 use parking_lot::{Mutex, MutexGuard};
@@ -92,7 +92,7 @@ pub(super) struct SentReply {
     pub(super) observation: SendObservation,
     pub(super) id: MessageId,
     /// The broker's latest error.
-    pub(super) rejection: Option<Error>,
+    pub(super) rejection: Option<JmsError>,
 }
 
 /// A message that a worker is handling or settling.
@@ -325,8 +325,8 @@ impl Window {
         take(&mut self.abandoned.lock())
     }
 
-    async fn take_turn(&self, operation: &'static str, access: Access) -> Result<(), Error> {
-        let refuse = |reason: &str| Err(Error::IllegalState { operation, reason: reason.to_owned() });
+    async fn take_turn(&self, operation: &'static str, access: Access) -> Result<(), JmsError> {
+        let refuse = |reason: &str| Err(JmsError::illegal_state(operation, reason.to_owned()));
         let waiter = Waiter::begin(self);
         let mut sending = self.session.sending();
         let mut is_probe_due = true;
@@ -397,7 +397,7 @@ impl SessionOwner for Window {
         !machine.has_held_outputs() && matches!(machine.take_turn(access), Turn::Granted(_))
     }
 
-    fn wait_for_turn(&self, operation: &'static str, access: Access) -> BoxFuture<'_, Result<(), Error>> {
+    fn wait_for_turn(&self, operation: &'static str, access: Access) -> BoxFuture<'_, Result<(), JmsError>> {
         Box::pin(self.take_turn(operation, access))
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use corriere_core::client::pipeline_acks;
 use corriere_core::provider::{ProviderError, SubscriptionKind};
-use corriere_core::{AcknowledgeMode, Consumer, ConsumerOptions, Delivery, Error, Session, with_session};
+use corriere_core::{AcknowledgeMode, Consumer, ConsumerOptions, Delivery, JmsError, Session, with_session};
 use futures_util::future::{Either, select};
 use tokio::sync::watch;
 
@@ -41,7 +41,7 @@ const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits until the connection of `session` is lost. A paused worker has to check the connection periodically,
 /// because it has no pending receive call that would fail.
-async fn connection_loss(session: &Session) -> Error {
+async fn connection_loss(session: &Session) -> JmsError {
     while session.connection().is_open() {
         tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
     }
@@ -95,7 +95,7 @@ enum State {
     /// No message has arrived for the idle timeout.
     Idle,
     /// The connection or the consumer has failed.
-    Failed(Error),
+    Failed(JmsError),
     Leaving(Next),
 }
 
@@ -300,7 +300,7 @@ impl ReceiveLoop<'_> {
             received = open.consumer.receive_unacked() => match received {
                 Ok(Some(delivery)) => self.take(delivery),
                 // Application code closed the session or consumer.
-                Ok(None) | Err(Error::IllegalState { .. }) => State::Leaving(Next::NewSession),
+                Ok(None) | Err(JmsError::IllegalState { .. }) => State::Leaving(Next::NewSession),
                 Err(error) => State::Failed(error),
             },
             () = clock.sleep(self.worker.shared.settings.idle_timeout), if self.is_pool_elastic => State::Idle,
@@ -583,7 +583,7 @@ impl Worker {
         }
     }
 
-    async fn open_consumer(&self, session: &Session) -> Result<ActiveConsumer, Error> {
+    async fn open_consumer(&self, session: &Session) -> Result<ActiveConsumer, JmsError> {
         let destination = &self.shared.settings.destination;
         let selector = self.shared.settings.selector.clone();
         let options = ConsumerOptions::default()
@@ -616,7 +616,7 @@ impl Worker {
 
     /// Waits for the backoff delay after a failure. Returns `Next::NewSession`, or `Next::Exit` if the
     /// container is stopping.
-    async fn back_off(&self, session: &Session, error: &Error) -> Next {
+    async fn back_off(&self, session: &Session, error: &JmsError) -> Next {
         let connection = session.connection();
         tokio::select! {
             biased;
@@ -626,7 +626,7 @@ impl Worker {
     }
 
     /// Reports a failure to connect or receive, and stops the container if it has no recovery attempts left.
-    fn on_connection_error(&self, error: &Error) {
+    fn on_connection_error(&self, error: &JmsError) {
         self.shared.report_error(error);
         // The first failure is the outage itself, so the previous count is the number of recovery attempts.
         let attempts = self.shared.connection_failures.fetch_add(1, Ordering::Relaxed);

@@ -30,7 +30,7 @@ pub trait ErrorHandler: Send + Sync + 'static {
     /// not specific to one listener.
     ///
     /// The container logs the error and recovers automatically. This method must not block.
-    fn on_container_error(&self, listener: Option<&str>, error: &corriere_core::Error) {
+    fn on_container_error(&self, listener: Option<&str>, error: &corriere_core::JmsError) {
         let _ = (listener, error);
     }
 }

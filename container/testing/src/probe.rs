@@ -11,7 +11,7 @@ use corriere_container::listener::{
     Disposition, Invocation, ListenerDef, ListenerError, Outcome, Participant,
 };
 use corriere_container::middleware::{Middleware, Next};
-use corriere_core::Error;
+use corriere_core::JmsError;
 use corriere_core::provider::ProviderError;
 #[cfg(feature = "sql")]
 use corriere_sql::harness::{begins_transaction, has_transaction, leave_to_broker};
@@ -64,7 +64,7 @@ impl Middleware for Probe {
         if is_too_late {
             // In a crash, the supervisor aborts this wait, like those for `pending` below.
             run.loss_completed().await;
-            return self.retry(invocation, Error::Provider(ProviderError::ConnectionLost).into());
+            return self.retry(invocation, JmsError::Provider(ProviderError::ConnectionLost).into());
         }
         if self.can_fail(invocation)
             && run.take_step(id, Action::Attempt, &[(Kind::Retry, Timing::Before)]).is_some()

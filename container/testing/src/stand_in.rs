@@ -6,7 +6,7 @@ use corriere_broker::Broker;
 use corriere_container::extension::vm_name;
 use corriere_container::harness::StandIn;
 use corriere_core::provider::Provider;
-use corriere_core::{ConnectionFactory, Error};
+use corriere_core::{ConnectionFactory, JmsError};
 use parking_lot::Mutex;
 
 use super::registry;
@@ -127,7 +127,7 @@ impl StandIns {
 }
 
 impl StandIn for StandIns {
-    fn replace(&self, configured: &ConnectionFactory) -> Result<ConnectionFactory, Error> {
+    fn replace(&self, configured: &ConnectionFactory) -> Result<ConnectionFactory, JmsError> {
         let real = match &self.default_queues {
             Some(queues) if configured.url() == self.url => queues,
             _ => configured,

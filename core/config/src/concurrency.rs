@@ -83,18 +83,21 @@ impl FromStr for Concurrency {
 pub enum ConcurrencyError {
     /// The input is neither a number nor a range.
     #[error("concurrency `{text}` is invalid; expected a range such as \"2-8\" or a maximum such as \"8\"")]
+    #[non_exhaustive]
     Malformed {
         /// The invalid input.
         text: String,
     },
     /// The minimum or maximum number of workers is zero.
     #[error("concurrency `{text}` is invalid; bounds must be at least 1")]
+    #[non_exhaustive]
     Zero {
         /// The invalid input.
         text: String,
     },
     /// The minimum exceeds the maximum.
     #[error("concurrency `{text}` has a minimum above its maximum; did you mean \"{upper}-{lower}\"?")]
+    #[non_exhaustive]
     Reversed {
         /// The invalid input.
         text: String,

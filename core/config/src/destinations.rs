@@ -124,6 +124,7 @@ pub enum UnknownDestination {
         did_you_mean_inline(nearest.as_ref()),
         if known.is_empty() { "none".to_owned() } else { known.iter().map(|key| format!("`{key}`")).collect::<Vec<_>>().join(", ") }
     )]
+    #[non_exhaustive]
     NotListed {
         /// The unresolved name.
         name: String,
@@ -134,6 +135,7 @@ pub enum UnknownDestination {
     },
     /// The name refers to a topic where a queue is required, or vice versa.
     #[error("`{name}` resolves to {found}, but a {wanted} is required")]
+    #[non_exhaustive]
     KindMismatch {
         /// The logical name.
         name: String,

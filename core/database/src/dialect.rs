@@ -24,6 +24,7 @@ impl Dialect {
     ///
     /// # Errors
     /// Fails if the scheme is unknown, or if the Cargo feature for the database is not enabled.
+    #[doc(hidden)]
     pub fn from_url(url: &str) -> Result<Self, SqlError> {
         let (dialect, feature, is_enabled) = match url.split_once(':').unwrap_or_default().0 {
             "postgres" | "postgresql" => (Self::Postgres, "postgres", cfg!(feature = "postgres")),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use corriere_core::message::{MapBody, ObjectBody, StreamBody, amqp_sections, set_amqp_sections};
-use corriere_core::{Body, DeliveryMode, Headers, Message, MessageId, Priority, Timestamp, Value};
+use corriere_core::{Body, DeliveryMode, Message, MessageId, Priority, Timestamp, Value};
 use serde::{Deserialize, Serialize};
 
 use super::TypedValue;
@@ -137,25 +137,23 @@ impl TryFrom<MessageData> for Message {
             Some(send_id) => (Some(parse_id(&send_id, "send_id")?), data.id.map(Into::into)),
             None => (data.id.map(|id| parse_id(&id, "id")).transpose()?, None),
         };
-        *message.headers_mut() = Headers {
-            message_id,
-            preserved_id,
-            destination: data.destination.map(|it| it.parse()).transpose().map_err(invalid("destination"))?,
-            delivery_mode: match data.persistent {
-                Some(false) => DeliveryMode::NonPersistent,
-                _ => DeliveryMode::Persistent,
-            },
-            priority: data
-                .priority
-                .map_or(Ok(Priority::default()), Priority::new)
-                .map_err(invalid("priority"))?,
-            timestamp: Timestamp(data.timestamp.unwrap_or(0)),
-            expiration: data.expiration.map(Timestamp),
-            correlation_id: data.correlation_id.map(Into::into),
-            reply_to: data.reply_to.map(|it| it.parse()).transpose().map_err(invalid("reply_to"))?,
-            message_type: data.message_type.map(Into::into),
-            delivery_count: data.delivery_count.unwrap_or(0),
+        let headers = message.headers_mut();
+        headers.message_id = message_id;
+        headers.preserved_id = preserved_id;
+        headers.destination =
+            data.destination.map(|it| it.parse()).transpose().map_err(invalid("destination"))?;
+        headers.delivery_mode = match data.persistent {
+            Some(false) => DeliveryMode::NonPersistent,
+            _ => DeliveryMode::Persistent,
         };
+        headers.priority =
+            data.priority.map_or(Ok(Priority::default()), Priority::new).map_err(invalid("priority"))?;
+        headers.timestamp = Timestamp(data.timestamp.unwrap_or(0));
+        headers.expiration = data.expiration.map(Timestamp);
+        headers.correlation_id = data.correlation_id.map(Into::into);
+        headers.reply_to = data.reply_to.map(|it| it.parse()).transpose().map_err(invalid("reply_to"))?;
+        headers.message_type = data.message_type.map(Into::into);
+        headers.delivery_count = data.delivery_count.unwrap_or(0);
         // An exported message can have property names that only a wire protocol allows.
         for (name, value) in data.properties {
             message.properties_mut_unchecked().set_unchecked(name, value.0);
@@ -168,7 +166,7 @@ impl TryFrom<MessageData> for Message {
 fn parse_id(text: &str, field: &'static str) -> Result<MessageId, InvalidMessage> {
     let parts = text.rsplit_once(':').and_then(|(producer, number)| Some((producer, number.parse().ok()?)));
     let (producer, sequence) = parts.ok_or("expected `<producer>:<sequence>`").map_err(invalid(field))?;
-    Ok(MessageId { producer: producer.into(), sequence })
+    Ok(MessageId::new(producer.into(), sequence))
 }
 
 impl TryFrom<BodyData> for Body {

@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 
 use super::buffer::Sink;
 use super::{ConnectionFactory, SlowConsumer, validate_name};
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::id::{ConnectionId, SessionId, TransactionId, Xid};
 use crate::provider::{
     Capabilities, Capability, Cause, Command, Confirmation, ConnectOptions, Provider, ProviderConnection,
@@ -26,9 +26,9 @@ use crate::time::Clock;
 /// producers and consumers have been dropped. When it closes, the broker requeues any unsettled messages.
 ///
 /// ```
-/// use corriere::core::{AcknowledgeMode, ConnectionFactory, Error, Session};
+/// use corriere::core::{AcknowledgeMode, ConnectionFactory, JmsError, Session};
 ///
-/// async fn open(factory: &ConnectionFactory) -> Result<Session, Error> {
+/// async fn open(factory: &ConnectionFactory) -> Result<Session, JmsError> {
 ///     let connection = factory.create_connection().await?;
 ///     connection.start()?;
 ///     connection.create_session(AcknowledgeMode::Auto).await
@@ -66,7 +66,7 @@ pub(super) trait ConnectionSession: Send + Sync {
     fn begin_close(&self);
 
     /// Waits for running handlers, then closes the session.
-    fn close(&self) -> Pin<Box<dyn Future<Output = Result<(), Error>> + Send + '_>>;
+    fn close(&self) -> Pin<Box<dyn Future<Output = Result<(), JmsError>> + Send + '_>>;
 
     /// Returns `true` if the session is working on `transaction`.
     fn is_associated_with(&self, transaction: &TransactionId) -> bool;
@@ -82,7 +82,7 @@ impl Connection {
         provider: &dyn Provider,
         options: ConnectOptions,
         clock: Clock,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self, JmsError> {
         let sink = Arc::new(Sink::new(factory.exception_listener().clone()));
         let id = options.connection.clone();
         let connection = provider.connect(options, sink.clone()).await?;
@@ -150,8 +150,8 @@ impl Connection {
     /// Starts or resumes message delivery. Returns immediately.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the connection is closed.
-    pub fn start(&self) -> Result<(), Error> {
+    /// Returns [`JmsError::IllegalState`] if the connection is closed.
+    pub fn start(&self) -> Result<(), JmsError> {
         self.inner.check_open("start")?;
         self.inner.sink.set_started(true);
         Ok(())
@@ -161,8 +161,8 @@ impl Connection {
     /// does not wait for running listeners, so a listener may call it.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the connection is closed.
-    pub fn stop(&self) -> Result<(), Error> {
+    /// Returns [`JmsError::IllegalState`] if the connection is closed.
+    pub fn stop(&self) -> Result<(), JmsError> {
         self.inner.check_open("stop")?;
         self.inner.sink.set_started(false);
         for session in self.inner.sessions() {
@@ -179,12 +179,12 @@ impl Connection {
     /// passed to `hook`.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if called outside a tokio runtime.
+    /// Returns [`JmsError::IllegalState`] if called outside a tokio runtime.
     pub fn on_slow_consumer(
         &self,
         hook: impl Fn(&SlowConsumer) + Send + Sync + 'static,
-    ) -> Result<(), Error> {
-        let runtime = Handle::try_current().map_err(|_| Error::IllegalState {
+    ) -> Result<(), JmsError> {
+        let runtime = Handle::try_current().map_err(|_| JmsError::IllegalState {
             operation: "on_slow_consumer",
             reason: "must be called from within a tokio runtime".to_owned(),
         })?;
@@ -201,7 +201,7 @@ impl Connection {
     ///
     /// # Errors
     /// Fails if the broker does not confirm the close.
-    pub async fn close(&self) -> Result<(), Error> {
+    pub async fn close(&self) -> Result<(), JmsError> {
         let sessions = self.inner.begin_close();
         if sessions.iter().any(|session| session.is_current_handler()) {
             // Awaiting here would deadlock, because the close waits for the calling handler.
@@ -218,7 +218,7 @@ impl Connection {
     /// # Errors
     /// Fails if the destination is in use, the user may not delete it, or the provider does not support deletion.
     #[doc(hidden)]
-    pub async fn delete_destination(&self, destination: &crate::Destination) -> Result<(), Error> {
+    pub async fn delete_destination(&self, destination: &crate::Destination) -> Result<(), JmsError> {
         self.inner.check_open("delete_destination")?;
         self.inner.submit(Command::DeleteDestination { destination: destination.clone() }).await?;
         Ok(())
@@ -229,11 +229,11 @@ impl Connection {
     /// # Errors
     /// Fails if the user may not ask, or the provider cannot count.
     #[doc(hidden)]
-    pub async fn count(&self, queue: &crate::Destination, group: Option<Arc<str>>) -> Result<u64, Error> {
+    pub async fn count(&self, queue: &crate::Destination, group: Option<Arc<str>>) -> Result<u64, JmsError> {
         self.inner.check_open("count")?;
         match self.inner.submit(Command::Count { queue: queue.clone(), group }).await? {
             Confirmation::Count(count) => Ok(count),
-            _ => Err(Error::Unsupported(Capability::Browse)),
+            _ => Err(JmsError::Unsupported(Capability::Browse)),
         }
     }
 
@@ -242,11 +242,11 @@ impl Connection {
     /// # Errors
     /// Fails without [`Capability::RemoveBrowsed`].
     #[doc(hidden)]
-    pub async fn remove_browsed(&self, message: &crate::Message) -> Result<(), Error> {
+    pub async fn remove_browsed(&self, message: &crate::Message) -> Result<(), JmsError> {
         self.inner.check_open("remove_browsed")?;
         let position = message.native_record().and_then(crate::NativeRecord::sequence);
         let (Some(queue), Some(position)) = (message.headers().destination.clone(), position) else {
-            return Err(Error::Unsupported(Capability::RemoveBrowsed));
+            return Err(JmsError::Unsupported(Capability::RemoveBrowsed));
         };
         self.inner.submit(Command::RemoveBrowsed { queue, position }).await?;
         Ok(())
@@ -268,7 +268,7 @@ impl ConnectionInner {
         sessions
     }
 
-    async fn close(&self, sessions: Vec<Arc<dyn ConnectionSession>>) -> Result<(), Error> {
+    async fn close(&self, sessions: Vec<Arc<dyn ConnectionSession>>) -> Result<(), JmsError> {
         for session in sessions {
             // Close the remaining sessions even if one fails.
             if let Err(error) = session.close().await {
@@ -297,10 +297,10 @@ impl ConnectionInner {
         &self,
         id: SessionId,
         session: Weak<dyn ConnectionSession>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), JmsError> {
         let mut sessions = self.sessions.lock();
         if self.closing.load(Ordering::Acquire) {
-            return Err(Error::closed("create_session", "connection"));
+            return Err(JmsError::closed("create_session", "connection"));
         }
         sessions.insert(id, session);
         Ok(())
@@ -311,9 +311,9 @@ impl ConnectionInner {
     }
 
     #[inline]
-    pub(super) fn check_open(&self, operation: &'static str) -> Result<(), Error> {
+    pub(super) fn check_open(&self, operation: &'static str) -> Result<(), JmsError> {
         if self.closed.load(Ordering::Acquire) {
-            return Err(Error::closed(operation, "connection"));
+            return Err(JmsError::closed(operation, "connection"));
         }
         match self.sink.failure() {
             Some(error) => Err(failed(error)),
@@ -366,7 +366,7 @@ impl ConnectionInner {
 }
 
 #[cold]
-fn failed(error: &ProviderError) -> Error {
+fn failed(error: &ProviderError) -> JmsError {
     error.clone().into()
 }
 
@@ -386,21 +386,21 @@ impl ConnectionFactory {
     /// `timeout` and `startupMaxReconnectAttempts` limit the wait.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the client id is empty, exceeds 1,024 bytes or contains a control
-    /// character, or [`Error::Provider`] if the broker is unreachable or rejects the connection.
-    pub async fn create_connection(&self) -> Result<Connection, Error> {
+    /// Returns [`JmsError::IllegalState`] if the client id is empty, exceeds 1,024 bytes or contains a control
+    /// character, or [`JmsError::Provider`] if the broker is unreachable or rejects the connection.
+    pub async fn create_connection(&self) -> Result<Connection, JmsError> {
         if let Some(id) = self.client_id()
             && let Some(violation) = validate_name(id)
         {
             let reason = format!("invalid client id `{}`: {violation}", sanitize(id));
-            return Err(Error::IllegalState { operation: "create_connection", reason });
+            return Err(JmsError::IllegalState { operation: "create_connection", reason });
         }
         self.create_connection_to(&*self.provider()?).await
     }
 
     /// Opens a connection to `provider` instead of the provider that the URL names.
     #[doc(hidden)]
-    pub async fn create_connection_to(&self, provider: &dyn Provider) -> Result<Connection, Error> {
+    pub async fn create_connection_to(&self, provider: &dyn Provider) -> Result<Connection, JmsError> {
         let clock = self.clock.clone().unwrap_or_else(|| provider.clock());
         Connection::connect(self.clone(), provider, self.connect_options(), clock).await
     }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::panic::catch_panic_sync;
 
-type Callback = Arc<dyn Fn(&Error) + Send + Sync>;
+type Callback = Arc<dyn Fn(&JmsError) + Send + Sync>;
 
 /// The application's callback for asynchronous failures, shared by a factory and its connections.
 #[derive(Clone, Default)]
@@ -20,7 +20,7 @@ impl ExceptionListener {
     }
 
     /// Logs `error` and passes it to the callback, if one is set.
-    pub(super) fn report(&self, error: &Error) {
+    pub(super) fn report(&self, error: &JmsError) {
         tracing::warn!(%error, "asynchronous send or acknowledgement failed");
         let Some(callback) = self.0.lock().clone() else { return };
         if let Err(panic) = catch_panic_sync(|| callback(error)) {

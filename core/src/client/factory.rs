@@ -10,7 +10,7 @@ use super::delay_store::DelayStore;
 use super::exception_listener::ExceptionListener;
 use super::url::FactoryUrl;
 use crate::destination::Destination;
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::failover::{FailoverProvider, split_scheme};
 use crate::id::ConnectionId;
 use crate::message::Message;
@@ -25,9 +25,9 @@ use crate::time::Clock;
 /// Creates connections to the broker at a URL. Cloning is cheap, and clones are treated as the same factory.
 ///
 /// ```no_run
-/// use corriere::core::{Connection, ConnectionFactory, Error};
+/// use corriere::core::{Connection, ConnectionFactory, JmsError};
 ///
-/// async fn connect() -> Result<Connection, Error> {
+/// async fn connect() -> Result<Connection, JmsError> {
 ///     let factory = ConnectionFactory::from_url("tcp://localhost:61616?jms.redeliveryPolicy.maximumRedeliveries=6")?;
 ///     let connection = factory.create_connection().await?;
 ///     connection.start()?;
@@ -77,8 +77,8 @@ impl ConnectionFactory {
     /// does not connect, so the broker need not be running yet.
     ///
     /// # Errors
-    /// Returns [`Error::Url`] if the URL is malformed or has an unknown or invalid option.
-    pub fn from_url(url: &str) -> Result<Self, Error> {
+    /// Returns [`JmsError::Url`] if the URL is malformed or has an unknown or invalid option.
+    pub fn from_url(url: &str) -> Result<Self, JmsError> {
         let url = Arc::new(FactoryUrl::parse(url)?);
         Ok(Self {
             client_id: url.options.client_id.clone(),
@@ -119,7 +119,7 @@ impl ConnectionFactory {
     /// ```
     /// use corriere::core::ConnectionFactory;
     ///
-    /// fn main() -> Result<(), corriere::core::Error> {
+    /// fn main() -> Result<(), corriere::core::JmsError> {
     ///     let shared = ConnectionFactory::from_url("tcp://mq.example.com:61616")?;
     ///     let tenant = shared.clone().with_credentials("acme", "secret");
     ///     assert!(!tenant.is_same(&shared));
@@ -149,7 +149,7 @@ impl ConnectionFactory {
     ///     std::fs::read_to_string("/var/run/secrets/token")
     /// }
     ///
-    /// fn main() -> Result<(), corriere::core::Error> {
+    /// fn main() -> Result<(), corriere::core::JmsError> {
     ///     let factory = ConnectionFactory::from_url("failover:(ssl://mq.example.com:61617)")?
     ///         .with_password_source(fetch_token);
     ///     Ok(())
@@ -171,7 +171,7 @@ impl ConnectionFactory {
     ///
     /// The callback replaces any previous one, and applies to all connections of this factory and its clones.
     /// It runs on a background task of the connection and must not block.
-    pub fn set_exception_listener(&self, listener: impl Fn(&Error) + Send + Sync + 'static) {
+    pub fn set_exception_listener(&self, listener: impl Fn(&JmsError) + Send + Sync + 'static) {
         self.exception_listener.set(Arc::new(listener));
     }
 

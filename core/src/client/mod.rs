@@ -35,12 +35,12 @@ pub use session::{
 pub use slow_consumer::SlowConsumer;
 pub use temporary::TemporaryDestination;
 
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::provider::{ProviderError, Receipt};
 
 /// Waits for the broker's response to a close command. Also succeeds if the parent session or connection was
 /// already closed.
-async fn confirm_close(receipt: Receipt) -> Result<(), Error> {
+async fn confirm_close(receipt: Receipt) -> Result<(), JmsError> {
     match receipt.await {
         Ok(_) | Err(ProviderError::NotFound { .. }) => Ok(()),
         Err(error) if error.ends_connection() => Ok(()),

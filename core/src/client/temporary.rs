@@ -4,7 +4,7 @@ use std::ops::Deref;
 
 use super::Connection;
 use crate::destination::Destination;
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::provider::Command;
 
 /// A temporary queue or topic, typically used for replies (Jakarta Messaging 3.1, sections 4.1.5 and 6.2.2).
@@ -37,9 +37,9 @@ impl TemporaryDestination {
     ///
     /// # Errors
     /// Returns [`ProviderError::InvalidDestination`](crate::provider::ProviderError::InvalidDestination) if
-    /// the destination has consumers or is already deleted, or [`Error::IllegalState`] if the connection is
+    /// the destination has consumers or is already deleted, or [`JmsError::IllegalState`] if the connection is
     /// closed.
-    pub async fn delete(&self) -> Result<(), Error> {
+    pub async fn delete(&self) -> Result<(), JmsError> {
         let connection = self.connection.inner();
         connection.check_open("delete")?;
         let destination = self.destination.clone();

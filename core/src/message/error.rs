@@ -11,12 +11,14 @@ use crate::text::sanitize;
 pub enum MessageError {
     /// The body or properties of a received message are read-only (`MessageNotWriteableException`).
     #[error("cannot modify the read-only {part} of a received message; clear the {part} first")]
+    #[non_exhaustive]
     NotWriteable {
         /// The part of the message that is read-only: `body` or `properties`.
         part: &'static str,
     },
     /// A value cannot be converted to the requested type (`MessageFormatException`).
     #[error("{location} is of type {found} and cannot be read as {expected}")]
+    #[non_exhaustive]
     Format {
         /// Describes which part of the message could not be read: a property, a map entry, a stream item or
         /// the body.
@@ -28,6 +30,7 @@ pub enum MessageError {
     },
     /// A string cannot be parsed as the requested numeric type (`NumberFormatException`).
     #[error("{location} has the value `{text}`, which is not a valid {expected}")]
+    #[non_exhaustive]
     Number {
         /// Describes which property, map entry or stream item could not be read.
         location: String,
@@ -38,6 +41,7 @@ pub enum MessageError {
     },
     /// The value's type is not allowed for this property (`MessageFormatException`).
     #[error("property `{name}` cannot hold a value of type {found}; expected {expected}")]
+    #[non_exhaustive]
     PropertyType {
         /// The property name.
         name: String,
@@ -48,6 +52,7 @@ pub enum MessageError {
     },
     /// A property that the broker interprets, such as a schedule, is invalid (`MessageFormatException`).
     #[error("invalid property `{name}`: {reason}")]
+    #[non_exhaustive]
     PropertyValue {
         /// The property name, possibly truncated.
         name: String,
@@ -58,6 +63,7 @@ pub enum MessageError {
     #[error(
         "headers and properties take {size} bytes, and the limit is {limit}; put large values in the body"
     )]
+    #[non_exhaustive]
     HeadersTooLarge {
         /// The size in bytes. Each property counts about 60 bytes in addition to its name and value.
         size: usize,
@@ -67,6 +73,7 @@ pub enum MessageError {
     /// The next stream item was requested while a `byte[]` item was only partially read
     /// (`MessageFormatException`). Finish reading the `byte[]` with `read_bytes` first.
     #[error("{location} is a partially read byte[]; finish reading it with `read_bytes`")]
+    #[non_exhaustive]
     PartlyRead {
         /// Describes which `StreamMessage` item was being read when the error occurred.
         location: String,
@@ -76,18 +83,21 @@ pub enum MessageError {
     EndOfStream,
     /// A string is not valid modified UTF-8.
     #[error("invalid modified UTF-8 at byte {offset}")]
+    #[non_exhaustive]
     Encoding {
         /// The offset of the first invalid byte sequence.
         offset: usize,
     },
     /// A string is too long for the 16-bit length prefix of `writeUTF`.
     #[error("string too long for `write_utf`: {length} encoded bytes, maximum 65,535")]
+    #[non_exhaustive]
     TextTooLong {
         /// The encoded length in bytes.
         length: usize,
     },
     /// A property or map entry name is invalid.
     #[error("invalid property or map entry name `{name}`: {reason}")]
+    #[non_exhaustive]
     Name {
         /// The name, possibly truncated.
         name: String,
@@ -96,10 +106,19 @@ pub enum MessageError {
     },
     /// A priority is greater than 9.
     #[error("priority {level} is out of range; expected 0 to 9")]
+    #[non_exhaustive]
     Priority {
         /// The rejected priority.
         level: u8,
     },
+}
+
+/// Constructors for Corriere's other crates, which cannot build a variant that may grow.
+#[doc(hidden)]
+impl MessageError {
+    pub fn headers_too_large(size: usize, limit: usize) -> Self {
+        Self::HeadersTooLarge { size, limit }
+    }
 }
 
 impl MessageError {

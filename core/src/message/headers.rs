@@ -50,6 +50,7 @@ impl Default for Priority {
 /// The JMS headers. Applications set `correlation_id`, `reply_to` and `message_type`. The other headers are
 /// set automatically when the message is sent or delivered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Headers {
     /// `JMSDestination`: the destination the message was sent to.
     pub destination: Option<Destination>,

@@ -46,7 +46,7 @@ pub(crate) enum RunError {
     #[error(transparent)]
     Outbox(Arc<OutboxError>),
     #[error(transparent)]
-    Client(#[from] corriere::core::Error),
+    Client(#[from] corriere::core::JmsError),
     #[error("`--console` needs `cargo run --features console`")]
     NoConsole,
     #[error("interrupted by {0}")]

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{
-    AcknowledgeMode, Connection, ConnectionFactory, Consumer, Delivery, Destination, Error, Message, Release,
-    SendOptions, Session,
+    AcknowledgeMode, Connection, ConnectionFactory, Consumer, Delivery, Destination, JmsError, Message,
+    Release, SendOptions, Session,
 };
 use tokio::sync::Mutex;
 use tokio::time::sleep;
@@ -63,7 +63,7 @@ impl Fixture {
         let connection = loop {
             match factory.create_connection().await {
                 // A broker may free a client id only after the previous connection has closed.
-                Err(Error::Provider(ProviderError::ClientIdInUse { .. })) => sleep(POLL_INTERVAL).await,
+                Err(JmsError::Provider(ProviderError::ClientIdInUse { .. })) => sleep(POLL_INTERVAL).await,
                 result => break result?,
             }
         };

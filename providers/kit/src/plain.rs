@@ -178,7 +178,8 @@ fn decode_at(destination: Option<Destination>, headers: &[(&str, &[u8])], payloa
     let types: BTreeMap<_, _> =
         find(HEADER_TYPES).unwrap_or_default().split(',').filter_map(|entry| entry.split_once('=')).collect();
 
-    let mut jms_headers = Headers { destination, ..Headers::default() };
+    let mut jms_headers = Headers::default();
+    jms_headers.destination = destination;
     let mut properties = Properties::default();
     for &(name, bytes) in headers {
         if name == BODY_TYPE || name == HEADER_TYPES {

@@ -320,7 +320,7 @@ impl Metadata {
         if headers.message_id.is_none() {
             // The sequence starts again if the stream is recreated, so it does not suffice for an inbox.
             let producer = format!("ID:NATS:{stream}-{}", self.stored_at_nanos).into();
-            headers.message_id = Some(MessageId { producer, sequence: self.sequence });
+            headers.message_id = Some(MessageId::new(producer, self.sequence));
         }
         if headers.timestamp == Timestamp(0) {
             headers.timestamp = stored_at;

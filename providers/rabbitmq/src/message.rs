@@ -190,7 +190,7 @@ pub(crate) fn identify(message: &mut Message, properties: &BasicProperties) {
         let headers = message.headers_mut();
         headers.message_id = id.parse().ok();
         if headers.message_id.is_none() {
-            headers.message_id = Some(MessageId { producer: format!("ID:AMQP:{id}").into(), sequence: 1 });
+            headers.message_id = Some(MessageId::new(format!("ID:AMQP:{id}").into(), 1));
             // A requester without a correlation id expects this one back.
             headers.preserved_id = Some(id.into());
         }
@@ -203,7 +203,7 @@ pub(crate) fn identify(message: &mut Message, properties: &BasicProperties) {
         }
     }
     // A queue has no positions, so such a message cannot be recognised after a requeue.
-    let new_id = || MessageId { producer: ConnectionId::unique().as_str().into(), sequence: 1 };
+    let new_id = || MessageId::new(ConnectionId::unique().as_str().into(), 1);
     message.headers_mut().message_id.get_or_insert_with(new_id);
 }
 

@@ -11,6 +11,7 @@ use thiserror::Error;
 pub enum ConversionError {
     /// The value cannot be serialised.
     #[error("cannot convert a value{} to a message: {reason}", of_type(.value))]
+    #[non_exhaustive]
     Write {
         /// The value's type name, if known.
         value: Option<&'static str>,
@@ -22,6 +23,7 @@ pub enum ConversionError {
         "cannot store field `{field}` in a map message: found {reason}; expected a scalar, string or \
          bytes"
     )]
+    #[non_exhaustive]
     Field {
         /// The field's name.
         field: String,
@@ -30,6 +32,7 @@ pub enum ConversionError {
     },
     /// The converter does not support the message's body type.
     #[error("{message} has {found}; expected {expected}{}", as_type(.target))]
+    #[non_exhaustive]
     Body {
         /// The message that failed to convert.
         message: Box<MessageContext>,
@@ -42,6 +45,7 @@ pub enum ConversionError {
     },
     /// The message's type id does not match the requested type.
     #[error("{message} has type id `{found}`; expected `{expected}`{}", as_type(.target))]
+    #[non_exhaustive]
     Type {
         /// The message that failed to convert.
         message: Box<MessageContext>,
@@ -54,6 +58,7 @@ pub enum ConversionError {
     },
     /// The converter has an allow-list, and the message's type id is missing or is not on that list.
     #[error("{message} has {} in property `{property}`; expected one of `allowed_type_ids`", describe_id(.found))]
+    #[non_exhaustive]
     TypeNotAllowed {
         /// The message that failed to convert.
         message: Box<MessageContext>,
@@ -64,6 +69,7 @@ pub enum ConversionError {
     },
     /// The body cannot be deserialised as the requested type.
     #[error("{message}: {found} cannot be read{}{}: {reason}", as_type(.target), at(.path))]
+    #[non_exhaustive]
     Read {
         /// The message that failed to convert.
         message: Box<MessageContext>,
@@ -79,6 +85,7 @@ pub enum ConversionError {
     /// The converter cannot get a schema from its registry now. This says nothing about the message or the value, and
     /// does not cost a listener's message a delivery attempt.
     #[error("the conversion must wait: {reason}")]
+    #[non_exhaustive]
     Unavailable {
         /// The cause of the failure.
         reason: String,
@@ -96,6 +103,12 @@ pub struct MessageContext {
 }
 
 impl ConversionError {
+    /// Creates the error of a converter that cannot reach something that it needs, such as a schema registry.
+    #[must_use]
+    pub fn unavailable(reason: impl Into<String>) -> Self {
+        Self::Unavailable { reason: reason.into() }
+    }
+
     /// Creates a serialisation error.
     pub fn write(reason: impl fmt::Display) -> Self {
         Self::Write { value: None, reason: reason.to_string() }

@@ -66,7 +66,7 @@ fn text_property(message: &Message, name: &str) -> Option<String> {
 
 /// Sets the headers that conversion errors use to identify a received message.
 fn received(mut message: Message) -> Message {
-    message.headers_mut().message_id = Some(MessageId { producer: "ID:1:1:1".into(), sequence: 9 });
+    message.headers_mut().message_id = Some(MessageId::new("ID:1:1:1".into(), 9));
     message.headers_mut().destination = Some(Destination::queue("orders").unwrap());
     message.received(1)
 }

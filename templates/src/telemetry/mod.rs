@@ -7,7 +7,7 @@ pub mod metrics;
 pub mod propagation;
 
 use corriere_core::provider::ProviderError;
-use corriere_core::{Destination, Error, Message, MessageId};
+use corriere_core::{Destination, JmsError, Message, MessageId};
 use tracing::field::{Empty, display};
 use tracing::level_filters::LevelFilter;
 use tracing::{Span, info_span};
@@ -53,7 +53,7 @@ impl SendObservation {
     }
 
     /// Records the result of the send and ends the span.
-    pub fn finish(self, result: &Result<MessageId, Error>) {
+    pub fn finish(self, result: &Result<MessageId, JmsError>) {
         #[cfg(feature = "metrics")]
         self.timer.finish(result.as_ref().err().map(error_type));
         if self.span.is_disabled() {
@@ -98,11 +98,11 @@ pub fn record_error(span: &Span, error_type: &str, description: &str) {
 }
 
 /// Maps a send error to a low-cardinality value for the OpenTelemetry `error.type` attribute.
-fn error_type(error: &Error) -> &'static str {
+fn error_type(error: &JmsError) -> &'static str {
     match error {
-        Error::Provider(error) if error.is_resource_exhausted() => "resource_exhausted",
-        Error::Provider(ProviderError::InvalidDestination { .. }) => "invalid_destination",
-        Error::Provider(
+        JmsError::Provider(error) if error.is_resource_exhausted() => "resource_exhausted",
+        JmsError::Provider(ProviderError::InvalidDestination { .. }) => "invalid_destination",
+        JmsError::Provider(
             ProviderError::ConnectionLost | ProviderError::Stopped { .. } | ProviderError::Unreachable { .. },
         ) => "connection_failed",
         _ => "_OTHER",

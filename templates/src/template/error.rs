@@ -3,7 +3,7 @@
 use std::error::Error as StdError;
 use std::time::Duration;
 
-use corriere_core::{Destination, Error, MessageError, MessageId};
+use corriere_core::{Destination, JmsError, MessageError, MessageId};
 use thiserror::Error;
 
 use crate::converter::ConversionError;
@@ -15,12 +15,14 @@ use crate::send_middleware::SendMiddlewareError;
 pub enum TemplateError {
     /// No destination was passed to the method, and the template has no default destination.
     #[error("no destination to {operation}: pass a destination or set `default_destination` on the template")]
+    #[non_exhaustive]
     NoDefaultDestination {
         /// The attempted operation as it appears in the error message: `send to` or `receive from`.
         operation: &'static str,
     },
     /// A destination name could not be resolved.
     #[error("destination `{name}` cannot be resolved: {source}")]
+    #[non_exhaustive]
     Destination {
         /// The unresolved name.
         name: String,
@@ -41,6 +43,7 @@ pub enum TemplateError {
     Middleware(#[from] SendMiddlewareError),
     /// No reply arrived in time. The responder may still process the request.
     #[error("no reply from {destination} within {timeout:?} (`reply_timeout`){}", if *.was_accepted { "" } else { ": the broker has not accepted the request" })]
+    #[non_exhaustive]
     ReplyTimeout {
         /// The destination of the request.
         destination: Destination,
@@ -52,6 +55,7 @@ pub enum TemplateError {
     },
     /// The listener that received the request has failed permanently, and will not reply.
     #[error("the responder on {destination} failed: {reason}")]
+    #[non_exhaustive]
     ResponderFailed {
         /// The destination of the request.
         destination: Destination,
@@ -62,7 +66,7 @@ pub enum TemplateError {
     /// The temporary reply queue was lost after the request was sent. The responder may still process the
     /// request. The next request creates a new queue.
     #[error("the temporary reply queue was lost before the reply arrived: {0}")]
-    ReplyQueueLost(#[source] Error),
+    ReplyQueueLost(#[source] JmsError),
     /// The caller combined `reply_to` with `send_and_receive`. This is not allowed, because the template must
     /// direct the reply to its own reply queue.
     #[error(
@@ -72,18 +76,19 @@ pub enum TemplateError {
     ReplyToOnRequest,
     /// A non-transacted batch send failed. Some of the messages may have been sent.
     #[error("only {} of {} messages in the batch were confirmed: {source}", .confirmed.iter().flatten().count(), .confirmed.len())]
+    #[non_exhaustive]
     Batch {
         /// The id of each message in the batch, or `None` if its send failed or was not attempted.
         confirmed: Vec<Option<MessageId>>,
         /// The first failure.
-        source: Box<Error>,
+        source: Box<JmsError>,
     },
     /// The database rejected the outbox row of a transactional send, or the cancellation of such a send.
     #[error("cannot write to the outbox: {0}")]
     Outbox(#[source] Box<dyn StdError + Send + Sync>),
     /// The client or the broker reported an error.
     #[error(transparent)]
-    Client(#[from] Error),
+    Client(#[from] JmsError),
 }
 
 impl TemplateError {

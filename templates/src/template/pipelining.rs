@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use corriere_core::{Error, Message, MessageId, Session};
+use corriere_core::{JmsError, Message, MessageId, Session};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
@@ -20,7 +20,7 @@ use super::{Carries, SendBuilder, TemplateError};
 /// error is logged.
 #[derive(Debug)]
 #[must_use = "await the completion to learn whether the broker accepted the message"]
-pub struct SendCompletion(oneshot::Receiver<Result<MessageId, Error>>);
+pub struct SendCompletion(oneshot::Receiver<Result<MessageId, JmsError>>);
 
 impl<D> SendBuilder<'_, D> {
     /// Sends copies of `messages` in order and returns their ids. The builder's settings apply to each message.
@@ -181,9 +181,11 @@ impl Future for SendCompletion {
     type Output = Result<MessageId, TemplateError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let abandoned = |_| Error::IllegalState {
-            operation: "send_async",
-            reason: "the runtime shut down before the broker confirmed the send".to_owned(),
+        let abandoned = |_| {
+            JmsError::illegal_state(
+                "send_async",
+                "the runtime shut down before the broker confirmed the send".to_owned(),
+            )
         };
         Pin::new(&mut self.0).poll(context).map(|result| Ok(result.map_err(abandoned)??))
     }
@@ -198,7 +200,7 @@ impl Drop for SendCompletion {
     }
 }
 
-fn log_failure(error: &Error) {
+fn log_failure(error: &JmsError) {
     tracing::warn!(%error, "an asynchronous send failed, and its completion was not awaited");
 }
 

@@ -9,7 +9,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use corriere_core::provider::{Cause, CauseKind};
-use corriere_core::{Consumer, ConsumerOptions, Delivery, Error, Message, QueueBrowser, Release, Selector};
+use corriere_core::{
+    Consumer, ConsumerOptions, Delivery, JmsError, Message, QueueBrowser, Release, Selector,
+};
 use serde::de::DeserializeOwned;
 
 use super::destination::DestinationRef;
@@ -157,7 +159,7 @@ impl JmsTemplate {
         target: Option<DestinationRef>,
         selector: &str,
     ) -> Result<(Lease<'_>, Consumer), TemplateError> {
-        let selector = Selector::parse_optional(selector).map_err(Error::from)?;
+        let selector = Selector::parse_optional(selector).map_err(JmsError::from)?;
         let options = ConsumerOptions::default()
             .with_prefetch(0)
             .with_selector(selector)
@@ -175,7 +177,7 @@ impl JmsTemplate {
 
 /// Submits the ack without waiting for the broker's response. Waiting would not be cancel safe: a caller
 /// cancelled during the wait would never see a message that was already acknowledged.
-async fn acknowledge(delivery: &Delivery) -> Result<(), Error> {
+async fn acknowledge(delivery: &Delivery) -> Result<(), JmsError> {
     let mut acknowledgement = pin!(delivery.acknowledge());
     match poll_fn(|context| Poll::Ready(acknowledgement.as_mut().poll(context))).await {
         Poll::Ready(outcome) => outcome,

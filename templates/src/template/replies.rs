@@ -4,7 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::{Clock, Connection, ConnectionFactory, Destination, Error, Message, Selector, Session};
+use corriere_core::{
+    Clock, Connection, ConnectionFactory, Destination, JmsError, Message, Selector, Session,
+};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -39,7 +41,7 @@ pub(super) struct ReplyConsumer(watch::Receiver<Status>);
 enum Status {
     Starting,
     Consuming(Destination, Connection),
-    Failed(Error),
+    Failed(JmsError),
 }
 
 impl ReplyRouter {
@@ -70,7 +72,7 @@ impl ReplyRouter {
 
     /// Returns a future that completes when [`close`](Self::close) is next called. The future also detects a
     /// call that happens before its first poll.
-    pub(super) fn closed(&self) -> impl Future<Output = Error> {
+    pub(super) fn closed(&self) -> impl Future<Output = JmsError> {
         let notified = self.closing.notified();
         async move {
             notified.await;
@@ -103,7 +105,7 @@ impl ReplyRouter {
     ///
     /// A fixed reply queue survives connection failures. With a fixed queue, this method therefore reconnects
     /// after each failure and never returns. A topic does not keep the replies meanwhile.
-    pub(super) async fn lost(&self, mut consumer: ReplyConsumer) -> Error {
+    pub(super) async fn lost(&self, mut consumer: ReplyConsumer) -> JmsError {
         loop {
             let error = consumer.failure().await;
             if self.fixed_queue.as_ref().is_none_or(Destination::is_topic) {
@@ -123,7 +125,7 @@ impl fmt::Debug for ReplyRouter {
 
 impl ReplyConsumer {
     /// Waits until the consumer has started. Returns the reply queue and the connection's clock.
-    pub(super) async fn started(&mut self) -> Result<(Destination, Clock), Error> {
+    pub(super) async fn started(&mut self) -> Result<(Destination, Clock), JmsError> {
         match self.0.wait_for(|status| !matches!(status, Status::Starting)).await.as_deref() {
             Ok(Status::Consuming(queue, connection)) => Ok((queue.clone(), connection.clock().clone())),
             Ok(Status::Failed(error)) => Err(error.clone()),
@@ -131,7 +133,7 @@ impl ReplyConsumer {
         }
     }
 
-    async fn failure(&mut self) -> Error {
+    async fn failure(&mut self) -> JmsError {
         match self.0.wait_for(|status| matches!(status, Status::Failed(_))).await.as_deref() {
             Ok(Status::Failed(error)) => error.clone(),
             _ => consumer_closed(),
@@ -155,7 +157,7 @@ struct ConsumerTask {
 }
 
 impl ConsumerTask {
-    async fn run(&self, sessions: &SessionPool, fixed_queue: Option<Destination>) -> Result<(), Error> {
+    async fn run(&self, sessions: &SessionPool, fixed_queue: Option<Destination>) -> Result<(), JmsError> {
         let session = sessions.dedicated_session().await?;
         if let Some(queue) = fixed_queue {
             // The selector leaves the replies for other templates and application instances in the queue.
@@ -168,7 +170,7 @@ impl ConsumerTask {
         result
     }
 
-    async fn consume(&self, session: &Session, queue: &Destination, selector: &str) -> Result<(), Error> {
+    async fn consume(&self, session: &Session, queue: &Destination, selector: &str) -> Result<(), JmsError> {
         let consumer = session.create_consumer_with_selector(queue, selector).await?;
         self.status.send_replace(Status::Consuming(queue.clone(), session.connection()));
         // `receive` would cost an ack and a response for each reply.
@@ -199,6 +201,6 @@ fn shareable(factory: &ConnectionFactory, queue: Destination) -> Destination {
     }
 }
 
-fn consumer_closed() -> Error {
-    Error::IllegalState { operation: "send_and_receive", reason: "the reply consumer is closed".to_owned() }
+fn consumer_closed() -> JmsError {
+    JmsError::illegal_state("send_and_receive", "the reply consumer is closed".to_owned())
 }

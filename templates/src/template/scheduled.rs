@@ -5,7 +5,7 @@ use std::fmt::Display;
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::schedule::{JOB_ID, MANAGEMENT_TOPIC, NEXT_TIME, SchedulerAction, SchedulerRequest};
 use corriere_core::{
-    Body, DeliveryMode, Destination, Error, Message, Priority, Schedule, SendOptions, Session, Timestamp,
+    Body, DeliveryMode, Destination, JmsError, Message, Priority, Schedule, SendOptions, Session, Timestamp,
 };
 
 use super::{DestinationRef, JmsTemplate, TemplateError};
@@ -85,7 +85,7 @@ impl JmsTemplate {
     ) -> Result<Vec<ScheduledMessage>, TemplateError> {
         let outboxes = outboxes::publishing_to(self.connection_factory());
         if outboxes.is_empty() {
-            return Err(Error::Unsupported(Capability::Scheduling).into());
+            return Err(JmsError::Unsupported(Capability::Scheduling).into());
         }
         let mut list = Vec::new();
         for outbox in outboxes {
@@ -146,14 +146,18 @@ impl JmsTemplate {
         let session = self.sessions.dedicated_session().await?;
         match submit(&session, SchedulerAction::Remove(id), &destination).await {
             Ok(()) => Ok(true),
-            Err(Error::Provider(ProviderError::NotScheduled)) => Ok(was_in_outbox),
-            Err(Error::Unsupported(Capability::Scheduling)) if !outboxes.is_empty() => Ok(was_in_outbox),
+            Err(JmsError::Provider(ProviderError::NotScheduled)) => Ok(was_in_outbox),
+            Err(JmsError::Unsupported(Capability::Scheduling)) if !outboxes.is_empty() => Ok(was_in_outbox),
             Err(error) => Err(error.into()),
         }
     }
 }
 
-async fn submit(session: &Session, action: SchedulerAction, destination: &Destination) -> Result<(), Error> {
+async fn submit(
+    session: &Session,
+    action: SchedulerAction,
+    destination: &Destination,
+) -> Result<(), JmsError> {
     let mut request = SchedulerRequest::new(action, Some(destination.clone()));
     request.must_exist = true;
     let request = request.to_message();

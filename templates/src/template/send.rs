@@ -9,7 +9,7 @@ use corriere_core::client::set_send_headers;
 use corriere_core::id::ConnectionId;
 use corriere_core::message::{DUPLICATE_ID, GROUP_ID, GROUP_SEQUENCE, REPLACE_KEY, group_of_key};
 use corriere_core::{
-    Body, Clock, DeliveryMode, Destination, Error, Message, MessageId, Priority, Schedule, SendOptions,
+    Body, Clock, DeliveryMode, Destination, JmsError, Message, MessageId, Priority, Schedule, SendOptions,
     Session, Value,
 };
 use serde::Serialize;
@@ -277,7 +277,7 @@ impl<'a, D> SendBuilder<'a, D> {
         let message = create(&*self.template.settings.converter)?;
         let Prepared { message, span } = self.prepare(&destination, Arc::new(message))?;
         let mut message = Arc::unwrap_or_clone(message);
-        let id = MessageId { producer: ConnectionId::unique().as_str().into(), sequence: 1 };
+        let id = MessageId::new(ConnectionId::unique().as_str().into(), 1);
         set_send_headers(&mut message, &destination, &id, &options, Clock::system().now());
         SendObservation::start(span, &destination, &message).finish(&Ok(id.clone()));
         Ok((id, message))
@@ -295,7 +295,7 @@ impl<'a, D> SendBuilder<'a, D> {
     pub(super) fn resolve(&self) -> Result<(Destination, SendOptions), TemplateError> {
         let mut destination = self.template.settings.destination(self.target.as_ref(), "send to")?;
         if let Some(key) = &self.routing_key {
-            destination = destination.with_routing_key(key).map_err(Error::from)?;
+            destination = destination.with_routing_key(key).map_err(JmsError::from)?;
         }
         let mut options = self.options.clone();
         if let Some(level) = self.priority {
@@ -361,7 +361,7 @@ pub(super) async fn transmit(
     destination: &Destination,
     prepared: Prepared,
     options: &SendOptions,
-) -> Result<MessageId, Error> {
+) -> Result<MessageId, JmsError> {
     let Prepared { message, span } = prepared;
     let observation = SendObservation::start(span, destination, &message);
     let result = session.send_owned(destination, message, options).await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use corriere_core::{AcknowledgeMode, Connection, ConnectionFactory, Error, Session};
+use corriere_core::{AcknowledgeMode, Connection, ConnectionFactory, JmsError, Session};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
@@ -31,7 +31,7 @@ pub(super) struct SessionPool {
     /// message order only within a session.
     async_session: tokio::sync::Mutex<Option<Session>>,
     /// Serialises connection attempts. Holds the end time and the error of the last failed attempt.
-    connect_lock: tokio::sync::Mutex<Option<(Instant, Error)>>,
+    connect_lock: tokio::sync::Mutex<Option<(Instant, JmsError)>>,
     state: Mutex<State>,
     logged_other_factory: AtomicBool,
     warned_no_transaction: AtomicBool,
@@ -146,7 +146,7 @@ impl SessionPool {
         Some(Lease { session, slot: Some(slot) })
     }
 
-    pub(super) async fn close(&self) -> Result<(), Error> {
+    pub(super) async fn close(&self) -> Result<(), JmsError> {
         // Closing the connection would fail the pending completions, each of which holds a permit.
         let all_permits = u32::try_from(MAX_UNCONFIRMED_SENDS).unwrap_or(u32::MAX);
         let _permits = self.async_permits.acquire_many(all_permits).await;
@@ -159,7 +159,7 @@ impl SessionPool {
     }
 
     /// Opens a non-transacted session on the pool's connection. The session does not return to the pool.
-    pub(super) async fn dedicated_session(&self) -> Result<Session, Error> {
+    pub(super) async fn dedicated_session(&self) -> Result<Session, JmsError> {
         let (current, idle) = self.checkout().await?;
         if let Some(idle) = idle {
             self.recycle(idle, current.generation);
@@ -173,7 +173,7 @@ impl SessionPool {
     pub(super) async fn async_session(
         &self,
         propagation: Propagation,
-    ) -> Result<(Session, Option<OwnedSemaphorePermit>), Error> {
+    ) -> Result<(Session, Option<OwnedSemaphorePermit>), JmsError> {
         self.warn_if_outside_transaction(propagation);
         let permit = Arc::clone(&self.async_permits).acquire_owned().await.ok();
         let mut current = self.async_session.lock().await;
@@ -249,7 +249,7 @@ impl SessionPool {
         false
     }
 
-    async fn checkout(&self) -> Result<(PoolConnection, Option<Session>), Error> {
+    async fn checkout(&self) -> Result<(PoolConnection, Option<Session>), JmsError> {
         if let Some(ready) = self.try_checkout() {
             return Ok(ready);
         }
@@ -299,9 +299,9 @@ impl SessionPool {
     /// Discards the pool's connection if `error` shows that the connection was lost, which `is_open` may not
     /// reflect yet. Does nothing if the connection identified by `generation` has already been replaced.
     /// Calls in progress keep their existing sessions.
-    fn discard_if_lost(&self, generation: u64, error: &Error) {
+    fn discard_if_lost(&self, generation: u64, error: &JmsError) {
         let mut state = self.state.lock();
-        if matches!(error, Error::Provider(error) if error.ends_connection())
+        if matches!(error, JmsError::Provider(error) if error.ends_connection())
             && state.current.as_ref().is_some_and(|current| current.generation == generation)
         {
             let stale = (state.current.take(), std::mem::take(&mut state.idle));

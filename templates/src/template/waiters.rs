@@ -186,7 +186,7 @@ mod tests {
             waiters.route(reply);
         }
         let _later_call = waiters.register();
-        registration.set_message_id(&MessageId { producer: "ID:producer".into(), sequence: 2 });
+        registration.set_message_id(&MessageId::new("ID:producer".into(), 2));
         assert_eq!(correlation_id(&receiver.try_recv().unwrap()), "ID:producer:2");
         drop(registration);
         let state = waiters.state.lock();

@@ -7,8 +7,8 @@ use corriere_broker::{Broker, BrokerConfig, all};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{MANAGEMENT_TOPIC, SchedulerAction, SchedulerRequest};
 use corriere_core::{
-    AcknowledgeMode, Clock, Connection, ConnectionFactory, Destination, Error, Message, Priority, Schedule,
-    SendOptions, Session,
+    AcknowledgeMode, Clock, Connection, ConnectionFactory, Destination, JmsError, Message, Priority,
+    Schedule, SendOptions, Session,
 };
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_simulation::{FakeStore, SimFileSystem};
@@ -62,7 +62,7 @@ impl PagingBroker {
             .await
         {
             Ok(_) => true,
-            Err(Error::Provider(ProviderError::NotScheduled)) => false,
+            Err(JmsError::Provider(ProviderError::NotScheduled)) => false,
             Err(error) => panic!("{error}"),
         }
     }

@@ -90,7 +90,7 @@ pub(crate) fn message(sequence: u64) -> Message {
     let producer = format!("p{}", PRODUCERS.fetch_add(1, Ordering::Relaxed));
     let mut message = Message::from_text("body");
     message.headers_mut().destination = Some(orders());
-    message.headers_mut().message_id = Some(MessageId { producer: producer.into(), sequence });
+    message.headers_mut().message_id = Some(MessageId::new(producer.into(), sequence));
     message
 }
 

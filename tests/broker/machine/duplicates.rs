@@ -7,7 +7,7 @@ use super::harness::*;
 
 fn from(user: &str, producer: &str, sequence: u64) -> Message {
     let mut message = message(&queue("orders"), sequence);
-    message.headers_mut().message_id = Some(MessageId { producer: producer.into(), sequence });
+    message.headers_mut().message_id = Some(MessageId::new(producer.into(), sequence));
     if !user.is_empty() {
         message.set_property("JMSXUserID", user).unwrap();
     }

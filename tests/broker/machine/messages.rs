@@ -22,7 +22,7 @@ pub(crate) fn message(destination: &Destination, sequence: u64) -> Message {
     let mut message = Message::from_text(format!("m{sequence}"));
     let headers = message.headers_mut();
     headers.destination = Some(destination.clone());
-    headers.message_id = Some(MessageId { producer: producer.into(), sequence });
+    headers.message_id = Some(MessageId::new(producer.into(), sequence));
     message
 }
 

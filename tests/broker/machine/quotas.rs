@@ -111,7 +111,7 @@ fn prepared_branch_counts_towards_its_sender_after_a_restart() {
         PreparedTransaction {
             xid: xid(number),
             sends: vec![(queue("q").into(), row)],
-            ids: vec![Some(MessageId { producer: format!("{user}\nID:p").into(), sequence: number.into() })],
+            ids: vec![Some(MessageId::new(format!("{user}\nID:p").into(), number.into()))],
             acknowledged: Vec::new(),
         }
     };

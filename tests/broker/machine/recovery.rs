@@ -281,7 +281,7 @@ fn retry_of_a_failed_send_is_not_rejected_as_a_duplicate() {
     let (connection, orders) = (harness.connect(), queue("orders"));
     let message_for = |sequence: u64| {
         let mut message = message(&orders, sequence);
-        message.headers_mut().message_id = Some(MessageId { producer: "ID:one".into(), sequence });
+        message.headers_mut().message_id = Some(MessageId::new("ID:one".into(), sequence));
         message
     };
     harness.store_paused = true;
@@ -302,8 +302,7 @@ fn duplicate_detection_forgets_the_least_recently_used_producer() {
     let (connection, orders) = (harness.connect(), queue("orders"));
     let message_for = |producer: u64| {
         let mut message = message(&orders, 1);
-        message.headers_mut().message_id =
-            Some(MessageId { producer: format!("ID:many-{producer}").into(), sequence: 1 });
+        message.headers_mut().message_id = Some(MessageId::new(format!("ID:many-{producer}").into(), 1));
         message
     };
     for producer in 0..=1_024 {

@@ -171,7 +171,7 @@ async fn transaction_larger_than_memory_commits_with_a_data_directory_and_fails_
             let sent =
                 or_timeout(session.send(&topic, &numbered(number, 102_400), &SendOptions::default())).await;
             if let Err(error) = sent {
-                assert!(matches!(error, corriere::core::Error::TransactionRolledBack { .. }), "{error}");
+                assert!(matches!(error, corriere::core::JmsError::TransactionRolledBack { .. }), "{error}");
             }
         }
         let committed = or_timeout(session.commit()).await;
@@ -249,7 +249,10 @@ async fn configured_flow_control_policies_apply_to_remote_clients() {
     let (session, message) = (session(&url, AcknowledgeMode::Auto).await, numbered(0, 4));
     send(&session, &queue("q"), &message, DeliveryMode::Persistent).await;
     let error = session.send(&queue("q"), &message, &SendOptions::default()).await.unwrap_err();
-    assert!(matches!(&error, corriere::core::Error::Provider(it) if it.is_resource_exhausted()), "{error}");
+    assert!(
+        matches!(&error, corriere::core::JmsError::Provider(it) if it.is_resource_exhausted()),
+        "{error}"
+    );
     let topic = Destination::topic("t").unwrap();
     let subscriber = session.create_consumer(&topic).await.unwrap();
     for _ in 0..4 {

@@ -60,7 +60,7 @@ impl ErrorHandler for ErrorLog {
         error.disposition()
     }
 
-    fn on_container_error(&self, _: Option<&str>, error: &corriere::core::Error) {
+    fn on_container_error(&self, _: Option<&str>, error: &corriere::core::JmsError) {
         self.0.send(error.to_string()).unwrap();
     }
 }

@@ -105,6 +105,40 @@ fn api_has_at_most_300_paths() {
 }
 
 #[test]
+fn every_exported_error_converts_to_the_top_level_error() {
+    fn assert_converts<E: Into<corriere::Error>>() {}
+
+    macro_rules! converting {
+        ($($module:ident: $($error:ident),*;)*) => {
+            [$($({
+                assert_converts::<corriere::$module::$error>();
+                stringify!($error)
+            },)*)*]
+        };
+    }
+    let converting = converting! {
+        beans: BeanError;
+        config: ConfigError, UnknownDestination;
+        core: DestinationError, JmsError, MessageError, MessageIdError, ProviderError, QueueError;
+        core: SelectorError, UrlError, UrlOptionError;
+        dead_letters: DeadLetterError;
+        listener: ConcurrencyError;
+        listener_container: ContainerError;
+        messages: MessagesError;
+        middleware: SendMiddlewareError;
+        service: ServiceError;
+        sql: SagaError;
+        templates: ConversionError, TemplateError;
+    };
+    // A `ListenerError` would lose its disposition, and the last three are no error types.
+    let others = ["Error", "ListenerError", "IntoListenerError", "OrListenerError", "RecentError"];
+    for line in exports(&read("src/lib.rs"), root()).unwrap() {
+        let name = line.split(' ').next().unwrap().rsplit("::").next().unwrap();
+        assert!(!name.ends_with("Error") || converting.contains(&name) || others.contains(&name), "{line}");
+    }
+}
+
+#[test]
 fn exports_that_do_not_name_each_item_are_rejected() {
     for source in [
         "pub use corriere_core::*;",

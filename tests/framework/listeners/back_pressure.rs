@@ -66,7 +66,7 @@ impl SessionOwner for NoOwner {
         &self,
         _: &'static str,
         _: Access,
-    ) -> Pin<Box<dyn Future<Output = Result<(), corriere_core::Error>> + Send + '_>> {
+    ) -> Pin<Box<dyn Future<Output = Result<(), corriere_core::JmsError>> + Send + '_>> {
         match *self {}
     }
 }

@@ -34,7 +34,7 @@ impl Counted {
 impl Interceptor for Counted {}
 
 #[jms_listener(queue = "a", ack = "transacted")]
-async fn returns_provider_error(text: String, log: Bean<Log>) -> Result<(), corriere::core::Error> {
+async fn returns_provider_error(text: String, log: Bean<Log>) -> Result<(), corriere::core::JmsError> {
     log.add(&text);
     // An outage costs no attempt, so these messages would be redelivered forever.
     if log.all().iter().filter(|it| **it == text).count() > 7 {
@@ -46,10 +46,9 @@ async fn returns_provider_error(text: String, log: Bean<Log>) -> Result<(), corr
             Err(ProviderError::Unreachable { url: "tcp://elsewhere:1".into(), reason: "no route".into() }
                 .into())
         }
-        "rolled back" => Err(corriere::core::Error::TransactionRolledBack {
-            reason: "another transaction".into(),
-            is_full: false,
-        }),
+        "rolled back" => {
+            Err(corriere::core::JmsError::transaction_rolled_back("another transaction".into(), false))
+        }
         _ => Ok(()),
     }
 }

@@ -14,7 +14,7 @@ impl ErrorHandler for Log {
         Disposition::Discard
     }
 
-    fn on_container_error(&self, listener: Option<&str>, _: &corriere::core::Error) {
+    fn on_container_error(&self, listener: Option<&str>, _: &corriere::core::JmsError) {
         self.add(format!("connection of {listener:?}"));
     }
 }

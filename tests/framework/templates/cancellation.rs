@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use corriere_core::client::with_session;
-use corriere_core::{AcknowledgeMode, Error};
+use corriere_core::{AcknowledgeMode, JmsError};
 use corriere_simulation::FakeStore;
 use corriere_templates::{JmsTemplate, ReceiveTimeout};
 
@@ -136,7 +136,7 @@ async fn cancelled_send_marks_transaction_rollback_only() {
                 return;
             }
         }
-        assert!(matches!(session.commit().await, Err(Error::TransactionRolledBack { .. })));
+        assert!(matches!(session.commit().await, Err(JmsError::TransactionRolledBack { .. })));
     }))
     .await;
     assert_eq!(fixture.stats("orders").enqueued, 0);

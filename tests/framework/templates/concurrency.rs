@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use corriere_broker::Broker;
 use corriere_core::provider::ProviderError;
-use corriere_core::{ConnectionFactory, Error};
+use corriere_core::{ConnectionFactory, JmsError};
 use corriere_simulation::FakeStore;
 use corriere_store::MemoryStore;
 use corriere_templates::{JmsTemplate, TemplateError};
@@ -127,7 +127,7 @@ async fn client_id_can_be_shared_by_pooled_sessions_but_not_by_two_templates() {
     let second = JmsTemplate::builder(factory).default_destination("orders").build().unwrap();
     let rejected = or_timeout(second.convert_and_send("x")).await.unwrap_err();
     assert!(
-        matches!(&rejected, TemplateError::Client(Error::Provider(ProviderError::ClientIdInUse { .. }))),
+        matches!(&rejected, TemplateError::Client(JmsError::Provider(ProviderError::ClientIdInUse { .. }))),
         "{rejected}"
     );
     assert!(rejected.to_string().contains("billing"), "{rejected}");

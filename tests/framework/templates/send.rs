@@ -66,7 +66,7 @@ async fn send_fails_if_an_option_is_invalid_or_the_post_processor_fails() {
     let fixture = Fixture::start();
     let template = fixture.template();
     let error = template.send_builder().priority(10).convert_and_send("x").await.unwrap_err();
-    assert!(matches!(error, TemplateError::Message(MessageError::Priority { level: 10 })), "{error}");
+    assert!(matches!(error, TemplateError::Message(MessageError::Priority { level: 10, .. })), "{error}");
     let error = template.send_builder().property("not a name", 1).convert_and_send("x").await.unwrap_err();
     assert!(matches!(error, TemplateError::Message(MessageError::Name { .. })), "{error}");
     let error = template
@@ -101,9 +101,12 @@ async fn call_without_a_destination_fails_if_the_template_has_no_default() {
     let fixture = Fixture::start();
     let template = JmsTemplate::builder(fixture.factory.clone()).build().unwrap();
     let error = template.convert_and_send("x").await.unwrap_err();
-    assert!(matches!(error, TemplateError::NoDefaultDestination { operation: "send to" }), "{error}");
+    assert!(matches!(error, TemplateError::NoDefaultDestination { operation: "send to", .. }), "{error}");
     let error = template.receive().await.unwrap_err();
-    assert!(matches!(error, TemplateError::NoDefaultDestination { operation: "receive from" }), "{error}");
+    assert!(
+        matches!(error, TemplateError::NoDefaultDestination { operation: "receive from", .. }),
+        "{error}"
+    );
 }
 
 #[derive(Debug)]

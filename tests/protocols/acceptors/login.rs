@@ -132,7 +132,7 @@ async fn openwire_sender(app: &Application, options: &str) -> String {
         let user = delivery.message().properties().get("JMSXUserID").unwrap().as_str().unwrap().to_owned();
         connection.close().await.map(|()| user)
     };
-    or_timeout(round_trip).await.unwrap_or_else(|error: corriere_core::Error| error.to_string())
+    or_timeout(round_trip).await.unwrap_or_else(|error: corriere_core::JmsError| error.to_string())
 }
 
 /// Returns whether an AMQP client passes the SASL exchange.

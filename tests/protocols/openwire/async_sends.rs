@@ -240,7 +240,7 @@ async fn commands_received_before_a_tcp_reset_are_executed() {
     local.submit_oneway(Command::OpenProducer { producer, session, identity, destination: None });
     let mut message = Message::from_text("13");
     message.headers_mut().destination = Some(queue("prices").to_core().unwrap());
-    message.headers_mut().message_id = Some(MessageId { producer: "local".into(), sequence: 1 });
+    message.headers_mut().message_id = Some(MessageId::new("local".into(), 1));
     let send = SendMessage { producer, message: message.into(), transaction: None, timeout: None };
 
     // Do not yield here: the acceptor must find the socket already reset when it writes the next dispatch.

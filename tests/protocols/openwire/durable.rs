@@ -121,7 +121,7 @@ async fn closing_a_session_reports_the_last_delivered_message_of_each_consumer()
     let plain = mock.last_opened().subscription;
     let dispatch = |subscription, number| {
         let mut message = Message::from_text("x");
-        message.headers_mut().message_id = Some(MessageId { producer: "ID:p:1:1".into(), sequence: number });
+        message.headers_mut().message_id = Some(MessageId::new("ID:p:1:1".into(), number));
         let message = Arc::new(message);
         Dispatch { subscription, number, epoch: 0, message, delivery_count: 1, is_last_attempt: false }
     };

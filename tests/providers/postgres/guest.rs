@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use corriere_core::provider::{LagGauge, ProviderError};
-use corriere_core::{Error, Message};
+use corriere_core::{JmsError, Message};
 use corriere_tests::databases::PASSWORD;
 use futures_util::future::join_all;
 
@@ -34,7 +34,7 @@ async fn user_who_may_create_nothing_works_after_an_administrator_has_run_the_sc
     let url = format!("postgresql://guest:a+b&c@127.0.0.1:{}/corriere", server.port());
     let peer = Schema("by_hand").process_at(&url, "");
     match peer.factory("").create_connection().await.unwrap_err() {
-        Error::Provider(ProviderError::Security { reason }) => {
+        JmsError::Provider(ProviderError::Security { reason }) => {
             assert!(reason.contains("migrations"), "{reason}");
         }
         other => panic!("{other}"),

@@ -1,7 +1,7 @@
 //! Commits, and sends and acknowledgements in the application's own transaction.
 
 use corriere_core::message::REPLACE_KEY;
-use corriere_core::{Error, MessageId};
+use corriere_core::{JmsError, MessageId};
 use corriere_postgres::{QueueError, Queues};
 use corriere_templates::JmsTemplate;
 use sqlx::{Connection, Executor, PgConnection};
@@ -28,7 +28,7 @@ fn keyed(text: &str) -> Message {
 
 async fn insert(queues: &Queues, connection: &mut PgConnection, mut message: Message) {
     message.headers_mut().destination = Some(jobs());
-    message.headers_mut().message_id = Some(MessageId { producer: text(&message).into(), sequence: 1 });
+    message.headers_mut().message_id = Some(MessageId::new(text(&message).into(), 1));
     queues.send(connection.into(), &message).await.unwrap();
 }
 
@@ -46,7 +46,7 @@ async fn rejected_commit_applies_neither_its_sends_nor_its_acknowledgements() {
         send_text(&session, &queue(name), "output").await;
     }
     let error = session.commit().await.unwrap_err();
-    assert!(matches!(error, Error::TransactionRolledBack { .. }), "{error}");
+    assert!(matches!(error, JmsError::TransactionRolledBack { .. }), "{error}");
     assert_eq!(schema.sql("SELECT queue FROM queue_messages"), "queue://jobs");
 
     next(&consumer).await;

@@ -58,7 +58,7 @@ impl Model {
         self.space_available = false;
         self.stored_ids.clear();
         for (producer, stored) in &recovered.producers {
-            let id = |sequence| corriere_core::MessageId { producer: producer.clone(), sequence };
+            let id = |sequence| corriere_core::MessageId::new(producer.clone(), sequence);
             self.stored_ids.extend(stored.runs().flatten().map(id));
         }
         for (_, counts) in &mut self.stats {

@@ -48,8 +48,7 @@ fn backlog_keeps_its_order_and_statistics_after_a_crash(backend: &Backend) {
 fn each_user_has_its_own_duplicate_history(backend: &Backend) {
     let from = |user: &str, producer: u64, sequence| {
         let mut message = Message::from_text("order");
-        message.headers_mut().message_id =
-            Some(MessageId { producer: format!("ID:{producer}").into(), sequence });
+        message.headers_mut().message_id = Some(MessageId::new(format!("ID:{producer}").into(), sequence));
         message.set_property("JMSXUserID", user).unwrap();
         Arc::new(message)
     };

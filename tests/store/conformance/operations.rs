@@ -43,7 +43,7 @@ pub(crate) fn transaction(number: u64) -> StoreTransaction {
 pub(crate) fn message(id: u64) -> Arc<Message> {
     let mut message = Message::from_text(format!("message {id}"));
     let headers = message.headers_mut();
-    headers.message_id = Some(MessageId { producer: format!("ID:p{}", id % 5).into(), sequence: id });
+    headers.message_id = Some(MessageId::new(format!("ID:p{}", id % 5).into(), id));
     headers.priority = Priority::new([4, 4, 9][id as usize % 3]).unwrap();
     headers.expiration = id.is_multiple_of(4).then_some(Timestamp((1 << 42) - id));
     if id.is_multiple_of(7) {

@@ -116,7 +116,7 @@ fn startup_reads_only_the_messages_of_pages_that_have_delivery_state() {
 #[test]
 fn oversized_operation_fails_only_its_own_transaction() {
     let (backend, mut oversized) = (Backend::sqlite(), Message::from_text("order"));
-    oversized.headers_mut().message_id = Some(MessageId { producer: "p".repeat(40_000).into(), sequence: 1 });
+    oversized.headers_mut().message_id = Some(MessageId::new("p".repeat(40_000).into(), 1));
     let store = backend.open();
     store.write([within(1, send(1))]);
     for operation in [within(1, send_message(2, Arc::new(oversized))), Commit(transaction(1))] {

@@ -291,7 +291,7 @@ impl Harness {
         let now = self.now;
         let client = &mut self.clients.sessions[session];
         client.sequence += 1;
-        let id = MessageId { producer: Arc::clone(&client.identity), sequence: client.sequence };
+        let id = MessageId::new(Arc::clone(&client.identity), client.sequence);
         let (producer, connection) = (client.producer, client.connection);
         let mut message = Message::from_bytes(body(&id, spec.size));
         selection::set_properties(&mut message, &mut Random::with_stream(spec.size.into(), id.sequence));

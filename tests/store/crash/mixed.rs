@@ -432,8 +432,7 @@ impl History {
         message.set_property("color", sent.color.to_owned()).unwrap();
         let headers = message.headers_mut();
         headers.destination = Some(sent.route.0.parse().unwrap());
-        headers.message_id =
-            Some(MessageId { producer: format!("ID:{}", sent.stream).into(), sequence: number as u64 + 1 });
+        headers.message_id = Some(MessageId::new(format!("ID:{}", sent.stream).into(), number as u64 + 1));
         headers.correlation_id = Some(number.to_string().into());
         headers.timestamp = self.broker.now;
         headers.delivery_mode =

@@ -6,13 +6,13 @@ use std::time::Duration;
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{Command, ProviderError, SendMessage};
-use corriere_core::{Error, Message, SendOptions, Session, TransactionId, Xid};
+use corriere_core::{JmsError, Message, SendOptions, Session, TransactionId, Xid};
 
 use crate::durability::subscriber::{Client, PRODUCER};
 use crate::durability::support::*;
 
 /// Sends a message whose text is also its duplicate id.
-async fn send(session: &Session, to: &str, id: &str) -> Result<(), Error> {
+async fn send(session: &Session, to: &str, id: &str) -> Result<(), JmsError> {
     let mut message = Message::from_text(id);
     message.set_property(DUPLICATE_ID, id)?;
     or_timeout(session.send(&queue(to), &message, &SendOptions::default())).await.map(drop)
@@ -20,7 +20,7 @@ async fn send(session: &Session, to: &str, id: &str) -> Result<(), Error> {
 
 #[tokio::test]
 async fn resent_messages_are_deduplicated_after_a_crash_at_any_file_operation() {
-    async fn send_all([plain, transacted]: &[Session; 2]) -> Result<(), Error> {
+    async fn send_all([plain, transacted]: &[Session; 2]) -> Result<(), JmsError> {
         tokio::try_join!(send(plain, "q", "m1"), send(plain, "q", "m1"))?;
         for id in ["m1", "m2", "m2", "m3"] {
             send(transacted, "q", id).await?;
@@ -110,7 +110,7 @@ async fn duplicate_of_a_send_in_a_prepared_transaction_fails_as_in_doubt_after_a
         let session = broker.session(Auto).await;
         assert!(matches!(
             send(&session, "q", "m1").await,
-            Err(Error::Provider(ProviderError::InDoubt { .. }))
+            Err(JmsError::Provider(ProviderError::InDoubt { .. }))
         ));
         Client::connect(&broker, None).await.submit_ok(outcome).await;
         send(&session, "q", "m1").await.unwrap();
@@ -124,7 +124,7 @@ async fn repeated_import_with_duplicate_ids_adds_each_message_once_after_a_crash
         let transfer = |sequence: u64| {
             let mut message = Message::from_text(format!("m{sequence}"));
             message.headers_mut().message_id =
-                Some(corriere_core::MessageId { producer: "ID:source:1:1".into(), sequence });
+                Some(corriere_core::MessageId::new("ID:source:1:1".into(), sequence));
             (message, Some(Arc::<str>::from(sequence.to_string())))
         };
         if running.broker.create_destination(&queue("q")).await.is_err() {

@@ -60,7 +60,7 @@ impl Sender {
     async fn send_message(&self, mut message: Message, sequence: u64, transaction: Option<&TransactionId>) {
         let headers = message.headers_mut();
         headers.destination = Some(queue("q"));
-        headers.message_id = Some(MessageId { producer: IDENTITY.into(), sequence });
+        headers.message_id = Some(MessageId::new(IDENTITY.into(), sequence));
         let message = Arc::new(message);
         let transaction = transaction.cloned();
         self.submit_ok(Command::Send(SendMessage {

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
-use corriere_core::{Error, Message, SendOptions};
+use corriere_core::{JmsError, Message, SendOptions};
 use corriere_simulation::{Fault, Operation};
 
 use crate::durability::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue, send_text};
@@ -16,7 +16,7 @@ fn inject_fault(env: &TestEnv, operation: Operation, nth: u64) {
 }
 
 /// Sends up to `SENDS` messages. Returns the number of successful sends and the first error, if any.
-async fn send_until_error(broker: &RunningBroker) -> (usize, Option<Error>) {
+async fn send_until_error(broker: &RunningBroker) -> (usize, Option<JmsError>) {
     let session = broker.session(Auto).await;
     for number in 1..=SENDS {
         let message = Message::from_text(format!("m{number}"));

@@ -3,7 +3,7 @@
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::virtual_topics::VirtualTopics;
-use corriere_core::{DeliveryMode, Destination, DestinationPattern, Error, Message, SendOptions, Session};
+use corriere_core::{DeliveryMode, Destination, DestinationPattern, JmsError, Message, SendOptions, Session};
 use corriere_tests::broker_helpers::vm_connection;
 
 use crate::durability::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue};
@@ -13,7 +13,7 @@ const SHIPPING: &str = "Consumer.shipping.VirtualTopic.t";
 /// The body sizes to test. With the last size, the body is stored in a separate file.
 const BODY_BYTES: [usize; 3] = [10, 60_000, 100_000];
 
-async fn send_all(sessions: &[Session], confirmed: &mut u64) -> Result<(), Error> {
+async fn send_all(sessions: &[Session], confirmed: &mut u64) -> Result<(), JmsError> {
     for session in sessions {
         for bytes in BODY_BYTES {
             let message = Message::from_text("x".repeat(bytes));

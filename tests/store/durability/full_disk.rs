@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
-use corriere_core::{AcknowledgeMode, Destination, Error, Message, SendOptions};
+use corriere_core::{AcknowledgeMode, Destination, JmsError, Message, SendOptions};
 use tokio::task::JoinSet;
 
 use crate::durability::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue, size_from_env, text};
@@ -35,7 +35,7 @@ async fn fill(env: &TestEnv, broker: &RunningBroker, to: &Destination, round: us
                 let name = format!("r{round}p{producer}n{number}");
                 match or_timeout(session.send(&to, &small(&name), &options)).await {
                     Ok(_) => confirmed.push(name),
-                    Err(Error::Provider(error)) if error.is_resource_exhausted() => break,
+                    Err(JmsError::Provider(error)) if error.is_resource_exhausted() => break,
                     Err(error) => panic!("{error:?}"),
                 }
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use corriere_broker::all;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::{Cause, ProviderError};
-use corriere_core::{ConnectionFactory, Destination, Error, Message, Release, SendOptions, Session};
+use corriere_core::{ConnectionFactory, Destination, JmsError, Message, Release, SendOptions, Session};
 
 use crate::durability::support::{
     RunningBroker, Shutdown, TestEnv, next, or_timeout, queue, send_text, text,
@@ -26,7 +26,7 @@ fn eight_kilobytes(name: &str) -> Message {
 }
 
 /// Sends a message, advancing the clock while the send is blocked.
-async fn send(env: &TestEnv, session: &Session, to: &Destination, name: &str) -> Result<(), Error> {
+async fn send(env: &TestEnv, session: &Session, to: &Destination, name: &str) -> Result<(), JmsError> {
     let options = SendOptions::default().with_timeout(Duration::from_secs(2));
     let message = eight_kilobytes(name);
     let send = session.send(to, &message, &options);
@@ -41,8 +41,8 @@ async fn send_with_retry(session: &Session, to: &Destination, name: &str) {
     }
 }
 
-fn is_full(error: &Error) -> bool {
-    matches!(error, Error::Provider(error @ ProviderError::StoreFull { .. }) if error.is_resource_exhausted())
+fn is_full(error: &JmsError) -> bool {
+    matches!(error, JmsError::Provider(error @ ProviderError::StoreFull { .. }) if error.is_resource_exhausted())
 }
 
 /// Sends until the store is full and returns the number of successful sends.
@@ -222,7 +222,7 @@ async fn transaction_is_rolled_back_if_a_full_store_rejects_a_send() {
         }
     }
     let error = or_timeout(session.commit()).await.unwrap_err();
-    assert!(matches!(error, Error::TransactionRolledBack { .. }), "{error:?}");
+    assert!(matches!(error, JmsError::TransactionRolledBack { .. }), "{error:?}");
     assert_eq!(broker.counts(&to).enqueued, 0);
     assert_eq!(text(next(&consumer).await.message()), "taken", "the input should be redelivered");
     or_timeout(session.send(&to, &Message::from_text("m1.small"), &SendOptions::default())).await.unwrap();

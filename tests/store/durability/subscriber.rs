@@ -121,7 +121,7 @@ impl Client {
         let sequence = self.sent.fetch_add(1, Ordering::Relaxed) + 1;
         let mut message = Message::from_text(text);
         message.headers_mut().destination = Some(prices());
-        message.headers_mut().message_id = Some(MessageId { producer: Arc::clone(&self.identity), sequence });
+        message.headers_mut().message_id = Some(MessageId::new(Arc::clone(&self.identity), sequence));
         Arc::new(message)
     }
 

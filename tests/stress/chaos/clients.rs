@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use corriere::core::{Connection, ConnectionFactory, Error};
+use corriere::core::{Connection, ConnectionFactory, JmsError};
 use tokio::sync::Notify;
 
 use crate::chaos::deployment::Deployment;
@@ -22,7 +22,7 @@ pub(crate) trait Workload: Send {
         &mut self,
         connection: &Connection,
         link: &Arc<Link>,
-    ) -> impl Future<Output = Result<(), Error>> + Send;
+    ) -> impl Future<Output = Result<(), JmsError>> + Send;
 
     /// Returns whether the client should stop.
     fn is_finished(&self) -> bool;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere::core::AcknowledgeMode::{Auto, Client, DupsOk, Individual, Transacted};
-use corriere::core::{self, Connection, ConsumerOptions, Delivery, Error, Session};
+use corriere::core::{self, Connection, ConsumerOptions, Delivery, JmsError, Session};
 
 use crate::chaos::clients::Workload;
 use crate::chaos::oracle::{
@@ -52,7 +52,7 @@ struct Received {
 }
 
 impl Workload for Consumer {
-    async fn run(&mut self, connection: &Connection, link: &Arc<Link>) -> Result<(), Error> {
+    async fn run(&mut self, connection: &Connection, link: &Arc<Link>) -> Result<(), JmsError> {
         let session = connection.create_session(self.plan.mode).await?;
         let mut consumers = self.open_consumers(&session).await?;
         let mut auto_acked = Vec::new();
@@ -95,7 +95,7 @@ impl Workload for Consumer {
 
 impl Consumer {
     /// Opens a consumer for each queue in the plan.
-    async fn open_consumers(&self, session: &Session) -> Result<Vec<ActiveConsumer>, Error> {
+    async fn open_consumers(&self, session: &Session) -> Result<Vec<ActiveConsumer>, JmsError> {
         let mut consumers = Vec::new();
         let options = ConsumerOptions::default().with_prefetch(self.plan.prefetch);
         for queue in self.plan.queues.iter().copied() {
@@ -114,7 +114,11 @@ impl Consumer {
 
     /// Closes each consumer, waits for a backlog to build up, and then removes the consumer's durable
     /// subscription. This tests that the deleted backlog does not reappear after a restart.
-    async fn unsubscribe(&mut self, session: &Session, consumers: Vec<ActiveConsumer>) -> Result<(), Error> {
+    async fn unsubscribe(
+        &mut self,
+        session: &Session,
+        consumers: Vec<ActiveConsumer>,
+    ) -> Result<(), JmsError> {
         for ActiveConsumer { queue, consumer, .. } in consumers {
             consumer.close().await?;
             self.sleep_random(500).await;
@@ -140,7 +144,7 @@ impl Consumer {
         connection: &Connection,
         session: &Session,
         auto_acked: &mut Vec<DeliveryHandle>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), JmsError> {
         session.acknowledge().await?;
         drop(connection.create_session(Auto).await?);
         self.chaos.oracle.update(auto_acked, AckState::AckFlushed);
@@ -154,7 +158,7 @@ impl Consumer {
         consumers: &mut [ActiveConsumer],
         link: &Arc<Link>,
         transaction: Option<TransactionNumber>,
-    ) -> Result<Vec<Received>, Error> {
+    ) -> Result<Vec<Received>, JmsError> {
         let oracle = &self.chaos.oracle;
         let outcome =
             if matches!(self.plan.mode, Auto | DupsOk) { AckState::AutoAcked } else { AckState::Unsettled };
@@ -176,7 +180,7 @@ impl Consumer {
         session: &Session,
         consumers: &mut [ActiveConsumer],
         received: Vec<Received>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), JmsError> {
         let oracle = Arc::clone(&self.chaos.oracle);
         if self.random.one_in(8) {
             return recover(&oracle, session, consumers, &received).await;
@@ -198,7 +202,7 @@ impl Consumer {
         session: &Session,
         consumers: &mut [ActiveConsumer],
         mut received: Vec<Received>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), JmsError> {
         let oracle = Arc::clone(&self.chaos.oracle);
         self.random.shuffle(&mut received);
         while let Some(item) = received.pop() {
@@ -218,7 +222,7 @@ impl Consumer {
         OpenTransaction { session, link, transaction }: &OpenTransaction<'_>,
         consumers: &mut [ActiveConsumer],
         received: Vec<Received>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), JmsError> {
         let transaction = *transaction;
         let oracle = Arc::clone(&self.chaos.oracle);
         if let Some(to) = self.plan.forward_to {
@@ -255,7 +259,7 @@ async fn recover(
     session: &Session,
     consumers: &mut [ActiveConsumer],
     received: &[Received],
-) -> Result<(), Error> {
+) -> Result<(), JmsError> {
     record_release(oracle, consumers, received);
     session.recover().await?;
     oracle.record_released(&handles(received));

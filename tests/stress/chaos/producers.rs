@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere::core::{AcknowledgeMode, Connection, DeliveryMode, Error, Message, SendOptions, Session};
+use corriere::core::{AcknowledgeMode, Connection, DeliveryMode, JmsError, Message, SendOptions, Session};
 
 use crate::chaos::clients::Workload;
 use crate::chaos::oracle::{Link, SendSpec, TransactionNumber, TransactionStatus, is_resource_exhausted};
@@ -21,7 +21,7 @@ pub(crate) struct Producer {
 
 /// Maps a resource-exhausted error to `Ok(())`, because the client can keep using its connection after such
 /// an error.
-pub(crate) fn ignore_resource_exhausted(outcome: Result<(), Error>) -> Result<(), Error> {
+pub(crate) fn ignore_resource_exhausted(outcome: Result<(), JmsError>) -> Result<(), JmsError> {
     match outcome {
         Err(error) if !is_resource_exhausted(&error) => Err(error),
         _ => Ok(()),
@@ -29,7 +29,7 @@ pub(crate) fn ignore_resource_exhausted(outcome: Result<(), Error>) -> Result<()
 }
 
 impl Workload for Producer {
-    async fn run(&mut self, connection: &Connection, link: &Arc<Link>) -> Result<(), Error> {
+    async fn run(&mut self, connection: &Connection, link: &Arc<Link>) -> Result<(), JmsError> {
         let is_transacted = self.plan.second_target.is_some();
         let mode = if is_transacted { AcknowledgeMode::Transacted } else { AcknowledgeMode::Auto };
         let session = connection.create_session(mode).await?;
@@ -71,7 +71,7 @@ impl Producer {
         link: &Arc<Link>,
         to: Target,
         transaction: Option<TransactionNumber>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), JmsError> {
         let is_persistent = self.plan.is_persistent || (transaction.is_some() && self.random.one_in(2));
         let spec = SendSpec { to, is_persistent, transaction, is_ordered: true };
         let sender = Sender { chaos: &self.chaos, session, link, producer: self.number };
@@ -84,7 +84,7 @@ impl Producer {
         session: &Session,
         link: &Arc<Link>,
         other: Target,
-    ) -> Result<(), Error> {
+    ) -> Result<(), JmsError> {
         let oracle = Arc::clone(&self.chaos.oracle);
         let transaction = oracle.begin();
         for number in 0..self.random.between(1, 6) {
@@ -110,7 +110,7 @@ pub(crate) struct Sender<'a> {
 
 impl Sender<'_> {
     /// Sends the producer's next message.
-    pub(crate) async fn send(&self, spec: SendSpec, random: &mut Random) -> Result<(), Error> {
+    pub(crate) async fn send(&self, spec: SendSpec, random: &mut Random) -> Result<(), JmsError> {
         let Self { chaos, session, link, producer } = self;
         let name = chaos.oracle.register_send(*producer, link, spec);
         let size = if random.one_in(40) { 16 << 10 } else { random.between(0, 300) as usize };
@@ -131,14 +131,14 @@ pub(crate) async fn commit(
     chaos: &ChaosRun,
     session: &Session,
     transaction: TransactionNumber,
-) -> Result<bool, Error> {
+) -> Result<bool, JmsError> {
     chaos.oracle.update_transaction(transaction, TransactionStatus::InDoubt);
     match session.commit().await {
         Ok(()) => {
             chaos.oracle.update_transaction(transaction, TransactionStatus::Committed);
             Ok(true)
         }
-        Err(Error::TransactionRolledBack { .. }) => {
+        Err(JmsError::TransactionRolledBack { .. }) => {
             chaos.oracle.update_transaction(transaction, TransactionStatus::RolledBack);
             Ok(false)
         }

@@ -10,7 +10,7 @@ use corriere_broker::Broker;
 use corriere_core::AcknowledgeMode::{self, Auto, Client, Transacted};
 use corriere_core::client::run_handler;
 use corriere_core::provider::{Cause, ProviderError};
-use corriere_core::{Consumer, Delivery, Destination, Error, Message, Release, SendOptions, Session};
+use corriere_core::{Consumer, Delivery, Destination, JmsError, Message, Release, SendOptions, Session};
 use tokio::task::{JoinError, JoinSet};
 
 use crate::endurance::support::{Polled, Random, broker, connect, for_seeds, maybe_cancel};
@@ -234,7 +234,7 @@ impl Actor {
             match maybe_cancel(&mut self.random, session.send(to, &message, &options)).await {
                 Polled::Done(Ok(_)) => return true,
                 // An earlier send of the transaction has failed.
-                Polled::Done(Err(Error::TransactionRolledBack { reason, .. })) => {
+                Polled::Done(Err(JmsError::TransactionRolledBack { reason, .. })) => {
                     assert!(reason.contains("memory limit reached"), "{reason}");
                     return false;
                 }
@@ -258,7 +258,7 @@ impl Actor {
                     assert!(can_commit, "a transaction with a failed send was committed");
                     return Some(true);
                 }
-                Polled::Done(Err(Error::TransactionRolledBack { reason, .. })) => {
+                Polled::Done(Err(JmsError::TransactionRolledBack { reason, .. })) => {
                     assert!(!can_commit, "{reason}");
                     return Some(false);
                 }
@@ -323,7 +323,7 @@ impl Actor {
         self.record(received)
     }
 
-    fn record(&self, received: Polled<Result<Option<Delivery>, Error>>) -> Option<(Delivery, MessageKey)> {
+    fn record(&self, received: Polled<Result<Option<Delivery>, JmsError>>) -> Option<(Delivery, MessageKey)> {
         let Polled::Done(delivery) = received else { return None };
         let delivery = delivery.unwrap()?;
         let key = self.oracle().record_delivery(&delivery);
@@ -455,6 +455,6 @@ fn redeliver() -> Release {
     Release::Redeliver { delay: None, cause: Cause::failure("again") }
 }
 
-fn assert_memory_full(error: &Error) {
-    assert!(matches!(error, Error::Provider(ProviderError::MemoryFull { .. })), "{error}");
+fn assert_memory_full(error: &JmsError) {
+    assert!(matches!(error, JmsError::Provider(ProviderError::MemoryFull { .. })), "{error}");
 }

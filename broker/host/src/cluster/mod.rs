@@ -67,11 +67,11 @@ pub(crate) fn check(
                 "{} belongs to a member of a replicated cluster; set `broker.replication`",
                 journal.directory.display()
             );
-            problems.push(ConfigError::Invalid { location: setting.location.clone(), reason });
+            problems.push(ConfigError::invalid(setting.location.clone(), reason));
         }
         return;
     };
-    let mut reject = |reason| problems.push(ConfigError::Invalid { location: location.clone(), reason });
+    let mut reject = |reason| problems.push(ConfigError::invalid(location.clone(), reason));
     let Some(cluster) = cluster else {
         return reject(
             "replication is available only in the standalone broker (`corriere broker`)".to_owned(),
@@ -104,9 +104,7 @@ pub(crate) async fn open(
 ) -> Result<Arc<dyn MessageStore>, Error> {
     standby.health.set_standby("this member of the cluster is not the leader");
     cluster.lead(&settings.value, journal).await.map_err(|error| match error {
-        MemberError::Settings(reason) => {
-            ConfigError::Invalid { location: settings.location.clone(), reason }.into()
-        }
+        MemberError::Settings(reason) => ConfigError::invalid(settings.location.clone(), reason).into(),
         MemberError::Failed(error) => BrokerError::MemberFailed(error).into(),
     })
 }

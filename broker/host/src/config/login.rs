@@ -107,7 +107,7 @@ mod tests {
             Document::new().with_environment([("CORRIERE__BROKER__LDAP__BIND_PASSWORD", "hunter2")]);
         let broker = EmbeddedBrokerConfig::of(&document.read(&[]).unwrap()).unwrap();
         let location = broker.network.login.ldap.unwrap().location;
-        let error = ConfigError::Invalid { location, reason: "`url` is missing".to_owned() }.to_string();
+        let error = ConfigError::invalid(location, "`url` is missing".to_owned()).to_string();
         assert!(error.contains("BIND_PASSWORD=***"), "{error}");
     }
 }

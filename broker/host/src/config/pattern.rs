@@ -47,7 +47,7 @@ impl Table for PatternConfig {
                 let expected =
                     || "a queue or topic name, optionally with `*` or `>` wildcard segments".to_owned();
                 let reason = error.to_string();
-                table.report(location.error(expected, |location| ConfigError::Invalid { location, reason }));
+                table.report(location.error(expected, |location| ConfigError::invalid(location, reason)));
                 None
             }
         }
@@ -64,10 +64,10 @@ pub(super) fn remove_duplicate_patterns<T>(
     for (name, table) in std::mem::take(&mut tables.0) {
         let PatternConfig { value, location } = pattern_of(&table);
         match tables.0.iter().find(|(_, earlier)| pattern_of(earlier).value == *value) {
-            Some((earlier, _)) => broker.report(ConfigError::Invalid {
-                location: location.clone(),
-                reason: format!("pattern `{value}` is already used by `broker.{key}.{earlier}`"),
-            }),
+            Some((earlier, _)) => broker.report(ConfigError::invalid(
+                location.clone(),
+                format!("pattern `{value}` is already used by `broker.{key}.{earlier}`"),
+            )),
             None => tables.0.push((name, table)),
         }
     }

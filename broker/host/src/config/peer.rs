@@ -25,7 +25,7 @@ pub(super) fn expand(
             Ok(url) => factory.url.value = url,
             Err(reason) => {
                 let location = factory.url.location.clone();
-                root.report(ConfigError::Invalid { location, reason: reason.to_owned() });
+                root.report(ConfigError::invalid(location, reason.to_owned()));
             }
         }
     }

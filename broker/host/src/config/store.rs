@@ -92,10 +92,7 @@ impl StoreConfig {
                 size(self.max_file_length),
                 size(minimum)
             );
-            broker.report(ConfigError::Invalid {
-                location: broker.nested_location(&["store", "store_limit"]),
-                reason,
-            });
+            broker.report(ConfigError::invalid(broker.nested_location(&["store", "store_limit"]), reason));
             self.store_limit = None;
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corriere_core::Error;
+use corriere_core::JmsError;
 use corriere_core::provider::Command;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::unbounded_channel;
@@ -65,7 +65,7 @@ impl Bridge {
     ///
     /// # Errors
     /// Fails if `source` is unavailable or rejects a subscription, or if the bridge is already running.
-    pub async fn prepare(source: Peer, target: Peer, options: BridgeOptions) -> Result<(), Error> {
+    pub async fn prepare(source: Peer, target: Peer, options: BridgeOptions) -> Result<(), JmsError> {
         if !options.has_static_topics() {
             return Ok(());
         }

@@ -8,7 +8,7 @@ use corriere_core::provider::{
     ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, SubscriptionKind,
 };
 use corriere_core::{
-    AcknowledgeMode, ConnectionId, Destination, DestinationKind, Error, Message, MessageId, ProducerId,
+    AcknowledgeMode, ConnectionId, Destination, DestinationKind, JmsError, Message, MessageId, ProducerId,
     RedeliveryOverrides, Selector, SessionId, SubscriptionId,
 };
 use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender, unbounded_channel};
@@ -82,7 +82,7 @@ impl Endpoint {
         settings: &Settings,
         side: Side,
         inputs: UnboundedSender<Input>,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self, JmsError> {
         let peer = settings.peer(side);
         let connection = provenance::connection_id(&peer.name);
         let options = ConnectOptions { connection, client_id: None, ..peer.factory.connect_options() };
@@ -90,7 +90,7 @@ impl Endpoint {
     }
 
     /// Opens a connection for one [`Command::ListSubscriptions`].
-    pub(crate) async fn connect_for_listing(settings: &Settings, side: Side) -> Result<Self, Error> {
+    pub(crate) async fn connect_for_listing(settings: &Settings, side: Side) -> Result<Self, JmsError> {
         let peer = settings.peer(side);
         let options = ConnectOptions {
             connection: provenance::connection_id(&peer.name),
@@ -108,7 +108,7 @@ impl Endpoint {
         settings: &Settings,
         session: SessionId,
         inputs: UnboundedSender<Input>,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self, JmsError> {
         let Settings { source, target, source_connection, .. } = settings;
         let options = ConnectOptions {
             connection: source_connection.clone(),
@@ -124,7 +124,7 @@ impl Endpoint {
         session: SessionId,
         side: Side,
         inputs: UnboundedSender<Input>,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self, JmsError> {
         let (id, weak_inputs) = (options.connection.clone(), inputs.downgrade());
         let provider = settings.peer(side).factory.provider()?;
         let connection = provider.connect(options, Arc::new(Sink(side, inputs))).await?;
@@ -147,7 +147,7 @@ impl Endpoint {
         subscription: SubscriptionId,
         route: &Route,
         credit: Credit,
-    ) -> Result<Receipt, Error> {
+    ) -> Result<Receipt, JmsError> {
         let (kind, destination) = match route.subscription_name(subscription, &self.options) {
             // The marker of a consumer queue subscribes to the queue's topic.
             Some(name) => {
@@ -174,7 +174,7 @@ impl Endpoint {
     }
 
     /// Subscribes to advisory `topics`.
-    pub(crate) async fn watch(&self, subscription: SubscriptionId, topics: &str) -> Result<(), Error> {
+    pub(crate) async fn watch(&self, subscription: SubscriptionId, topics: &str) -> Result<(), JmsError> {
         let destination = Destination::topic(topics)?;
         let route = Route { destination, selector: None, distance: 0, kind: RouteKind::Dynamic };
         self.subscribe(subscription, &route, ADVISORY_CREDIT)?.await?;
@@ -187,7 +187,7 @@ impl Endpoint {
         &'a self,
         subscription: SubscriptionId,
         route: &Route,
-    ) -> impl Future<Output = Result<(), Error>> + use<'a> {
+    ) -> impl Future<Output = Result<(), JmsError>> + use<'a> {
         let opened = self.subscribe(subscription, route, Credit::Explicit);
         async move {
             opened?.await?;
@@ -217,7 +217,7 @@ impl Endpoint {
     /// Opens an anonymous producer without waiting for the broker. A failure surfaces on the first send.
     pub(crate) fn open_producer(&self, id: ProducerId) -> Producer {
         let identity: Arc<str> = format!("{}:{}:{id}", self.id, self.session).into();
-        let last_message = MessageId { producer: Arc::clone(&identity), sequence: 0 };
+        let last_message = MessageId::new(Arc::clone(&identity), 0);
         drop(self.submit(Command::OpenProducer {
             producer: id,
             session: self.session,
@@ -241,7 +241,7 @@ impl Endpoint {
     }
 
     /// Creates a temporary queue whose name ends with `number`.
-    pub(crate) fn create_temporary_queue(&self, number: u64) -> Result<(Destination, Receipt), Error> {
+    pub(crate) fn create_temporary_queue(&self, number: u64) -> Result<(Destination, Receipt), JmsError> {
         let queue =
             Destination::temporary(DestinationKind::TemporaryQueue, &format!("{}:{number}", self.id))?;
         Ok((queue.clone(), self.submit(Command::CreateTemporary { destination: queue })))

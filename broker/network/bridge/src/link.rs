@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use corriere_core::advisory::{Advisory, CONSUMER_TOPICS};
 use corriere_core::provider::{AckKind, Command, ListedSubscription, ProviderError};
-use corriere_core::{Error, SessionId, SubscriptionId};
+use corriere_core::{JmsError, SessionId, SubscriptionId};
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio_util::sync::CancellationToken;
@@ -45,7 +45,7 @@ pub(crate) struct Link<'a> {
 
 impl<'a> Link<'a> {
     /// Connects to both brokers. `attempt` must differ from that of the bridge's earlier links.
-    pub(crate) async fn open(settings: &'a Settings, attempt: u64) -> Result<Self, Error> {
+    pub(crate) async fn open(settings: &'a Settings, attempt: u64) -> Result<Self, JmsError> {
         let (sender, inputs) = unbounded_channel();
         let (source, demand, stored) = open_source(settings, attempt, sender.clone()).await?;
         let target = Endpoint::connect(settings, Side::Target, sender).await?;
@@ -65,7 +65,7 @@ impl<'a> Link<'a> {
         stop: &CancellationToken,
         counters: &Counters,
         report: impl Fn(Option<String>),
-    ) -> Result<(), Error> {
+    ) -> Result<(), JmsError> {
         let Self { settings, source, target, mut inputs, mut demand, stored } = self;
         let last_route = last_route(&stored);
         let mut forwarder = Forwarder::new(settings, counters, [&source, &target], stored, last_route);
@@ -157,7 +157,7 @@ pub(crate) async fn open_source(
     settings: &Settings,
     attempt: u64,
     inputs: UnboundedSender<Input>,
-) -> Result<(Endpoint, DurableDemand<'_>, BTreeMap<SubscriptionId, Route>), Error> {
+) -> Result<(Endpoint, DurableDemand<'_>, BTreeMap<SubscriptionId, Route>), JmsError> {
     let source = Endpoint::connect_source(settings, SessionId(attempt), inputs).await?;
     let options = &settings.options;
     let forwards_only_static_queues = options.destinations.is_empty() && !options.has_static_topics();
@@ -190,7 +190,7 @@ fn last_route(stored: &BTreeMap<SubscriptionId, Route>) -> SubscriptionId {
 struct Lister<'a> {
     settings: &'a Settings,
     target: &'a Endpoint,
-    request: Option<BoxFuture<'a, Result<Vec<ListedSubscription>, Error>>>,
+    request: Option<BoxFuture<'a, Result<Vec<ListedSubscription>, JmsError>>>,
     due: Instant,
     /// Why the latest request failed.
     problem: Option<String>,

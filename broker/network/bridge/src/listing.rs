@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_core::advisory::Advisory;
 use corriere_core::provider::{AckKind, Command, Confirmation, ListedSubscription, ProviderError};
-use corriere_core::{Error, SubscriptionId};
+use corriere_core::{JmsError, SubscriptionId};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use crate::endpoint::{Endpoint, Input, check_event};
@@ -16,7 +16,10 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const QUEUE_ADVISORIES: &str = "ActiveMQ.Advisory.Queue,ActiveMQ.Advisory.TempQueue";
 
 /// Returns the complete list of the broker that `endpoint` is connected to.
-pub(crate) async fn list(settings: &Settings, endpoint: &Endpoint) -> Result<Vec<ListedSubscription>, Error> {
+pub(crate) async fn list(
+    settings: &Settings,
+    endpoint: &Endpoint,
+) -> Result<Vec<ListedSubscription>, JmsError> {
     if endpoint.is_corriere() {
         return request(endpoint).await;
     }
@@ -27,14 +30,17 @@ pub(crate) async fn list(settings: &Settings, endpoint: &Endpoint) -> Result<Vec
     tokio::time::timeout(TIMEOUT, list_activemq(settings, endpoint)).await.map_err(|_| timed_out())?
 }
 
-async fn request(endpoint: &Endpoint) -> Result<Vec<ListedSubscription>, Error> {
+async fn request(endpoint: &Endpoint) -> Result<Vec<ListedSubscription>, JmsError> {
     match endpoint.submit(Command::ListSubscriptions).await? {
         Confirmation::Subscriptions(listed) => Ok(listed),
         _ => Err(ProviderError::NotFound { resource: "list of subscriptions".to_owned() }.into()),
     }
 }
 
-async fn list_activemq(settings: &Settings, endpoint: &Endpoint) -> Result<Vec<ListedSubscription>, Error> {
+async fn list_activemq(
+    settings: &Settings,
+    endpoint: &Endpoint,
+) -> Result<Vec<ListedSubscription>, JmsError> {
     // Only the source is listed in this case, and it may have no advisories.
     if settings.options.destinations.is_empty() {
         return Box::pin(durable_subscriptions(settings, endpoint.side)).await;
@@ -49,7 +55,7 @@ async fn list_activemq(settings: &Settings, endpoint: &Endpoint) -> Result<Vec<L
 }
 
 /// Asks on a new connection, because ActiveMQ lists its subscriptions during the login.
-async fn durable_subscriptions(settings: &Settings, side: Side) -> Result<Vec<ListedSubscription>, Error> {
+async fn durable_subscriptions(settings: &Settings, side: Side) -> Result<Vec<ListedSubscription>, JmsError> {
     let helper = Endpoint::connect_for_listing(settings, side).await?;
     let mut listed = request(&helper).await?;
     helper.submit(Command::Close).await?;
@@ -70,7 +76,7 @@ async fn durable_subscriptions(settings: &Settings, side: Side) -> Result<Vec<Li
 async fn consumer_queues(
     helper: &Endpoint,
     mut inputs: UnboundedReceiver<Input>,
-) -> Result<Vec<ListedSubscription>, Error> {
+) -> Result<Vec<ListedSubscription>, JmsError> {
     let subscription = SubscriptionId(1);
     helper.watch(subscription, QUEUE_ADVISORIES).await?;
     let (end, created) = helper.create_temporary_queue(1)?;

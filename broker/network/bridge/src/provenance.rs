@@ -143,10 +143,10 @@ pub(crate) fn repeatable_id(copy: &Message) -> Option<MessageId> {
     let mut hasher = DefaultHasher::new();
     // ActiveMQ's dead-letter queue would keep only one of several queues' messages with the same id.
     (producer, context, queue.name(), sequence / REPEATABLE_SEQUENCES).hash(&mut hasher);
-    Some(MessageId {
-        producer: format!("ID:{:x}{BRIDGE_MARKER}transfer:1:1", hasher.finish()).into(),
-        sequence: sequence % REPEATABLE_SEQUENCES + 1,
-    })
+    Some(MessageId::new(
+        format!("ID:{:x}{BRIDGE_MARKER}transfer:1:1", hasher.finish()).into(),
+        sequence % REPEATABLE_SEQUENCES + 1,
+    ))
 }
 
 /// Returns why `message` must not be forwarded to the broker `target`, if there is a reason.
@@ -203,7 +203,7 @@ mod tests {
     fn only_a_repeated_transfer_to_the_same_queue_has_the_same_id() {
         let id = |sequence, user: &str, destination: &str| {
             let mut message = Message::from_text("order");
-            message.headers_mut().message_id = Some(MessageId { producer: "ID:shop:1:1".into(), sequence });
+            message.headers_mut().message_id = Some(MessageId::new("ID:shop:1:1".into(), sequence));
             message.headers_mut().destination = Some(destination.parse().unwrap());
             message.properties_mut_unchecked().set_unchecked("JMSXUserID", user.into());
             repeatable_id(&forwarded(&message, "a", false, false))
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn every_transfer_of_a_publication_has_its_original_id() {
-        let first = MessageId { producer: "ID:shop:1:1".into(), sequence: 1 };
+        let first = MessageId::new("ID:shop:1:1".into(), 1);
         // The queue's copy, the subscribers' copy, a repeated transfer, and the transfer of a client's resend.
         let sends = [first.clone(), first.clone(), first.clone(), resend_id(&first, 1)];
         for (sequence, id) in (1_u64..).zip(sends) {
@@ -246,7 +246,7 @@ mod tests {
                 assert!(!restrict_to_subscribers(&mut copy, false));
             }
             let producer = format!("{}:1:1", connection_id("b")).into();
-            copy.headers_mut().message_id = Some(MessageId { producer, sequence });
+            copy.headers_mut().message_id = Some(MessageId::new(producer, sequence));
             assert_eq!(copy.original_id(), Some(first.to_string()));
             assert_eq!(copy.properties().get(BRIDGE_SUBSCRIBERS_ONLY).is_some(), is_topic);
         }
@@ -256,7 +256,7 @@ mod tests {
     fn dead_letters_from_different_queues_get_different_deduplication_ids() {
         let [first, repeated, other] = ["queue://billing", "queue://billing", "queue://audit"].map(|queue| {
             let mut letter = Message::from_text("order");
-            letter.headers_mut().message_id = Some(MessageId { producer: "ID:shop:1:1".into(), sequence: 1 });
+            letter.headers_mut().message_id = Some(MessageId::new("ID:shop:1:1".into(), 1));
             letter.properties_mut_unchecked().set_unchecked("dlqOriginalDestination", queue.into());
             forwarded(&letter, "a", false, true).property::<String>(BRIDGE_DUPLICATE_ID).unwrap()
         });
@@ -269,8 +269,7 @@ mod tests {
         let [first, next_send, other_user] =
             [(1, "alice"), (2, "alice"), (1, "bob")].map(|(sequence, user)| {
                 let mut message = Message::from_text("order");
-                message.headers_mut().message_id =
-                    Some(MessageId { producer: "ID:shop:1:1".into(), sequence });
+                message.headers_mut().message_id = Some(MessageId::new("ID:shop:1:1".into(), sequence));
                 message.headers_mut().preserved_id = Some("ID:constant".into());
                 message.properties_mut_unchecked().set_unchecked("JMSXUserID", user.into());
                 let copy = forwarded(&message, "a", true, true);

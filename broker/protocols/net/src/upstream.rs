@@ -130,7 +130,7 @@ impl Upstream {
     #[must_use]
     pub fn next_message_id(&self) -> MessageId {
         let sequence = self.next_message.fetch_add(1, Ordering::Relaxed);
-        MessageId { producer: Arc::clone(&self.producer), sequence }
+        MessageId::new(Arc::clone(&self.producer), sequence)
     }
 
     /// Sends a message to the destination in its headers, after assigning an id and a timestamp if the

@@ -174,7 +174,7 @@ impl RetainedMessages {
             "cannot retain the message for {topic}: {subject} needs {bytes} bytes, and the limit is {budget_bytes}, \
              an eighth of `broker.memory_limit`"
         );
-        Err(MessageError::PropertyValue { name: RETAIN.to_owned(), reason }.into())
+        Err(MessageError::property_value(RETAIN, reason).into())
     }
 
     /// Returns whether there is room for a flagged message that can no longer be rejected, such as a will or a commit.

@@ -26,7 +26,7 @@ impl Machine {
     pub(super) fn check_send_cost(&self, message: &Message) -> Result<(), ProviderError> {
         let size = message.header_size();
         if size > MAX_HEADER_BYTES {
-            return Err(MessageError::HeadersTooLarge { size, limit: MAX_HEADER_BYTES }.into());
+            return Err(MessageError::headers_too_large(size, MAX_HEADER_BYTES).into());
         }
         self.check_routing_cost(message)
     }

@@ -106,10 +106,7 @@ pub(super) fn delivery(
     }
     // Clients and bridges would discard repeated deliveries that have the same id.
     if schedule.is_recurring() {
-        headers.message_id = headers
-            .message_id
-            .take()
-            .map(|id| MessageId { producer: id.to_string().into(), sequence: count });
+        headers.message_id = headers.message_id.take().map(|id| MessageId::new(id.to_string().into(), count));
         set(&mut message, DUPLICATE_ID, None);
     }
     message

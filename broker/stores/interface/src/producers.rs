@@ -38,7 +38,7 @@ pub fn qualify(user: &str, id: &MessageId) -> MessageId {
     if user.is_empty() && !id.producer.contains(SEPARATOR) {
         return id.clone();
     }
-    MessageId { producer: format!("{user}{SEPARATOR}{}", id.producer).into(), sequence: id.sequence }
+    MessageId::new(format!("{user}{SEPARATOR}{}", id.producer).into(), id.sequence)
 }
 
 /// Splits the producer of a [`send_id`] into the user and the client's producer id.
@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     fn name(user: &str, producer: impl std::fmt::Display) -> Arc<str> {
-        qualify(user, &MessageId { producer: format!("{producer}").into(), sequence: 1 }).producer
+        qualify(user, &MessageId::new(format!("{producer}").into(), 1)).producer
     }
 
     proptest! {

@@ -226,9 +226,7 @@ fn prepared(index: &Index, entries: &BTreeMap<u64, Entry>) -> Vec<PreparedTransa
             match operation {
                 Staged::Enqueue { message_id, .. } => {
                     sends.push((queue.recipient(), entry.message.clone()));
-                    ids.push(
-                        message_id.map(|(name, sequence)| MessageId { producer: name.into(), sequence }),
-                    );
+                    ids.push(message_id.map(|(name, sequence)| MessageId::new(name.into(), sequence)));
                 }
                 Staged::Remove { id, .. } => acknowledged.push(StoredId(id)),
             }

@@ -78,7 +78,7 @@ pub(super) async fn run(
     }
 }
 
-async fn send_trigger(settings: &ContainerSettings) -> Result<(), corriere_core::Error> {
+async fn send_trigger(settings: &ContainerSettings) -> Result<(), corriere_core::JmsError> {
     // A client id is exclusive, so this connection must not compete with the listener's.
     let connection = settings.factory.clone().without_client_id().create_connection().await?;
     let session = connection.create_session(AcknowledgeMode::Auto).await?;

@@ -109,7 +109,7 @@ pub(super) fn define(plan: &DataSourcePlan<'_>, problems: &mut ConfigErrors) -> 
     match plan.factory.clone().map(|factory| define_valid(plan, factory)) {
         Some(Ok((types, constructor))) => return DataSourceBean { types, constructor: Some(constructor) },
         Some(Err(source)) => {
-            problems.push(ConfigError::Bean { location: plan.table.location.clone(), source: source.into() });
+            problems.push(ConfigError::bean(plan.table.location.clone(), source.into()));
         }
         None => {}
     }

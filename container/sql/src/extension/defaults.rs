@@ -28,10 +28,10 @@ fn check_dead_letter_tables(draft: &mut Draft<'_>) {
     let (configuration, _) = draft.document.read_partial(draft.listener_ids);
     let collecting = configuration.data_sources.values().filter(|table| table.collect_dead_letters);
     for table in collecting.skip(1) {
-        draft.problems.push(ConfigError::Invalid {
-            location: table.location.clone(),
-            reason: "only one data source can set `collect_dead_letters`".to_owned(),
-        });
+        draft.problems.push(ConfigError::invalid(
+            table.location.clone(),
+            "only one data source can set `collect_dead_letters`".to_owned(),
+        ));
     }
 }
 

@@ -148,7 +148,7 @@ fn check_saga_inputs(plan: &mut ListenerPlans<'_>) {
         };
         let location =
             in_definition(&planned.listener, if destination.is_topic() { "topic" } else { "queue" });
-        plan.problems.push(ConfigError::Value { location, found, expected: expected.to_owned() });
+        plan.problems.push(ConfigError::value(location, found, expected.to_owned()));
     }
 }
 

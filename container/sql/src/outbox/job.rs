@@ -56,7 +56,7 @@ impl JobStore for JobRow {
     async fn claim(&self, previous: Timestamp, occurrence: Timestamp) -> Result<()> {
         let mut message = message_for(occurrence);
         // The id becomes the inbox key, so an occurrence takes effect once even if clocks disagree by hours.
-        let id = MessageId { producer: "ID:job".into(), sequence: occurrence.0 };
+        let id = MessageId::new("ID:job".into(), occurrence.0);
         set_send_headers(&mut message, &self.queue, &id, &SendOptions::default(), occurrence);
         let mut transaction = self.relay.writers.begin_write().await?;
         // The row is locked last, so that a process that freezes is unlikely to hold up the others.

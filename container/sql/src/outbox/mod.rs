@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use corriere_container::application::Error;
 use corriere_core::id::ConnectionId;
 use corriere_core::{Clock, ConnectionFactory, Destination};
 use corriere_database::{DataSource, Dialect, SqlError};
@@ -228,8 +229,8 @@ impl Outbox {
     ///
     /// # Errors
     /// Fails if the database is unavailable.
-    pub async fn status(&self) -> Result<OutboxStatus, SqlError> {
-        in_time(self.relay.tables.status()).await.map_err(self.relay.source.error("query"))
+    pub async fn status(&self) -> Result<OutboxStatus, Error> {
+        in_time(self.relay.tables.status()).await.map_err(|error| self.query_error(error))
     }
 
     /// Returns the backlog as of the relay's last successful measurement. The relay measures it every 5 s.
@@ -242,8 +243,12 @@ impl Outbox {
     ///
     /// # Errors
     /// Fails if the database is unavailable.
-    pub async fn is_idle(&self) -> Result<bool, SqlError> {
-        Ok(!in_time(self.relay.tables.has_due_rows()).await.map_err(self.relay.source.error("query"))?)
+    pub async fn is_idle(&self) -> Result<bool, Error> {
+        Ok(!in_time(self.relay.tables.has_due_rows()).await.map_err(|error| self.query_error(error))?)
+    }
+
+    fn query_error(&self, error: sqlx::Error) -> Error {
+        Error::Database(self.relay.source.error("query")(error).into())
     }
 
     /// Stops the relay after its current batch. The remaining rows are published by another instance or after

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{Capability, ProviderError};
-use corriere_core::{Destination, DiscardReason, Error, Producer, SendOptions, Session, Timestamp};
+use corriere_core::{Destination, DiscardReason, JmsError, Producer, SendOptions, Session, Timestamp};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -121,7 +121,7 @@ impl Batch<'_> {
         let limit = self.lease / 2;
         let error = match timeout(limit, send).await {
             Ok(Ok(_)) => return Ok(Handled::Published),
-            Ok(Err(Error::Provider(ProviderError::InvalidDestination { .. })))
+            Ok(Err(JmsError::Provider(ProviderError::InvalidDestination { .. })))
                 if destination.is_temporary() =>
             {
                 DiscardReason::TemporaryDeleted.count(1);

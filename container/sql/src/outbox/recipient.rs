@@ -63,7 +63,7 @@ impl Recipient {
     pub(super) fn admit(&self, message: &mut Message) -> Result<(), TemplateError> {
         row::prepare(message).map_err(outbox_error)?;
         if let Some(factory) = &self.factory {
-            factory.check_send(message).map_err(corriere_core::Error::from)?;
+            factory.check_send(message).map_err(corriere_core::JmsError::from)?;
         }
         if let Some(route) = &self.route {
             route.sending.notify_one();

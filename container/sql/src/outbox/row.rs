@@ -118,7 +118,7 @@ pub(crate) fn set_key(message: &mut Message, key: &str) -> sqlx::Result<()> {
     message.properties_mut_unchecked().set_unchecked(MESSAGE_KEY, Value::String(key.into()));
     let size = message.header_size();
     if size > MAX_ROW_HEADER_BYTES {
-        let error = MessageError::HeadersTooLarge { size, limit: MAX_ROW_HEADER_BYTES };
+        let error = MessageError::headers_too_large(size, MAX_ROW_HEADER_BYTES);
         return Err(sqlx::Error::Encode(error.into()));
     }
     Ok(())

@@ -164,7 +164,7 @@ impl SendStatement {
             ..Entry::default()
         };
         if !is_held {
-            Queues::describe(&message, &mut entry).map_err(corriere_core::Error::from)?;
+            Queues::describe(&message, &mut entry).map_err(corriere_core::JmsError::from)?;
         }
         let entry = serde_json::to_string(&entry).map_err(outbox_error)?;
         let separator = if self.bytes.is_empty() { "" } else { "," };

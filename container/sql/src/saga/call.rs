@@ -363,7 +363,7 @@ fn check_timeout(
     due_at: Timestamp,
 ) -> Result<(), ProviderError> {
     dead_letter::remove_send_instructions(&mut message);
-    let id = MessageId { producer: ConnectionId::unique().as_str().into(), sequence: 1 };
+    let id = MessageId::new(ConnectionId::unique().as_str().into(), 1);
     set_send_headers(&mut message, queue, &id, &SendOptions::default(), due_at);
     invocation.session().connection().factory().check_send(&message)
 }

@@ -52,6 +52,12 @@ pub enum SagaError {
     State(String),
 }
 
+impl From<SagaError> for corriere_container::application::Error {
+    fn from(error: SagaError) -> Self {
+        Self::Database(error.into())
+    }
+}
+
 impl<S: SagaState> Sagas<S> {
     /// Creates a handle from the beans of an application.
     ///

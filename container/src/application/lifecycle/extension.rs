@@ -137,13 +137,10 @@ pub(crate) fn add_default_provider(configuration: &mut Configuration, problems: 
     }
     // An earlier error may be the reason why no connection factory was read.
     if configuration.local_provider.is_none() && problems.is_empty() {
-        problems.push(ConfigError::Missing {
-            location: Location::in_code("connection_factories.default.url"),
-            expected: format!(
-                "the URL of a broker, because the embedded one {}",
-                cargo_feature::required("embedded")
-            ),
-        });
+        problems.push(ConfigError::missing(
+            Location::in_code("connection_factories.default.url"),
+            format!("the URL of a broker, because the embedded one {}", cargo_feature::required("embedded")),
+        ));
     }
     configuration.local_provider.is_some()
 }
@@ -157,12 +154,12 @@ pub(crate) fn check(plan: &Planned<'_>, problems: &mut ConfigErrors) {
     let console = &plan.configuration.management.console;
     if console.value && !extensions.iter().any(|extension| extension.is_console()) {
         let reason = format!("this key {}", cargo_feature::required("console"));
-        problems.push(ConfigError::Invalid { location: console.location.clone(), reason });
+        problems.push(ConfigError::invalid(console.location.clone(), reason));
     }
     let is_served = extensions.iter().any(|extension| extension.phase() == Phase::Management);
     if !is_served && let Some(listen) = &plan.configuration.management.listen {
         let reason = format!("this key {}", cargo_feature::required("prometheus"));
-        problems.push(ConfigError::Invalid { location: listen.location.clone(), reason });
+        problems.push(ConfigError::invalid(listen.location.clone(), reason));
     }
 }
 

@@ -182,7 +182,7 @@ impl BeanPlan {
         let feature = cargo_feature::of_database_url(&table.url.value.0);
         let reason = format!("this data source {}", cargo_feature::required(feature));
         let source = BeanBuildError::Constructor(reason.into());
-        problems.push(ConfigError::Bean { location: table.location.clone(), source: source.into() });
+        problems.push(ConfigError::bean(table.location.clone(), source.into()));
         self.add_unknown(name, &table.location, Vec::new());
     }
 
@@ -223,7 +223,7 @@ impl BeanPlan {
             }
             Err(source) => {
                 let location = settings.location_of(&source).unwrap_or(&table.location).clone();
-                problems.push(ConfigError::Bean { location, source: source.into() });
+                problems.push(ConfigError::bean(location, source.into()));
                 self.add_invalid_converter(name, &table.location);
             }
         }
@@ -274,7 +274,8 @@ impl BeanPlan {
             }
             Err(errors) => {
                 for error in errors {
-                    problems.push(ConfigError::Wiring { excerpts: error.excerpts(), error: error.into() });
+                    let excerpts = error.excerpts();
+                    problems.push(ConfigError::wiring(error.into(), excerpts));
                 }
                 None
             }
@@ -298,7 +299,7 @@ impl BeanPlan {
         let constructor = prepare(|| (found.prepare)(settings.clone()));
         let constructor = constructor.map_err(|source| {
             let location = settings.location_of(&source).unwrap_or(location).clone();
-            problems.push(ConfigError::Bean { location, source: source.into() });
+            problems.push(ConfigError::bean(location, source.into()));
         });
         let dependencies = Dependency::from_arguments(found.arguments);
         let owner = BeanOwner::Configuration(location.clone());

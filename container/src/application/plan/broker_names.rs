@@ -32,7 +32,7 @@ impl Planner<'_> {
                 "listener `{}`: only a queue on RabbitMQ has a dead-letter exchange; remove `use_dead_letter_exchange`",
                 listener.id
             );
-            self.problems.push(ConfigError::Invalid { location: location.clone(), reason });
+            self.problems.push(ConfigError::invalid(location.clone(), reason));
         }
         // A container can serve several kinds of listener, and a subscriber without a name has no group. It would return
         // to an inherited start with each new connection.
@@ -56,7 +56,7 @@ impl Planner<'_> {
                 None => in_definition(listener, "consumer_group"),
             };
             let reason = format!("listener `{}`: {reason}", listener.id);
-            self.problems.push(ConfigError::Invalid { location, reason });
+            self.problems.push(ConfigError::invalid(location, reason));
         }
     }
 
@@ -74,13 +74,11 @@ impl Planner<'_> {
             } else {
                 continue;
             };
-            self.problems.push(ConfigError::Value {
-                location: in_definition(listener, "consumer_group"),
-                found: format!(
-                    "in conflict with listener `{first}`, which also has the consumer group `{group}`"
-                ),
-                expected: expected.to_owned(),
-            });
+            self.problems.push(ConfigError::value(
+                in_definition(listener, "consumer_group"),
+                format!("in conflict with listener `{first}`, which also has the consumer group `{group}`"),
+                expected.to_owned(),
+            ));
         }
     }
 
@@ -107,7 +105,7 @@ impl Planner<'_> {
             Ok(()) => return Some(queue),
         };
         let reason = format!("listener `{}` cannot use this `dead_letter_queue`: {reason}", listener.id);
-        self.problems.push(ConfigError::Invalid { location: name.location.clone(), reason });
+        self.problems.push(ConfigError::invalid(name.location.clone(), reason));
         None
     }
 }

@@ -55,16 +55,12 @@ impl ConverterSettings {
         let settings = BeanSettings::from(&table.settings);
         let keys: Keys = settings.clone().read().map_err(|source| {
             let location = settings.location_of(&source).unwrap_or(&table.location).clone();
-            ConfigError::Bean { location, source: source.into() }
+            ConfigError::bean(location, source.into())
         })?;
         let location =
             |key: &str| table.settings.value_location(&[key.to_owned()]).unwrap_or(&table.location).clone();
         let invalid = |key: &str, found: &str, expected: &str| {
-            Err(ConfigError::Value {
-                location: location(key),
-                found: found.to_owned(),
-                expected: expected.to_owned(),
-            })
+            Err(ConfigError::value(location(key), found.to_owned(), expected.to_owned()))
         };
         if keys.converters.is_some() && table.converter_type.value != COMPOSITE {
             return invalid("converters", "set", "this key only with `type = \"composite\"`");
@@ -117,12 +113,12 @@ pub(super) fn missing_feature(named: &Setting<String>) -> Option<ConfigError> {
         "schema_registry" if ExternalConverter::named(&named.value).is_none() => "schema-registry",
         _ => return None,
     };
-    Some(ConfigError::Value {
-        location: named.location.clone(),
-        found: format!("\"{}\"", named.value),
-        expected: format!(
+    Some(ConfigError::value(
+        named.location.clone(),
+        format!("\"{}\"", named.value),
+        format!(
             "a converter that is compiled in; this one {}",
             corriere_core::cargo_feature::required(feature)
         ),
-    })
+    ))
 }

@@ -8,7 +8,7 @@ use corriere_core::client::has_bounded_extension;
 use corriere_core::error::UrlError;
 use corriere_core::provider::{ProviderScheme, missing_feature, provider_for};
 use corriere_core::url_option::UrlOptionError;
-use corriere_core::{ConnectionFactory, Error};
+use corriere_core::{ConnectionFactory, JmsError};
 
 use super::PlanInputs;
 use crate::config::{
@@ -33,7 +33,7 @@ pub trait StandIn: fmt::Debug + Send + Sync {
     ///
     /// # Errors
     /// Fails if the provider of `configured` is not linked, or does not accept its address.
-    fn replace(&self, configured: &ConnectionFactory) -> Result<ConnectionFactory, Error>;
+    fn replace(&self, configured: &ConnectionFactory) -> Result<ConnectionFactory, JmsError>;
 }
 
 impl NamedFactory {
@@ -100,11 +100,11 @@ pub(crate) fn factories(
         provided.map(|(name, factory)| NamedFactory { name, factory, location: None }).collect();
     for (name, table) in configuration.connection_factories.iter() {
         if table.url.value.trim().is_empty() {
-            problems.push(ConfigError::Value {
-                location: table.url.location.clone(),
-                found: "empty".to_owned(),
-                expected: "a broker URL such as \"vm://local\"".to_owned(),
-            });
+            problems.push(ConfigError::value(
+                table.url.location.clone(),
+                "empty".to_owned(),
+                "a broker URL such as \"vm://local\"".to_owned(),
+            ));
             continue;
         }
         if inputs.url.is_none()
@@ -158,7 +158,7 @@ pub(crate) fn factories(
             }
             Some(Err(source)) => {
                 let location = Location::in_code("broker.name");
-                problems.push(ConfigError::ConnectionFactory { location, source: Box::new(source) });
+                problems.push(ConfigError::connection_factory(location, Box::new(source)));
             }
             None => {}
         }
@@ -183,7 +183,12 @@ pub(crate) fn uses_local_provider(
 
 /// Reports every error in a broker URL. The parser stops at the first error, so this function removes the
 /// invalid option and parses the URL again.
-fn report_url_errors(table: &ConnectionFactoryConfig, url: &str, source: Error, problems: &mut ConfigErrors) {
+fn report_url_errors(
+    table: &ConnectionFactoryConfig,
+    url: &str,
+    source: JmsError,
+    problems: &mut ConfigErrors,
+) {
     let mut rest = url.to_owned();
     let mut source = source;
     loop {
@@ -192,10 +197,11 @@ fn report_url_errors(table: &ConnectionFactoryConfig, url: &str, source: Error, 
         let location = name
             .as_ref()
             .map_or_else(|| table.url.location.clone(), |name| table.url.location.narrow_to(name));
-        problems.push(location.error(expected, |location| ConfigError::ConnectionFactory {
-            location,
-            source: Box::new(source.clone()),
-        }));
+        problems.push(
+            location.error(expected, |location| {
+                ConfigError::connection_factory(location, Box::new(source.clone()))
+            }),
+        );
         // If the address itself is invalid, the options cannot be checked.
         let Some(shorter) = name.and_then(|name| without_option(&rest, &name)) else { return };
         rest = shorter;
@@ -233,10 +239,8 @@ pub fn check_address(url: &str, location: &Location) -> Result<(), ConfigError> 
     }
     provider_for(&scheme, target).map(drop).map_err(|source| {
         let expected = || "a broker URL such as \"tcp://127.0.0.1:61616\"".to_owned();
-        location.error(expected, |location| ConfigError::ConnectionFactory {
-            location,
-            source: Box::new(source.into()),
-        })
+        location
+            .error(expected, |location| ConfigError::connection_factory(location, Box::new(source.into())))
     })
 }
 
@@ -245,16 +249,16 @@ fn check_linked(url: &str, location: &Location) -> Result<(), ConfigError> {
     let scheme = url.split(':').next().unwrap_or_default().to_lowercase();
     // A peer finds the others by discovery.
     match missing_feature(if scheme == "peer" { "discovery" } else { &scheme }) {
-        Some(reason) => Err(ConfigError::Invalid { location: location.narrow_to(&scheme), reason }),
+        Some(reason) => Err(ConfigError::invalid(location.narrow_to(&scheme), reason)),
         None => Ok(()),
     }
 }
 
 /// Returns the name of the URL option that caused `error`.
-fn invalid_option(error: &Error) -> Option<&str> {
+fn invalid_option(error: &JmsError) -> Option<&str> {
     match error {
-        Error::Url(UrlError::Options(UrlOptionError::Unknown { option, .. })) => Some(option),
-        Error::Url(UrlError::Options(
+        JmsError::Url(UrlError::Options(UrlOptionError::Unknown { option, .. })) => Some(option),
+        JmsError::Url(UrlError::Options(
             UrlOptionError::Duplicate { option, .. } | UrlOptionError::Value { option, .. },
         )) => Some(option),
         _ => None,
@@ -301,13 +305,13 @@ pub fn vm_name(url: &str) -> Option<&str> {
 }
 
 /// Describes a URL error without quoting the URL, which may be secret.
-fn redacted_reason(error: &Error) -> String {
+fn redacted_reason(error: &JmsError) -> String {
     match error {
-        Error::Url(UrlError::Options(UrlOptionError::Unknown { nearest: Some(nearest), .. })) => {
+        JmsError::Url(UrlError::Options(UrlOptionError::Unknown { nearest: Some(nearest), .. })) => {
             format!(" (unknown option; did you mean `{nearest}`?)")
         }
-        Error::Url(UrlError::Options(UrlOptionError::Unknown { .. })) => " (unknown option)".to_owned(),
-        Error::Url(UrlError::Options(UrlOptionError::Value { option, expected, .. })) => {
+        JmsError::Url(UrlError::Options(UrlOptionError::Unknown { .. })) => " (unknown option)".to_owned(),
+        JmsError::Url(UrlError::Options(UrlOptionError::Value { option, expected, .. })) => {
             format!(" (option `{option}` must be {expected})")
         }
         _ => String::new(),

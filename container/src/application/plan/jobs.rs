@@ -92,8 +92,7 @@ impl Planner<'_> {
             ),
             (None, _) => format!("the data source that coordinates the job: `{}`", usable.join("` or `")),
         };
-        self.problems
-            .push(ConfigError::Missing { location: in_definition(listener, "data_source"), expected });
+        self.problems.push(ConfigError::missing(in_definition(listener, "data_source"), expected));
         None
     }
 }

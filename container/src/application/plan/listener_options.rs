@@ -58,7 +58,7 @@ impl Planner<'_> {
 
     pub(super) fn reject_option(&mut self, location: &Location, found: &str, expected: &str) {
         let (found, expected) = (found.to_owned(), expected.to_owned());
-        self.problems.push(ConfigError::Value { location: location.clone(), found, expected });
+        self.problems.push(ConfigError::value(location.clone(), found, expected));
     }
 }
 

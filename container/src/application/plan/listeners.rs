@@ -112,7 +112,7 @@ impl Planner<'_> {
             if !seen.insert(id.clone()) {
                 let duplicates = listeners.iter().filter(|listener| listener.id == id);
                 let modules = duplicates.map(|listener| format!("`{}`", listener.module)).collect();
-                self.problems.push(ConfigError::DuplicateListener { id: id.clone(), modules });
+                self.problems.push(ConfigError::duplicate_listener(id.clone(), modules));
             }
         }
         if let Some(required) = &self.configuration.application.required_listeners {
@@ -120,11 +120,13 @@ impl Planner<'_> {
                 let expected =
                     || format!("the ids of listeners in this program; {}", known_names("available", &known));
                 let location = required.location.narrow_to(id);
-                self.problems.push(location.error(expected, |location| ConfigError::MissingListener {
-                    location,
-                    id: id.clone(),
-                    known: known.clone(),
-                    nearest: nearest(id, &known).cloned(),
+                self.problems.push(location.error(expected, |location| {
+                    ConfigError::missing_listener(
+                        location,
+                        id.clone(),
+                        known.clone(),
+                        nearest(id, &known).cloned(),
+                    )
                 }));
             }
         }
@@ -197,16 +199,16 @@ impl Planner<'_> {
             && let Err(reason) = provider.check_redelivery(&policy.for_message(false))
         {
             let reason = format!("listener `{}`: {reason}", planned.listener.id);
-            self.problems.push(ConfigError::Invalid { location: table.location.clone(), reason });
+            self.problems.push(ConfigError::invalid(table.location.clone(), reason));
         }
         let replies = send_to.iter().map(|destination| (destination, None));
         for (destination, selector) in replies.chain([(destination, selector.as_ref())]) {
             if let Err(error) = provider.check_destination(destination, selector) {
-                self.problems.push(ConfigError::UnsupportedByProvider {
-                    listener: planned.listener.id.to_owned(),
-                    factory: planned.connection_factory.clone(),
-                    source: Box::new(error),
-                });
+                self.problems.push(ConfigError::unsupported_by_provider(
+                    planned.listener.id.to_owned(),
+                    planned.connection_factory.clone(),
+                    Box::new(error),
+                ));
             }
         }
     }
@@ -325,10 +327,8 @@ impl Planner<'_> {
             return self.check_destination(&send_to.location, found).map(Some);
         }
         let expected = || "no `send_to`, because the handler does not return a reply".to_owned();
-        self.problems.push(send_to.location.error(expected, |location| ConfigError::Value {
-            location,
-            found: format!("\"{}\"", send_to.value),
-            expected: expected(),
+        self.problems.push(send_to.location.error(expected, |location| {
+            ConfigError::value(location, format!("\"{}\"", send_to.value), expected())
         }));
         None
     }
@@ -336,11 +336,7 @@ impl Planner<'_> {
     pub(super) fn reject(&mut self, configured: &Setting<String>, expected: &str) {
         self.problems.push(configured.location.error(
             || expected.to_owned(),
-            |location| ConfigError::Value {
-                location,
-                found: format!("\"{}\"", configured.value),
-                expected: expected.to_owned(),
-            },
+            |location| ConfigError::value(location, format!("\"{}\"", configured.value), expected.to_owned()),
         ));
     }
 
@@ -369,10 +365,10 @@ impl Planner<'_> {
                 return None;
             }
             (None, None) => {
-                self.problems.push(ConfigError::Missing {
-                    location: in_definition(listener, "queue"),
-                    expected: "a destination, set with `.queue(name)` or `.topic(name)`".to_owned(),
-                });
+                self.problems.push(ConfigError::missing(
+                    in_definition(listener, "queue"),
+                    "a destination, set with `.queue(name)` or `.topic(name)`".to_owned(),
+                ));
                 return None;
             }
         };
@@ -396,14 +392,10 @@ impl Planner<'_> {
             return Some(concurrency);
         }
         let Some(location) = table.explicit.get("concurrency") else { return Some(Concurrency::ONE) };
-        self.problems.push(ConfigError::Value {
-            location: location.clone(),
-            found: location.redaction().map_or_else(|| format!("\"{concurrency}\""), str::to_owned),
-            expected: format!(
+        self.problems.push(ConfigError::value(location.clone(), location.redaction().map_or_else(|| format!("\"{concurrency}\""), str::to_owned), format!(
                 "\"1\" or a `shared` subscription, because every worker on topic `{}` would receive every message",
                 destination.name()
-            ),
-        });
+            )));
         None
     }
 
@@ -427,11 +419,11 @@ impl Planner<'_> {
             } else {
                 continue;
             };
-            self.problems.push(ConfigError::Value {
-                location: in_definition(listener, key),
-                found: format!("in conflict with listener `{other}`, which also has client id `{client_id}`"),
-                expected: expected.to_owned(),
-            });
+            self.problems.push(ConfigError::value(
+                in_definition(listener, key),
+                format!("in conflict with listener `{other}`, which also has client id `{client_id}`"),
+                expected.to_owned(),
+            ));
         }
     }
 }

@@ -307,11 +307,11 @@ impl Planner<'_> {
             None => {
                 if tables.names().count() != 1 {
                     let location = Location::in_code(key);
-                    self.problems.push(ConfigError::NoConnectionFactory {
-                        dependent: dependent.to_owned(),
+                    self.problems.push(ConfigError::no_connection_factory(
+                        dependent.to_owned(),
                         location,
                         known,
-                    });
+                    ));
                 }
                 None
             }
@@ -371,10 +371,8 @@ impl Planner<'_> {
         result
             .map_err(|source| {
                 let expected = || expected(&source);
-                let error = location.error(expected, |location| ConfigError::UnknownDestination {
-                    location,
-                    source: source.clone(),
-                });
+                let error = location
+                    .error(expected, |location| ConfigError::unknown_destination(location, source.clone()));
                 self.problems.push(error);
             })
             .ok()

@@ -111,5 +111,5 @@ impl ListenerPlans<'_> {
 /// Returns the error for a listener that combines features that exclude each other.
 pub(super) fn conflict(listener: &ListenerDef, found: &str, expected: &str) -> ConfigError {
     let location = Location::in_attribute(format!("#[jms_listener] {}", listener.id), listener.location);
-    ConfigError::Value { location, found: found.to_owned(), expected: expected.to_owned() }
+    ConfigError::value(location, found.to_owned(), expected.to_owned())
 }

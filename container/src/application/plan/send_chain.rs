@@ -26,11 +26,11 @@ impl Planner<'_> {
         let Some(names) = &self.configuration.application.propagate_headers else { return };
         for name in &names.value {
             if let Err(expected) = PropagateHeaders::check_name(name) {
-                self.problems.push(ConfigError::Value {
-                    location: names.location.narrow_to(name),
-                    found: format!("{name:?}"),
-                    expected: expected.to_owned(),
-                });
+                self.problems.push(ConfigError::value(
+                    names.location.narrow_to(name),
+                    format!("{name:?}"),
+                    expected.to_owned(),
+                ));
             }
         }
     }

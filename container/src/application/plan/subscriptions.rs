@@ -44,12 +44,11 @@ impl Planner<'_> {
         let shared = shared.as_ref().filter(|shared| shared.value);
         // The listener id is not a safe default, because unrelated applications can have the same listener ids.
         if let Some(shared) = shared.filter(|_| subscription.is_none()) {
-            self.problems.push(ConfigError::Value {
-                location: shared.location.clone(),
-                found: "set without `subscription`".to_owned(),
-                expected: "a `subscription` name, which identifies the listeners that share messages"
-                    .to_owned(),
-            });
+            self.problems.push(ConfigError::value(
+                shared.location.clone(),
+                "set without `subscription`".to_owned(),
+                "a `subscription` name, which identifies the listeners that share messages".to_owned(),
+            ));
             return None;
         }
         let name = match durable {

@@ -31,11 +31,8 @@ pub(super) fn check_type_name(
         _ => {
             let expected =
                 || format!("an unambiguous {kind}; the name is shared by {}", rust_types.join(" and "));
-            Err(named.location.error(expected, |location| ConfigError::DuplicateTypeName {
-                location,
-                kind,
-                name: named.value.clone(),
-                rust_types: rust_types.clone(),
+            Err(named.location.error(expected, |location| {
+                ConfigError::duplicate_type_name(location, kind, named.value.clone(), rust_types.clone())
             }))
         }
     }

@@ -356,7 +356,7 @@ impl Run {
         }
         state.take_step(call, Action::Publish, 1, &[(Kind::Disconnect, Timing::After)])?;
         state.calls[call].events.push("got no answer, sent it again".to_owned());
-        let copy = MessageId { producer: format!("{}:1:1", ConnectionId::unique()).into(), sequence: 1 };
+        let copy = MessageId::new(format!("{}:1:1", ConnectionId::unique()).into(), 1);
         Some(state.copy.insert(copy).clone())
     }
 

@@ -16,6 +16,7 @@ use crate::destinations::UnknownDestination;
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read configuration file `{}`: {source}", path.display())]
+    #[non_exhaustive]
     Unreadable {
         /// The file path.
         path: PathBuf,
@@ -24,12 +25,14 @@ pub enum ConfigError {
     },
     /// The file is not valid UTF-8.
     #[error("{origin}: invalid UTF-8; TOML files must be UTF-8 encoded")]
+    #[non_exhaustive]
     NotUtf8 {
         /// The position of the first invalid byte.
         origin: Origin,
     },
     /// The file is not valid TOML.
     #[error("{} is not valid TOML: {message}{}", location.origin(), location.excerpt())]
+    #[non_exhaustive]
     Syntax {
         /// The position of the syntax error in the file. No configuration key is included, because the file
         /// could not be parsed.
@@ -42,6 +45,7 @@ pub enum ConfigError {
         "profile `{profile}` (from `CORRIERE_PROFILE`) has no configuration file: expected `{}`{}; {}{}",
         path.display(), did_you_mean_inline(nearest.as_deref()), known_names("available", known), location.excerpt()
     )]
+    #[non_exhaustive]
     MissingProfile {
         /// The position of the profile name in the value of `CORRIERE_PROFILE`.
         location: Location,
@@ -60,6 +64,7 @@ pub enum ConfigError {
          letters, digits, `_` and `-`{}",
         location.excerpt()
     )]
+    #[non_exhaustive]
     ProfileName {
         /// The position of the profile name in the value of `CORRIERE_PROFILE`.
         location: Location,
@@ -74,6 +79,7 @@ pub enum ConfigError {
         "unknown key {location}{}; {}{}",
         did_you_mean_inline(nearest.as_deref()), known_names("valid keys", known), location.excerpt()
     )]
+    #[non_exhaustive]
     UnknownKey {
         /// The location of the unknown key.
         location: Location,
@@ -87,6 +93,7 @@ pub enum ConfigError {
         "invalid key path `{key}` set in code; expected dot-separated names, quoted if they contain \
          special characters, such as `templates.\"order.template\".priority`"
     )]
+    #[non_exhaustive]
     KeyPath {
         /// The malformed path.
         key: String,
@@ -96,6 +103,7 @@ pub enum ConfigError {
         "environment variable `{}` matches no configuration key: {reason}{}{}",
         location.key(), did_you_mean_inline(nearest.as_deref()), location.excerpt()
     )]
+    #[non_exhaustive]
     UnknownVariable {
         /// Identifies the unrecognized environment variable. `location.key()` returns the variable's name.
         location: Location,
@@ -106,6 +114,7 @@ pub enum ConfigError {
     },
     /// Two environment variables set the same key, for example because they differ only in case.
     #[error("environment variables `{}` both set `{key}`; remove one of them", variables.join("` and `"))]
+    #[non_exhaustive]
     DuplicateVariable {
         /// The key that is set twice.
         key: String,
@@ -114,6 +123,7 @@ pub enum ConfigError {
     },
     /// A configuration key has an invalid value.
     #[error("{location} is {found}; expected {expected}{}", location.excerpt())]
+    #[non_exhaustive]
     Value {
         /// Where the invalid value is set.
         location: Location,
@@ -124,6 +134,7 @@ pub enum ConfigError {
     },
     /// A setting cannot be used, for example because it conflicts with another or needs a Cargo feature.
     #[error("{location}: {reason}{}", location.excerpt())]
+    #[non_exhaustive]
     Invalid {
         /// Where the setting appears in the configuration.
         location: Location,
@@ -132,6 +143,7 @@ pub enum ConfigError {
     },
     /// A required key is missing.
     #[error("{location} is missing; expected {expected}{}", location.excerpt())]
+    #[non_exhaustive]
     Missing {
         /// Where the missing key should be set.
         location: Location,
@@ -143,6 +155,7 @@ pub enum ConfigError {
         "{location}: unknown {kind} `{name}`{}; {}{}",
         did_you_mean_inline(nearest.as_deref()), known_names("available", known), location.excerpt()
     )]
+    #[non_exhaustive]
     UnknownName {
         /// Where the configuration refers to the unknown name.
         location: Location,
@@ -160,6 +173,7 @@ pub enum ConfigError {
         "{location}: {kind} `{name}` is registered by {}; give each a unique name{}",
         rust_types.join(" and "), location.excerpt()
     )]
+    #[non_exhaustive]
     DuplicateTypeName {
         /// Where the configuration refers to the duplicate type name.
         location: Location,
@@ -177,6 +191,7 @@ pub enum ConfigError {
          defined; {}{}",
         known_names("available", known), location.excerpt()
     )]
+    #[non_exhaustive]
     NoConnectionFactory {
         /// The template or listener that needs a connection factory.
         dependent: String,
@@ -187,6 +202,7 @@ pub enum ConfigError {
     },
     /// A destination name cannot be resolved.
     #[error("{location}: {source}{}", location.excerpt())]
+    #[non_exhaustive]
     UnknownDestination {
         /// Where the configuration refers to the unknown destination.
         location: Location,
@@ -195,6 +211,7 @@ pub enum ConfigError {
     },
     /// Several listeners have the same id.
     #[error("duplicate listener id `{id}` in {}; give each listener a unique id with `id = \"…\"`", modules.join(" and "))]
+    #[non_exhaustive]
     DuplicateListener {
         /// The duplicate id.
         id: String,
@@ -207,6 +224,7 @@ pub enum ConfigError {
          crate, add `use the_crate as _;` to link it{}",
         did_you_mean_inline(nearest.as_deref()), known_names("available", known), location.excerpt()
     )]
+    #[non_exhaustive]
     MissingListener {
         /// Where the configuration lists the listener as required.
         location: Location,
@@ -222,6 +240,7 @@ pub enum ConfigError {
         "{location}: placeholder `{placeholder}` {reason}{}{}",
         location.excerpt(), definition.as_ref().map(should_be_defined).unwrap_or_default()
     )]
+    #[non_exhaustive]
     Placeholder {
         /// Where the unresolved placeholder appears in the configuration.
         location: Location,
@@ -235,6 +254,7 @@ pub enum ConfigError {
     },
     /// A listener needs a feature that the provider of its connection factory lacks.
     #[error("listener `{listener}` cannot use connection factory `{factory}`: {source}")]
+    #[non_exhaustive]
     UnsupportedByProvider {
         /// The listener's id.
         listener: String,
@@ -245,14 +265,16 @@ pub enum ConfigError {
     },
     /// A connection factory URL is invalid.
     #[error("{location}: {source}{}", location.excerpt())]
+    #[non_exhaustive]
     ConnectionFactory {
         /// Where the invalid URL is set in the configuration.
         location: Location,
         /// The underlying error.
-        source: Box<corriere_core::Error>,
+        source: Box<corriere_core::JmsError>,
     },
     /// A listen address of the embedded broker is invalid.
     #[error("{location}{description}{}", location.excerpt())]
+    #[non_exhaustive]
     Listen {
         /// Where the invalid listen address is set in the configuration.
         location: Location,
@@ -261,6 +283,7 @@ pub enum ConfigError {
     },
     /// A physical destination name is invalid.
     #[error("{location}: {source}{}", location.excerpt())]
+    #[non_exhaustive]
     Destination {
         /// Where the invalid destination name is set in the configuration.
         location: Location,
@@ -269,6 +292,7 @@ pub enum ConfigError {
     },
     /// A bean could not be created.
     #[error("{location}: cannot create bean: {source}{}", location.excerpt())]
+    #[non_exhaustive]
     Bean {
         /// The location of the setting that caused the failure. Falls back to the bean's `[beans.NAME]` table
         /// if the setting cannot be identified.
@@ -281,12 +305,83 @@ pub enum ConfigError {
     Multiple(Vec<ConfigError>),
     /// A bean dependency cannot be resolved.
     #[error("{error}{excerpts}")]
+    #[non_exhaustive]
     Wiring {
         /// The underlying `WiringError`.
         error: Box<dyn StdError + Send + Sync>,
         /// The configuration lines involved, formatted for display.
         excerpts: String,
     },
+}
+
+/// Constructors for Corriere's other crates, which cannot build a variant that may grow.
+#[doc(hidden)]
+impl ConfigError {
+    pub fn value(location: Location, found: String, expected: String) -> Self {
+        Self::Value { location, found, expected }
+    }
+
+    pub fn invalid(location: Location, reason: String) -> Self {
+        Self::Invalid { location, reason }
+    }
+
+    pub fn missing(location: Location, expected: String) -> Self {
+        Self::Missing { location, expected }
+    }
+
+    pub fn duplicate_type_name(
+        location: Location,
+        kind: &'static str,
+        name: String,
+        rust_types: Vec<String>,
+    ) -> Self {
+        Self::DuplicateTypeName { location, kind, name, rust_types }
+    }
+
+    pub fn no_connection_factory(dependent: String, location: Location, known: Vec<String>) -> Self {
+        Self::NoConnectionFactory { dependent, location, known }
+    }
+
+    pub fn unknown_destination(location: Location, source: UnknownDestination) -> Self {
+        Self::UnknownDestination { location, source }
+    }
+
+    pub fn duplicate_listener(id: String, modules: Vec<String>) -> Self {
+        Self::DuplicateListener { id, modules }
+    }
+
+    pub fn missing_listener(
+        location: Location,
+        id: String,
+        known: Vec<String>,
+        nearest: Option<String>,
+    ) -> Self {
+        Self::MissingListener { location, id, known, nearest }
+    }
+
+    pub fn unsupported_by_provider(
+        listener: String,
+        factory: String,
+        source: Box<corriere_core::provider::ProviderError>,
+    ) -> Self {
+        Self::UnsupportedByProvider { listener, factory, source }
+    }
+
+    pub fn connection_factory(location: Location, source: Box<corriere_core::JmsError>) -> Self {
+        Self::ConnectionFactory { location, source }
+    }
+
+    pub fn listen(location: Location, description: String) -> Self {
+        Self::Listen { location, description }
+    }
+
+    pub fn bean(location: Location, source: Box<dyn StdError + Send + Sync>) -> Self {
+        Self::Bean { location, source }
+    }
+
+    pub fn wiring(error: Box<dyn StdError + Send + Sync>, excerpts: String) -> Self {
+        Self::Wiring { error, excerpts }
+    }
 }
 
 /// The top-level tables whose entries can be referenced by name elsewhere in the configuration.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Session;
 use crate::client::buffer::{Buffer, CloseReason};
 use crate::client::confirm_close;
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::id::SubscriptionId;
 use crate::message::Message;
 use crate::provider::{Command, Dispatch};
@@ -41,13 +41,13 @@ impl QueueBrowser {
     /// the call. Cancel safe.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the browser is already closed, or [`Error::Provider`] if the
+    /// Returns [`JmsError::IllegalState`] if the browser is already closed, or [`JmsError::Provider`] if the
     /// connection is lost.
-    pub async fn next(&mut self) -> Result<Option<Message>, Error> {
+    pub async fn next(&mut self) -> Result<Option<Message>, JmsError> {
         const OPERATION: &str = "browse";
         self.session.inner().check_open(OPERATION)?;
         if let Some(CloseReason::Closed) = self.buffer.close_reason() {
-            return Err(Error::closed(OPERATION, "browser"));
+            return Err(JmsError::closed(OPERATION, "browser"));
         }
         let buffer = Arc::clone(&self.buffer);
         loop {
@@ -77,7 +77,7 @@ impl QueueBrowser {
     ///
     /// # Errors
     /// Fails if the broker does not confirm the close.
-    pub async fn close(&self) -> Result<(), Error> {
+    pub async fn close(&self) -> Result<(), JmsError> {
         match self.session.inner().close_subscription(self.subscription) {
             Some(receipt) => confirm_close(receipt).await,
             None => Ok(()),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Session, SessionInner};
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::message::Message;
 
 /// A guard that buffers the messages sent through a session. Dropping the guard discards the buffered
@@ -31,13 +31,13 @@ impl Session {
 }
 
 impl SessionInner {
-    pub(in crate::client) fn check_not_capturing(&self, operation: &'static str) -> Result<(), Error> {
+    pub(in crate::client) fn check_not_capturing(&self, operation: &'static str) -> Result<(), JmsError> {
         if self.state.lock().captured.is_none() {
             return Ok(());
         }
         let reason = "the handler's database transaction is still open; return `Ok`, and the container \
                       acknowledges the message after it commits that transaction";
-        Err(Error::IllegalState { operation, reason: reason.to_owned() })
+        Err(JmsError::IllegalState { operation, reason: reason.to_owned() })
     }
 }
 

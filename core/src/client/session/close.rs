@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::{Access, CLOSED, CLOSING, OPEN, SessionInner};
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::id::SubscriptionId;
 use crate::provider::{Command, Receipt};
 
@@ -17,7 +17,7 @@ impl SessionInner {
         }
     }
 
-    pub(super) async fn close(&self) -> Result<(), Error> {
+    pub(super) async fn close(&self) -> Result<(), JmsError> {
         self.begin_close();
         self.handlers.wait_until_idle().await;
         // A refusal only concerns the effects of a handler. The earlier messages have their outcome either way.

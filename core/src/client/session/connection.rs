@@ -4,7 +4,7 @@ use std::pin::Pin;
 
 use super::{AcknowledgeMode, Session, SessionInner, XaSession};
 use crate::client::connection::{Connection, ConnectionSession};
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::id::{SessionId, TransactionId, Xid};
 use crate::provider::{Capability, Cause, Command};
 
@@ -12,9 +12,9 @@ impl Connection {
     /// Creates a session with the given acknowledgement mode. Dropping the future closes the new session.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the connection is closed, or [`Error::Unsupported`] if the provider
+    /// Returns [`JmsError::IllegalState`] if the connection is closed, or [`JmsError::Unsupported`] if the provider
     /// does not support `mode`.
-    pub async fn create_session(&self, mode: AcknowledgeMode) -> Result<Session, Error> {
+    pub async fn create_session(&self, mode: AcknowledgeMode) -> Result<Session, JmsError> {
         self.inner().check_open("create_session")?;
         let needed = match mode {
             AcknowledgeMode::Individual => Some(Capability::IndividualAcknowledge),
@@ -22,7 +22,7 @@ impl Connection {
             AcknowledgeMode::Auto | AcknowledgeMode::Client | AcknowledgeMode::Transacted => None,
         };
         if let Some(capability) = needed.filter(|capability| !self.capabilities().has(*capability)) {
-            return Err(Error::Unsupported(capability));
+            return Err(JmsError::Unsupported(capability));
         }
         let id = SessionId(self.inner().next_number());
         let session = Session::open(self.inner(), id, mode);
@@ -34,11 +34,11 @@ impl Connection {
     /// Creates a session for distributed (XA) transactions. Dropping the future closes the new session.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the connection is closed, or [`Error::Unsupported`] if the provider
+    /// Returns [`JmsError::IllegalState`] if the connection is closed, or [`JmsError::Unsupported`] if the provider
     /// does not support XA transactions.
-    pub async fn create_xa_session(&self) -> Result<XaSession, Error> {
+    pub async fn create_xa_session(&self) -> Result<XaSession, JmsError> {
         if !self.inner().supports(Capability::DistributedTransactions) {
-            return Err(Error::Unsupported(Capability::DistributedTransactions));
+            return Err(JmsError::Unsupported(Capability::DistributedTransactions));
         }
         self.create_session(AcknowledgeMode::Transacted).await.map(XaSession::new)
     }
@@ -57,7 +57,7 @@ impl ConnectionSession for SessionInner {
         Self::begin_close(self);
     }
 
-    fn close(&self) -> Pin<Box<dyn Future<Output = Result<(), Error>> + Send + '_>> {
+    fn close(&self) -> Pin<Box<dyn Future<Output = Result<(), JmsError>> + Send + '_>> {
         Box::pin(Self::close(self))
     }
 

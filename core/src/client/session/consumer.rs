@@ -15,7 +15,7 @@ use super::receiver::{Receiver, Wait};
 use super::{AcknowledgeMode, Delivery, Session, confirm_all};
 use crate::client::buffer::{Buffer, CloseReason};
 use crate::client::confirm_close;
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::id::SubscriptionId;
 
 /// Receives messages from a destination (JMS `MessageConsumer`).
@@ -23,9 +23,9 @@ use crate::id::SubscriptionId;
 /// Dropping a consumer closes it. Its prefetched messages are requeued with their delivery count unchanged.
 ///
 /// ```
-/// use corriere::core::{Destination, Error, Session};
+/// use corriere::core::{Destination, JmsError, Session};
 ///
-/// async fn print_all(session: &Session, queue: &Destination) -> Result<(), Error> {
+/// async fn print_all(session: &Session, queue: &Destination) -> Result<(), JmsError> {
 ///     let consumer = session.create_consumer(queue).await?;
 ///     while let Some(delivery) = consumer.receive().await? {
 ///         println!("{:?}", delivery.message().body());
@@ -69,9 +69,9 @@ impl Consumer {
     /// count.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the consumer is already closed or has a message listener, or
-    /// [`Error::Provider`] if the connection is lost.
-    pub async fn receive(&self) -> Result<Option<Delivery>, Error> {
+    /// Returns [`JmsError::IllegalState`] if the consumer is already closed or has a message listener, or
+    /// [`JmsError::Provider`] if the connection is lost.
+    pub async fn receive(&self) -> Result<Option<Delivery>, JmsError> {
         self.next("receive", self.is_auto_ack(), Wait::Forever).await
     }
 
@@ -80,7 +80,7 @@ impl Consumer {
     ///
     /// # Errors
     /// See [`Consumer::receive`].
-    pub async fn receive_timeout(&self, timeout: Duration) -> Result<Option<Delivery>, Error> {
+    pub async fn receive_timeout(&self, timeout: Duration) -> Result<Option<Delivery>, JmsError> {
         let wait = Wait::up_to(timeout, self.session.inner().connection().clock().steady());
         self.next("receive_timeout", self.is_auto_ack(), wait).await
     }
@@ -90,7 +90,7 @@ impl Consumer {
     ///
     /// # Errors
     /// See [`Consumer::receive`].
-    pub async fn receive_no_wait(&self) -> Result<Option<Delivery>, Error> {
+    pub async fn receive_no_wait(&self) -> Result<Option<Delivery>, JmsError> {
         self.next("receive_no_wait", self.is_auto_ack(), Wait::No).await
     }
 
@@ -99,7 +99,7 @@ impl Consumer {
     ///
     /// # Errors
     /// See [`Consumer::receive`].
-    pub async fn receive_unacked(&self) -> Result<Option<Delivery>, Error> {
+    pub async fn receive_unacked(&self) -> Result<Option<Delivery>, JmsError> {
         self.next("receive_unacked", false, Wait::Forever).await
     }
 
@@ -108,7 +108,7 @@ impl Consumer {
     ///
     /// # Errors
     /// See [`Consumer::receive`].
-    pub async fn receive_unacked_timeout(&self, timeout: Duration) -> Result<Option<Delivery>, Error> {
+    pub async fn receive_unacked_timeout(&self, timeout: Duration) -> Result<Option<Delivery>, JmsError> {
         let wait = Wait::up_to(timeout, self.session.inner().connection().clock().steady());
         self.next("receive_unacked_timeout", false, wait).await
     }
@@ -133,7 +133,7 @@ impl Consumer {
     /// # Errors
     /// See [`Consumer::receive`].
     #[doc(hidden)]
-    pub async fn receive_buffered(&self) -> Result<Option<Vec<Delivery>>, Error> {
+    pub async fn receive_buffered(&self) -> Result<Option<Vec<Delivery>>, JmsError> {
         let Some(first) = self.receive_unacked().await? else { return Ok(None) };
         let mut deliveries = Vec::with_capacity(1 + self.buffered());
         deliveries.push(first);
@@ -163,9 +163,9 @@ impl Consumer {
     ///   closes.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the consumer is closed, already has a listener or has prefetch 0,
+    /// Returns [`JmsError::IllegalState`] if the consumer is closed, already has a listener or has prefetch 0,
     /// or if called outside a tokio runtime.
-    pub fn set_message_listener<F, R>(&self, listener: F) -> Result<(), Error>
+    pub fn set_message_listener<F, R>(&self, listener: F) -> Result<(), JmsError>
     where
         F: Fn(Delivery) -> R + Send + Sync + 'static,
         R: Future<Output = Result<(), ListenerFailure>> + Send + 'static,
@@ -174,7 +174,7 @@ impl Consumer {
         self.session.inner().check_open(OPERATION)?;
         self.check_open(OPERATION)?;
         let reject =
-            |reason: &str| Err(Error::IllegalState { operation: OPERATION, reason: reason.to_owned() });
+            |reason: &str| Err(JmsError::IllegalState { operation: OPERATION, reason: reason.to_owned() });
         if self.receiver.is_pull() {
             return reject("the consumer's prefetch is 0, but a listener requires at least 1");
         }
@@ -197,8 +197,8 @@ impl Consumer {
     /// Once the future has been polled, dropping it does not cancel the acknowledgement.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the consumer is closed. Use [`Session::acknowledge`] in that case.
-    pub async fn acknowledge(&self) -> Result<(), Error> {
+    /// Returns [`JmsError::IllegalState`] if the consumer is closed. Use [`Session::acknowledge`] in that case.
+    pub async fn acknowledge(&self) -> Result<(), JmsError> {
         const OPERATION: &str = "acknowledge";
         let session = self.session.inner();
         session.check_usable(OPERATION)?;
@@ -229,14 +229,14 @@ impl Consumer {
     /// the change.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the consumer is closed. The same error is returned if the old or
+    /// Returns [`JmsError::IllegalState`] if the consumer is closed. The same error is returned if the old or
     /// new size is 0, because a consumer cannot switch between pull mode and prefetching.
-    pub async fn set_prefetch(&self, prefetch: u32) -> Result<(), Error> {
+    pub async fn set_prefetch(&self, prefetch: u32) -> Result<(), JmsError> {
         const OPERATION: &str = "set_prefetch";
         let session = self.session.inner();
         session.check_open(OPERATION)?;
         self.check_open(OPERATION)?;
-        let reject = |reason: String| Err(Error::IllegalState { operation: OPERATION, reason });
+        let reject = |reason: String| Err(JmsError::IllegalState { operation: OPERATION, reason });
         if self.receiver.is_pull() {
             return reject(format!(
                 "the consumer was created with prefetch 0 (pull mode); create a new consumer with \
@@ -253,9 +253,9 @@ impl Consumer {
         Ok(())
     }
 
-    fn check_open(&self, operation: &'static str) -> Result<(), Error> {
+    fn check_open(&self, operation: &'static str) -> Result<(), JmsError> {
         match self.receiver.buffer.close_reason() {
-            Some(CloseReason::Closed) => Err(Error::closed(operation, "consumer")),
+            Some(CloseReason::Closed) => Err(JmsError::closed(operation, "consumer")),
             _ => Ok(()),
         }
     }
@@ -291,7 +291,7 @@ impl Consumer {
     ///
     /// # Errors
     /// Fails if the broker does not confirm the close request.
-    pub async fn close(&self) -> Result<(), Error> {
+    pub async fn close(&self) -> Result<(), JmsError> {
         let session = self.session.inner();
         let Some(receipt) = session.close_subscription(self.receiver.subscription) else {
             return Ok(());
@@ -312,10 +312,10 @@ impl Consumer {
         operation: &'static str,
         auto_ack: bool,
         wait: Wait,
-    ) -> Result<Option<Delivery>, Error> {
+    ) -> Result<Option<Delivery>, JmsError> {
         self.session.inner().check_open(operation)?;
         if self.has_listener.load(Ordering::Acquire) {
-            return Err(Error::IllegalState {
+            return Err(JmsError::IllegalState {
                 operation,
                 reason: "the consumer has a message listener".to_owned(),
             });
@@ -343,7 +343,7 @@ pub struct Messages<'a> {
     is_terminated: bool,
 }
 
-type NextMessage<'a> = Pin<Box<dyn Future<Output = Result<Option<Delivery>, Error>> + Send + 'a>>;
+type NextMessage<'a> = Pin<Box<dyn Future<Output = Result<Option<Delivery>, JmsError>> + Send + 'a>>;
 
 impl std::fmt::Debug for Messages<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -352,7 +352,7 @@ impl std::fmt::Debug for Messages<'_> {
 }
 
 impl Stream for Messages<'_> {
-    type Item = Result<Delivery, Error>;
+    type Item = Result<Delivery, JmsError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let consumer = self.consumer;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{AcknowledgeMode, SessionInner, SessionState};
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::message::Message;
 use crate::provider::{Capability, Confirmation, ProviderError, Receipt};
 use crate::schedule::Schedule;
@@ -34,10 +34,10 @@ impl SessionInner {
 
     /// Commits a transaction that has delayed messages. They are stored first, so that a crash cannot lose them after
     /// their input has been acknowledged. For the same reason, they are kept if the outcome of the commit is unknown.
-    pub(super) async fn commit_with_delayed(self: &Arc<Self>) -> Result<(), Error> {
+    pub(super) async fn commit_with_delayed(self: &Arc<Self>) -> Result<(), JmsError> {
         let stored = self.store_delayed().await;
         let outcome = self.commit().await;
-        if matches!(outcome, Err(Error::TransactionRolledBack { .. }))
+        if matches!(outcome, Err(JmsError::TransactionRolledBack { .. }))
             && let Some(messages) = stored
             && let Some(store) = self.connection.factory().delay_store()
         {

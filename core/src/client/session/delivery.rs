@@ -8,7 +8,7 @@ use tokio::task::yield_now;
 
 use super::{Access, AcknowledgeMode, Session};
 use crate::discard::DiscardReason;
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::id::SubscriptionId;
 use crate::message::Message;
 use crate::provider::{AckKind, Capability, Cause, Dispatch};
@@ -158,8 +158,8 @@ impl Delivery {
     /// effect, unless the ack is batched. Once the future has been polled, dropping it does not cancel the ack.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the session is closed. The message is then redelivered.
-    pub async fn acknowledge(&self) -> Result<(), Error> {
+    /// Returns [`JmsError::IllegalState`] if the session is closed. The message is then redelivered.
+    pub async fn acknowledge(&self) -> Result<(), JmsError> {
         let session = self.session.inner();
         session.check_usable("acknowledge")?;
         session.check_not_capturing("acknowledge")?;
@@ -183,7 +183,7 @@ impl Delivery {
     /// It costs a round trip. If the future is dropped, the message may or may not be acknowledged.
     ///
     /// ```
-    /// async fn fire_once(delivery: corriere::core::Delivery) -> Result<(), corriere::core::Error> {
+    /// async fn fire_once(delivery: corriere::core::Delivery) -> Result<(), corriere::core::JmsError> {
     ///     delivery.acknowledge_durably().await?;
     ///     println!("this runs at most once for the message");
     ///     Ok(())
@@ -191,21 +191,21 @@ impl Delivery {
     /// ```
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the session is closed or transacted, or if the message is already
-    /// settled. Returns [`Error::Provider`] if the broker does not confirm the ack. On RabbitMQ, which never confirms
-    /// an ack, returns [`Error::Unsupported`] and leaves the message unsettled.
-    pub async fn acknowledge_durably(&self) -> Result<(), Error> {
+    /// Returns [`JmsError::IllegalState`] if the session is closed or transacted, or if the message is already
+    /// settled. Returns [`JmsError::Provider`] if the broker does not confirm the ack. On RabbitMQ, which never confirms
+    /// an ack, returns [`JmsError::Unsupported`] and leaves the message unsettled.
+    pub async fn acknowledge_durably(&self) -> Result<(), JmsError> {
         const OPERATION: &str = "acknowledge_durably";
         let session = self.session.inner();
         session.check_usable(OPERATION)?;
         session.check_not_capturing(OPERATION)?;
         let reject =
-            |reason: &str| Err(Error::IllegalState { operation: OPERATION, reason: reason.to_owned() });
+            |reason: &str| Err(JmsError::IllegalState { operation: OPERATION, reason: reason.to_owned() });
         if self.session.is_transacted() {
             return reject("the session is transacted; commit instead");
         }
         if !self.session.connection().capabilities().has(Capability::DurableAcknowledge) {
-            return Err(Error::Unsupported(Capability::DurableAcknowledge));
+            return Err(JmsError::Unsupported(Capability::DurableAcknowledge));
         }
         session.take_turn(OPERATION, Access::Use).await?;
         let Some(receipt) = session.settle_one(self.subscription, self.number, AckKind::Durable) else {
@@ -226,7 +226,7 @@ impl Delivery {
     ///
     /// # Errors
     /// See [`Delivery::acknowledge`].
-    pub async fn release(&self, release: Release) -> Result<(), Error> {
+    pub async fn release(&self, release: Release) -> Result<(), JmsError> {
         let session = self.session.inner();
         session.check_usable("release")?;
         if !matches!(release, Release::Redeliver { .. }) {
@@ -252,7 +252,7 @@ impl Delivery {
     /// # Errors
     /// See [`Delivery::acknowledge`].
     #[doc(hidden)]
-    pub async fn acknowledge_pipelined(&self) -> Result<(), Error> {
+    pub async fn acknowledge_pipelined(&self) -> Result<(), JmsError> {
         let session = self.session.inner();
         session.check_usable("acknowledge")?;
         if self.session.is_transacted() {
@@ -270,7 +270,7 @@ impl Delivery {
     }
 
     /// Acknowledges only this message. Waits for the broker, unless the consumer acknowledges lazily.
-    async fn acknowledge_individually(&self) -> Result<(), Error> {
+    async fn acknowledge_individually(&self) -> Result<(), JmsError> {
         let session = self.session.inner();
         if session.acknowledges_lazily(self.subscription) {
             session.acknowledge_batched(self.subscription, self.number..self.number + 1);
@@ -302,7 +302,7 @@ impl Delivery {
         }
     }
 
-    async fn settle(&self, kind: AckKind) -> Result<(), Error> {
+    async fn settle(&self, kind: AckKind) -> Result<(), JmsError> {
         if let Some(receipt) = self.session.inner().settle_one(self.subscription, self.number, kind) {
             receipt.await?;
         }

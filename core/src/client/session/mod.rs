@@ -44,7 +44,7 @@ use self::settlement::DeliveryTracker;
 use super::Connection;
 use super::connection::ConnectionInner;
 use crate::destination::Destination;
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::id::{MessageId, SessionId, SubscriptionId, TransactionId, Xid};
 use crate::message::Message;
 use crate::provider::{AckKind, Cause, CauseKind, Receipt, RollbackReason};
@@ -73,9 +73,9 @@ pub use xa::XaSession;
 /// transaction.
 ///
 /// ```
-/// use corriere::core::{AcknowledgeMode, Connection, Destination, Error, Message, SendOptions};
+/// use corriere::core::{AcknowledgeMode, Connection, Destination, JmsError, Message, SendOptions};
 ///
-/// async fn send_both(connection: &Connection, queue: &Destination) -> Result<(), Error> {
+/// async fn send_both(connection: &Connection, queue: &Destination) -> Result<(), JmsError> {
 ///     let session = connection.create_session(AcknowledgeMode::Transacted).await?;
 ///     session.send(queue, &Message::from_text("debit"), &SendOptions::default()).await?;
 ///     session.send(queue, &Message::from_text("credit"), &SendOptions::default()).await?;
@@ -193,8 +193,8 @@ impl Session {
     /// Creates a producer. If `destination` is `None`, each send must specify one. Cancel safe.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the session is closed.
-    pub async fn create_producer(&self, destination: Option<&Destination>) -> Result<Producer, Error> {
+    /// Returns [`JmsError::IllegalState`] if the session is closed.
+    pub async fn create_producer(&self, destination: Option<&Destination>) -> Result<Producer, JmsError> {
         self.inner.check_open("create_producer")?;
         let (identity, receipt) = self.inner.open_producer(destination);
         let producer = Producer::new(self.clone(), identity, destination.cloned());
@@ -211,7 +211,7 @@ impl Session {
         destination: &Destination,
         message: &Message,
         options: &SendOptions,
-    ) -> Result<MessageId, Error> {
+    ) -> Result<MessageId, JmsError> {
         self.send_owned(destination, message.clone(), options).await
     }
 
@@ -224,7 +224,7 @@ impl Session {
         destination: &Destination,
         message: impl Into<Arc<Message>>,
         options: &SendOptions,
-    ) -> impl Future<Output = Result<MessageId, Error>> {
+    ) -> impl Future<Output = Result<MessageId, JmsError>> {
         // Not an `async fn`, whose state would store the message.
         self.inner.send(None, destination, message.into(), options)
     }
@@ -239,8 +239,8 @@ impl Session {
     /// Once the future has been polled, dropping it does not cancel the acknowledgement.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the session is closed.
-    pub async fn acknowledge(&self) -> Result<(), Error> {
+    /// Returns [`JmsError::IllegalState`] if the session is closed.
+    pub async fn acknowledge(&self) -> Result<(), JmsError> {
         self.inner.check_usable("acknowledge")?;
         self.inner.check_not_capturing("acknowledge")?;
         self.inner.take_turn("acknowledge", Access::Use).await?;
@@ -261,11 +261,11 @@ impl Session {
     /// Once the future has been polled, dropping it does not cancel the recovery.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the session is closed or transacted.
-    pub async fn recover(&self) -> Result<(), Error> {
+    /// Returns [`JmsError::IllegalState`] if the session is closed or transacted.
+    pub async fn recover(&self) -> Result<(), JmsError> {
         self.inner.check_usable("recover")?;
         if self.is_transacted() {
-            return Err(Error::IllegalState {
+            return Err(JmsError::IllegalState {
                 operation: "recover",
                 reason: "the session is transacted; roll back instead".to_owned(),
             });
@@ -292,8 +292,8 @@ impl Session {
     /// Once the future has been polled, dropping it does not cancel the operation.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the session is closed.
-    pub async fn requeue(&self) -> Result<(), Error> {
+    /// Returns [`JmsError::IllegalState`] if the session is closed.
+    pub async fn requeue(&self) -> Result<(), JmsError> {
         self.inner.check_usable("requeue")?;
         self.inner.take_turn("requeue", Access::Undo).await?;
         let cause = Cause { kind: CauseKind::Resource, ..Cause::failure("the session requeued the message") };
@@ -308,9 +308,9 @@ impl Session {
     /// [`CommitInDoubt`](crate::provider::ProviderError::CommitInDoubt).
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the session is closed or not transacted, or
-    /// [`Error::TransactionRolledBack`] if the transaction was rolled back instead.
-    pub async fn commit(&self) -> Result<(), Error> {
+    /// Returns [`JmsError::IllegalState`] if the session is closed or not transacted, or
+    /// [`JmsError::TransactionRolledBack`] if the transaction was rolled back instead.
+    pub async fn commit(&self) -> Result<(), JmsError> {
         self.inner.check_transacted("commit")?;
         self.inner.check_not_capturing("commit")?;
         // If a held send is rejected, the transaction is rollback-only and the commit reports that.
@@ -329,8 +329,8 @@ impl Session {
     /// Dropping the future after its first poll does not cancel the rollback.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the session is closed or not transacted.
-    pub async fn rollback(&self) -> Result<(), Error> {
+    /// Returns [`JmsError::IllegalState`] if the session is closed or not transacted.
+    pub async fn rollback(&self) -> Result<(), JmsError> {
         self.inner.check_transacted("rollback")?;
         self.inner.take_turn("rollback", Access::Undo).await?;
         let cause = Cause::failure("the transaction was rolled back");
@@ -345,7 +345,7 @@ impl Session {
     ///
     /// # Errors
     /// Fails if the broker does not confirm the close.
-    pub async fn close(&self) -> Result<(), Error> {
+    pub async fn close(&self) -> Result<(), JmsError> {
         if self.inner.handlers.is_current() {
             self.inner.begin_close();
             let inner = Arc::clone(&self.inner);
@@ -356,7 +356,7 @@ impl Session {
     }
 }
 
-pub(super) async fn confirm_all(receipts: Vec<Receipt>) -> Result<(), Error> {
+pub(super) async fn confirm_all(receipts: Vec<Receipt>) -> Result<(), JmsError> {
     for receipt in receipts {
         receipt.await?;
     }
@@ -369,7 +369,7 @@ impl SessionInner {
     }
 
     /// Releases all unsettled messages for immediate redelivery, and rolls back the transaction, if any.
-    async fn requeue(&self, cause: Cause, delay: Duration) -> Result<(), Error> {
+    async fn requeue(&self, cause: Cause, delay: Duration) -> Result<(), JmsError> {
         let kind = AckKind::Redelivered { delay: Some(delay), cause: cause.clone() };
         let receipts = self.settle_all(&kind, None);
         if self.mode == AcknowledgeMode::Transacted {
@@ -396,25 +396,25 @@ impl SessionInner {
 
     /// Returns an error if the session is closing or closed. Operations that start new work, such as creating
     /// a producer, call this first.
-    pub(super) fn check_open(&self, operation: &'static str) -> Result<(), Error> {
+    pub(super) fn check_open(&self, operation: &'static str) -> Result<(), JmsError> {
         if self.is_open() {
             self.connection.check_open(operation)
         } else {
-            Err(Error::closed(operation, "session"))
+            Err(JmsError::closed(operation, "session"))
         }
     }
 
     /// Returns an error if the session is closed. Unlike `check_open`, this succeeds while the session is
     /// closing, so that running handlers can still send and acknowledge.
     #[inline]
-    pub(super) fn check_usable(&self, operation: &'static str) -> Result<(), Error> {
+    pub(super) fn check_usable(&self, operation: &'static str) -> Result<(), JmsError> {
         if self.phase.load(Ordering::Acquire) == CLOSED {
-            return Err(Error::closed(operation, "session"));
+            return Err(JmsError::closed(operation, "session"));
         }
         self.connection.check_open(operation)
     }
 
-    fn check_transacted(&self, operation: &'static str) -> Result<(), Error> {
+    fn check_transacted(&self, operation: &'static str) -> Result<(), JmsError> {
         self.check_usable(operation)?;
         let reason = if self.mode != AcknowledgeMode::Transacted {
             "the session is not transacted"
@@ -423,7 +423,7 @@ impl SessionInner {
         } else {
             return Ok(());
         };
-        Err(Error::IllegalState { operation, reason: reason.to_owned() })
+        Err(JmsError::IllegalState { operation, reason: reason.to_owned() })
     }
 }
 

@@ -8,7 +8,7 @@ use super::Session;
 use crate::client::confirm_close;
 use crate::client::producer_window::ProducerWindow;
 use crate::destination::Destination;
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::id::{MessageId, ProducerId};
 use crate::identity;
 use crate::message::{DELIVERY_COUNT, DELIVERY_TIME, DeliveryMode, Message, Priority};
@@ -20,9 +20,9 @@ use crate::time::Timestamp;
 /// Sends messages (JMS `MessageProducer`). Dropping a producer closes it without affecting earlier sends.
 ///
 /// ```
-/// use corriere::core::{Destination, Error, Message, MessageId, Session};
+/// use corriere::core::{Destination, JmsError, Message, MessageId, Session};
 ///
-/// async fn greet(session: &Session, queue: &Destination) -> Result<MessageId, Error> {
+/// async fn greet(session: &Session, queue: &Destination) -> Result<MessageId, JmsError> {
 ///     let producer = session.create_producer(Some(queue)).await?;
 ///     producer.send(&Message::from_text("hello")).await
 /// }
@@ -143,7 +143,7 @@ impl Producer {
     /// # Errors
     /// Fails if the producer is closed or has no destination, or if the broker rejects the message. Also
     /// fails if the send times out while blocked by producer flow control.
-    pub async fn send(&self, message: &Message) -> Result<MessageId, Error> {
+    pub async fn send(&self, message: &Message) -> Result<MessageId, JmsError> {
         self.send_with(None, message, &SendOptions::default()).await
     }
 
@@ -157,14 +157,14 @@ impl Producer {
         destination: Option<&Destination>,
         message: &Message,
         options: &SendOptions,
-    ) -> Result<MessageId, Error> {
+    ) -> Result<MessageId, JmsError> {
         if self.closed.load(Ordering::Acquire) {
-            return Err(Error::closed("send", "producer"));
+            return Err(JmsError::closed("send", "producer"));
         }
         self.session.inner().check_usable("send")?;
         let destination = match (&self.destination, destination) {
             (Some(bound), Some(requested)) if bound != requested => {
-                return Err(Error::IllegalState {
+                return Err(JmsError::IllegalState {
                     operation: "send",
                     reason: format!(
                         "the producer is bound to {bound}; create one without a destination to send to \
@@ -174,7 +174,7 @@ impl Producer {
             }
             (_, Some(destination)) | (Some(destination), None) => destination,
             (None, None) => {
-                return Err(Error::Provider(ProviderError::InvalidDestination {
+                return Err(JmsError::Provider(ProviderError::InvalidDestination {
                     destination: "an unspecified destination".to_owned(),
                     reason: "a destination must be set on the producer or passed to the send".to_owned(),
                 }));
@@ -190,7 +190,7 @@ impl Producer {
     ///
     /// # Errors
     /// Fails if the broker does not confirm the close.
-    pub async fn close(&self) -> Result<(), Error> {
+    pub async fn close(&self) -> Result<(), JmsError> {
         if self.closed.swap(true, Ordering::AcqRel) {
             return Ok(());
         }

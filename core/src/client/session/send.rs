@@ -11,7 +11,7 @@ use super::handler::{is_handling_rejection, is_in_handler};
 use super::producer::{ProducerIdentity, set_send_headers};
 use super::{Access, AcknowledgeMode, Session, SessionInner, SessionState};
 use crate::destination::Destination;
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::id::{MessageId, ProducerId, TransactionId};
 use crate::message::{DeliveryMode, Message};
 use crate::provider::{
@@ -109,7 +109,7 @@ impl SessionInner {
         destination: &Destination,
         mut message: Arc<Message>,
         options: &SendOptions,
-    ) -> Result<MessageId, Error> {
+    ) -> Result<MessageId, JmsError> {
         if let Some(owner) = self.owner()
             && !is_handling_rejection()
         {
@@ -154,9 +154,9 @@ impl SessionInner {
     }
 
     #[inline]
-    pub(super) fn check_composite(&self, destination: &Destination) -> Result<(), Error> {
+    pub(super) fn check_composite(&self, destination: &Destination) -> Result<(), JmsError> {
         if destination.is_composite() && !self.connection.supports(Capability::CompositeDestinations) {
-            return Err(Error::Unsupported(Capability::CompositeDestinations));
+            return Err(JmsError::Unsupported(Capability::CompositeDestinations));
         }
         Ok(())
     }
@@ -182,13 +182,13 @@ impl SessionInner {
         destination: &Destination,
         mut message: Arc<Message>,
         options: &SendOptions,
-    ) -> Result<(MessageId, Receipt, Completion), Error> {
+    ) -> Result<(MessageId, Receipt, Completion), JmsError> {
         let state = &mut *self.state.lock();
         // Check under the lock: a transaction begun after the close would never be completed.
         self.check_usable("send")?;
         if state.xa_branches.is_some() && state.transaction.is_none() {
             let reason = "the XA session is not associated with a branch; call `start` first".to_owned();
-            return Err(Error::IllegalState { operation: "send", reason });
+            return Err(JmsError::IllegalState { operation: "send", reason });
         }
         self.check_composite(destination)?;
         let window_size = self.window_size(state, destination, options);

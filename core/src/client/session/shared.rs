@@ -4,7 +4,7 @@ use super::Session;
 use super::subscribe::{ConsumerOptions, check_name};
 use crate::client::Consumer;
 use crate::destination::Destination;
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::provider::{Capability, Command, SubscriptionKind};
 
 impl Session {
@@ -15,12 +15,16 @@ impl Session {
     /// messages when the last consumer has closed and settled its deliveries.
     ///
     /// # Errors
-    /// - [`Error::IllegalState`] if the session is closed, or `name` is empty, exceeds 1,024 bytes or contains
+    /// - [`JmsError::IllegalState`] if the session is closed, or `name` is empty, exceeds 1,024 bytes or contains
     ///   a control character.
-    /// - [`Error::Unsupported`] if the provider does not support shared subscriptions.
-    /// - [`Error::Provider`] if `topic` is a queue or temporary topic, or if the subscription has a consumer
+    /// - [`JmsError::Unsupported`] if the provider does not support shared subscriptions.
+    /// - [`JmsError::Provider`] if `topic` is a queue or temporary topic, or if the subscription has a consumer
     ///   with a different topic or selector.
-    pub async fn create_shared_consumer(&self, topic: &Destination, name: &str) -> Result<Consumer, Error> {
+    pub async fn create_shared_consumer(
+        &self,
+        topic: &Destination,
+        name: &str,
+    ) -> Result<Consumer, JmsError> {
         self.create_shared_consumer_with(topic, name, &ConsumerOptions::default()).await
     }
 
@@ -33,7 +37,7 @@ impl Session {
         topic: &Destination,
         name: &str,
         options: &ConsumerOptions,
-    ) -> Result<Consumer, Error> {
+    ) -> Result<Consumer, JmsError> {
         const OPERATION: &str = "create_shared_consumer";
         self.check_shared(OPERATION, name)?;
         self.open_consumer(OPERATION, topic, SubscriptionKind::Shared(name.into()), options).await
@@ -53,7 +57,7 @@ impl Session {
         &self,
         topic: &Destination,
         name: &str,
-    ) -> Result<Consumer, Error> {
+    ) -> Result<Consumer, JmsError> {
         self.create_shared_durable_consumer_with(topic, name, &ConsumerOptions::default()).await
     }
 
@@ -66,7 +70,7 @@ impl Session {
         topic: &Destination,
         name: &str,
         options: &ConsumerOptions,
-    ) -> Result<Consumer, Error> {
+    ) -> Result<Consumer, JmsError> {
         const OPERATION: &str = "create_shared_durable_consumer";
         self.check_shared(OPERATION, name)?;
         self.open_consumer(OPERATION, topic, SubscriptionKind::SharedDurable(name.into()), options).await
@@ -77,15 +81,15 @@ impl Session {
     ///
     /// # Errors
     /// Fails for the same reasons as [`Session::unsubscribe`], except that no client id is needed.
-    pub async fn unsubscribe_shared(&self, name: &str) -> Result<(), Error> {
+    pub async fn unsubscribe_shared(&self, name: &str) -> Result<(), JmsError> {
         const OPERATION: &str = "unsubscribe_shared";
         self.check_shared(OPERATION, name)?;
         let unsubscribed =
             self.inner.connection.submit(Command::Unsubscribe { name: name.into(), is_shared: true });
-        unsubscribed.await.map(drop).map_err(|error| Error::from_provider(OPERATION, error))
+        unsubscribed.await.map(drop).map_err(|error| JmsError::from_provider(OPERATION, error))
     }
 
-    fn check_shared(&self, operation: &'static str, name: &str) -> Result<(), Error> {
+    fn check_shared(&self, operation: &'static str, name: &str) -> Result<(), JmsError> {
         self.inner.check_open(operation)?;
         self.check_supported(Capability::SharedSubscriptions)?;
         check_name(operation, name)

@@ -12,7 +12,7 @@ use super::{Access, Session};
 use crate::client::factory::has_bounded_extension;
 use crate::dead_letter;
 use crate::destination::{Destination, DestinationKind};
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::id::SubscriptionId;
 use crate::provider::{
     Capability, Command, Confirmation, Cursor, ProviderError, Subscribe, SubscriptionKind,
@@ -81,9 +81,9 @@ impl Session {
     /// the broker's policy, in that order. It defaults to 100 for queues and 1000 for topics.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the session is closed. Also fails if `destination` is a temporary
+    /// Returns [`JmsError::IllegalState`] if the session is closed. Also fails if `destination` is a temporary
     /// destination that was deleted or belongs to another connection.
-    pub async fn create_consumer(&self, destination: &Destination) -> Result<Consumer, Error> {
+    pub async fn create_consumer(&self, destination: &Destination) -> Result<Consumer, JmsError> {
         self.create_consumer_with(destination, &ConsumerOptions::default()).await
     }
 
@@ -95,7 +95,7 @@ impl Session {
         &self,
         destination: &Destination,
         prefetch: u32,
-    ) -> Result<Consumer, Error> {
+    ) -> Result<Consumer, JmsError> {
         let options = ConsumerOptions { prefetch: Some(prefetch), ..ConsumerOptions::default() };
         self.create_consumer_with(destination, &options).await
     }
@@ -103,12 +103,12 @@ impl Session {
     /// Creates a consumer that receives only messages that match a [`Selector`]. A blank selector matches all.
     ///
     /// # Errors
-    /// Returns [`Error::Selector`] if the selector is invalid. See also [`Session::create_consumer`].
+    /// Returns [`JmsError::Selector`] if the selector is invalid. See also [`Session::create_consumer`].
     pub async fn create_consumer_with_selector(
         &self,
         destination: &Destination,
         selector: &str,
-    ) -> Result<Consumer, Error> {
+    ) -> Result<Consumer, JmsError> {
         let options =
             ConsumerOptions { selector: Selector::parse_optional(selector)?, ..ConsumerOptions::default() };
         self.create_consumer_with(destination, &options).await
@@ -122,7 +122,7 @@ impl Session {
         &self,
         destination: &Destination,
         options: &ConsumerOptions,
-    ) -> Result<Consumer, Error> {
+    ) -> Result<Consumer, JmsError> {
         self.open_consumer("create_consumer", destination, SubscriptionKind::Unnamed, options).await
     }
 
@@ -136,11 +136,15 @@ impl Session {
     /// Dropping the future closes the consumer but may leave the subscription in place.
     ///
     /// # Errors
-    /// - [`Error::IllegalState`] if the session is closed, the connection has no client id, or `name` is
+    /// - [`JmsError::IllegalState`] if the session is closed, the connection has no client id, or `name` is
     ///   empty, exceeds 1,024 bytes or contains a control character.
-    /// - [`Error::Unsupported`] if the provider does not support durable subscriptions.
-    /// - [`Error::Provider`] if `topic` is a queue or temporary topic, or the subscription is in use.
-    pub async fn create_durable_consumer(&self, topic: &Destination, name: &str) -> Result<Consumer, Error> {
+    /// - [`JmsError::Unsupported`] if the provider does not support durable subscriptions.
+    /// - [`JmsError::Provider`] if `topic` is a queue or temporary topic, or the subscription is in use.
+    pub async fn create_durable_consumer(
+        &self,
+        topic: &Destination,
+        name: &str,
+    ) -> Result<Consumer, JmsError> {
         self.create_durable_consumer_with(topic, name, &ConsumerOptions::default()).await
     }
 
@@ -153,7 +157,7 @@ impl Session {
         topic: &Destination,
         name: &str,
         options: &ConsumerOptions,
-    ) -> Result<Consumer, Error> {
+    ) -> Result<Consumer, JmsError> {
         const OPERATION: &str = "create_durable_consumer";
         self.inner.check_open(OPERATION)?;
         self.check_supported(Capability::DurableSubscriptions)?;
@@ -175,18 +179,18 @@ impl Session {
     /// connection's client id.
     ///
     /// # Errors
-    /// - [`Error::IllegalState`] if the session is closed or the connection has no client id.
-    /// - [`Error::Unsupported`] if the provider does not support durable subscriptions.
+    /// - [`JmsError::IllegalState`] if the session is closed or the connection has no client id.
+    /// - [`JmsError::Unsupported`] if the provider does not support durable subscriptions.
     /// - [`ProviderError::UnknownSubscription`] if the subscription does not exist.
     /// - [`ProviderError::SubscriptionInUse`] if a consumer or an open transaction is using the subscription.
-    pub async fn unsubscribe(&self, name: &str) -> Result<(), Error> {
+    pub async fn unsubscribe(&self, name: &str) -> Result<(), JmsError> {
         const OPERATION: &str = "unsubscribe";
         self.inner.check_open(OPERATION)?;
         self.check_supported(Capability::DurableSubscriptions)?;
         check_name(OPERATION, name)?;
         let unsubscribed =
             self.inner.connection.submit(Command::Unsubscribe { name: name.into(), is_shared: false });
-        unsubscribed.await.map_err(|error| Error::from_provider(OPERATION, error))?;
+        unsubscribed.await.map_err(|error| JmsError::from_provider(OPERATION, error))?;
         Ok(())
     }
 
@@ -196,7 +200,7 @@ impl Session {
         destination: &Destination,
         kind: SubscriptionKind,
         options: &ConsumerOptions,
-    ) -> Result<Consumer, Error> {
+    ) -> Result<Consumer, JmsError> {
         let inner = &self.inner;
         inner.check_open(operation)?;
         if self.is_transacted() && inner.handlers.is_current() {
@@ -219,7 +223,7 @@ impl Session {
         if !options.cursor.is_default() {
             factory
                 .check_cursor(destination, &kind, &options.cursor)
-                .map_err(|reason| Error::IllegalState { operation, reason })?;
+                .map_err(|reason| JmsError::IllegalState { operation, reason })?;
         }
         if let Some(queue) = options.redelivery.as_ref().and_then(|it| it.dead_letter_queue.as_deref()) {
             dead_letter::check_queue(queue)?;
@@ -282,7 +286,7 @@ impl Session {
             cursor: options.cursor.clone(),
         };
         let opened = inner.connection.submit(Command::OpenSubscription(Box::new(subscribe)));
-        opened.await.map_err(|error| Error::from_provider(operation, error))?;
+        opened.await.map_err(|error| JmsError::from_provider(operation, error))?;
         Ok(consumer)
     }
 
@@ -290,22 +294,22 @@ impl Session {
     /// yields no messages. This method is cancel safe.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the session is closed, or [`Error::Unsupported`] if the provider
+    /// Returns [`JmsError::IllegalState`] if the session is closed, or [`JmsError::Unsupported`] if the provider
     /// does not support browsing. Also fails if `queue` is a topic, a deleted temporary queue or another
     /// connection's temporary queue.
-    pub async fn create_browser(&self, queue: &Destination) -> Result<QueueBrowser, Error> {
+    pub async fn create_browser(&self, queue: &Destination) -> Result<QueueBrowser, JmsError> {
         self.create_browser_with_selector(queue, "").await
     }
 
     /// Creates a browser over the messages that match a [`Selector`]. A blank selector matches all.
     ///
     /// # Errors
-    /// Returns [`Error::Selector`] if the selector is invalid. See also [`Session::create_browser`].
+    /// Returns [`JmsError::Selector`] if the selector is invalid. See also [`Session::create_browser`].
     pub async fn create_browser_with_selector(
         &self,
         queue: &Destination,
         selector: &str,
-    ) -> Result<QueueBrowser, Error> {
+    ) -> Result<QueueBrowser, JmsError> {
         self.inner.check_open("create_browser")?;
         let selector = Selector::parse_optional(selector)?;
         if selector.is_some() {
@@ -331,9 +335,9 @@ impl Session {
     /// Dropping the future may leave an unused queue, which is deleted when the connection closes.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the session is closed, or [`Error::Unsupported`] if the provider
+    /// Returns [`JmsError::IllegalState`] if the session is closed, or [`JmsError::Unsupported`] if the provider
     /// does not support temporary destinations.
-    pub async fn create_temporary_queue(&self) -> Result<TemporaryDestination, Error> {
+    pub async fn create_temporary_queue(&self) -> Result<TemporaryDestination, JmsError> {
         self.create_temporary("create_temporary_queue", DestinationKind::TemporaryQueue).await
     }
 
@@ -341,7 +345,7 @@ impl Session {
     ///
     /// # Errors
     /// See [`Session::create_temporary_queue`].
-    pub async fn create_temporary_topic(&self) -> Result<TemporaryDestination, Error> {
+    pub async fn create_temporary_topic(&self) -> Result<TemporaryDestination, JmsError> {
         self.create_temporary("create_temporary_topic", DestinationKind::TemporaryTopic).await
     }
 
@@ -349,7 +353,7 @@ impl Session {
         &self,
         operation: &'static str,
         kind: DestinationKind,
-    ) -> Result<TemporaryDestination, Error> {
+    ) -> Result<TemporaryDestination, JmsError> {
         self.inner.check_open(operation)?;
         self.check_supported(Capability::TemporaryDestinations)?;
         let connection = &self.inner.connection;
@@ -364,11 +368,11 @@ impl Session {
         Ok(TemporaryDestination::new(self.connection(), destination))
     }
 
-    pub(super) fn check_supported(&self, capability: Capability) -> Result<(), Error> {
+    pub(super) fn check_supported(&self, capability: Capability) -> Result<(), JmsError> {
         if self.connection().capabilities().has(capability) {
             Ok(())
         } else {
-            Err(Error::Unsupported(capability))
+            Err(JmsError::Unsupported(capability))
         }
     }
 
@@ -392,8 +396,8 @@ impl Session {
     }
 }
 
-pub(super) fn check_name(operation: &'static str, name: &str) -> Result<(), Error> {
+pub(super) fn check_name(operation: &'static str, name: &str) -> Result<(), JmsError> {
     let Some(violation) = validate_name(name) else { return Ok(()) };
     let reason = format!("invalid subscription name `{}`: {violation}", sanitize(name));
-    Err(Error::IllegalState { operation, reason })
+    Err(JmsError::IllegalState { operation, reason })
 }

@@ -6,7 +6,7 @@ use tokio::runtime::Handle;
 
 use super::settlement::remove_if_settled;
 use super::{SessionInner, SessionState, confirm_all};
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::id::{SubscriptionId, TransactionId};
 use crate::provider::{AckKind, Cause, Command, Confirmation, ProviderError, Receipt, RollbackReason};
 
@@ -28,7 +28,7 @@ impl SessionInner {
 
     /// Commits the transaction. The future submits the commit to the provider when it is first polled. Any
     /// later send or receive therefore belongs to the next transaction, even if the future is dropped.
-    pub(super) async fn commit(self: &Arc<Self>) -> Result<(), Error> {
+    pub(super) async fn commit(self: &Arc<Self>) -> Result<(), JmsError> {
         match self.submit_commit()? {
             Submission::Nothing => Ok(()),
             Submission::Commit(commit) => {
@@ -36,12 +36,12 @@ impl SessionInner {
             }
             Submission::Rollback { reason, receipts } => {
                 confirm_all(receipts).await?;
-                Err(Error::TransactionRolledBack { reason: reason.text, is_full: reason.is_full })
+                Err(JmsError::TransactionRolledBack { reason: reason.text, is_full: reason.is_full })
             }
         }
     }
 
-    fn submit_commit(&self) -> Result<Submission, Error> {
+    fn submit_commit(&self) -> Result<Submission, JmsError> {
         let mut state = self.state.lock();
         self.check_usable("commit")?;
         if !state.delayed.is_empty() {
@@ -73,13 +73,13 @@ impl SessionInner {
         &self,
         ranges: Vec<Range>,
         outcome: Result<Confirmation, ProviderError>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), JmsError> {
         let cause = outcome
             .as_ref()
             .err()
             .map(|error| Cause::failed_commit(format!("the commit failed: {error}"), error.is_full()));
         self.finish_ranges(ranges, cause.as_ref());
-        outcome.map(drop).map_err(Error::from)
+        outcome.map(drop).map_err(JmsError::from)
     }
 
     /// Stops tracking the deliveries of a completed transaction. `rollback` is the cause if the transaction
@@ -100,7 +100,7 @@ impl SessionInner {
 
     /// Rolls back the transaction and releases its received messages for redelivery. The future submits the
     /// rollback when it is first polled, so dropping it afterwards does not cancel the rollback.
-    pub(super) async fn rollback(&self, cause: Cause) -> Result<(), Error> {
+    pub(super) async fn rollback(&self, cause: Cause) -> Result<(), JmsError> {
         let receipts = self.submit_rollback(&mut self.state.lock(), None, cause);
         confirm_all(receipts).await
     }
@@ -112,7 +112,7 @@ impl SessionInner {
         subscription: SubscriptionId,
         number: u64,
         kind: AckKind,
-    ) -> Result<(), Error> {
+    ) -> Result<(), JmsError> {
         let cause = match &kind {
             AckKind::Redelivered { cause, .. } | AckKind::Poison { cause } => Cause {
                 text: format!("the transaction was rolled back: {}", cause.text).into(),
@@ -179,7 +179,7 @@ struct PendingCommit<'a> {
 }
 
 impl PendingCommit<'_> {
-    async fn outcome(mut self) -> Result<(), Error> {
+    async fn outcome(mut self) -> Result<(), JmsError> {
         let Some(commit) = &mut self.commit else { return Ok(()) };
         let outcome = (&mut commit.receipt).await;
         let ranges = std::mem::take(&mut commit.ranges);

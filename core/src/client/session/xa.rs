@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::Session;
 use crate::client::connection::ConnectionSession;
 use crate::collections::LookupMap;
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::id::{TransactionId, Xid};
 use crate::provider::{AckKind, BranchRequest, Cause, Command, Confirmation, ProviderError};
 use crate::xa::Vote;
@@ -19,13 +19,13 @@ use crate::xa::Vote;
 /// do so on the same connection. Otherwise the client cannot release the message after a rollback.
 ///
 /// Once the future of any method has been polled, dropping it does not cancel the request. Use
-/// [`Error::xa_code`] to get the XA error code for any error.
+/// [`JmsError::xa_code`] to get the XA error code for any error.
 ///
 /// ```
 /// use corriere::core::xa::Vote;
-/// use corriere::core::{Connection, Destination, Error, Message, SendOptions, Xid};
+/// use corriere::core::{Connection, Destination, JmsError, Message, SendOptions, Xid};
 ///
-/// async fn send(connection: &Connection, xid: &Xid) -> Result<(), Error> {
+/// async fn send(connection: &Connection, xid: &Xid) -> Result<(), JmsError> {
 ///     let session = connection.create_xa_session().await?;
 ///     session.start(xid).await?;
 ///     session.send(&Destination::queue("ledger")?, &Message::from_text("debit"), &SendOptions::default()).await?;
@@ -59,14 +59,14 @@ impl XaSession {
     /// # Errors
     /// Fails if the session is already associated with a branch, the branch is prepared, `xid` is invalid, or
     /// the user may not use XA transactions.
-    pub async fn start(&self, xid: &Xid) -> Result<(), Error> {
+    pub async fn start(&self, xid: &Xid) -> Result<(), JmsError> {
         let transaction = TransactionId::Xa(xid.clone());
         let receipt = {
             let mut state = self.inner.state.lock();
             self.inner.check_usable("start")?;
             if let Some(current) = &state.transaction {
                 let reason = format!("the session is associated with {current}; call `end` first");
-                return Err(Error::IllegalState { operation: "start", reason });
+                return Err(JmsError::IllegalState { operation: "start", reason });
             }
             state.transaction = Some(transaction.clone());
             self.inner.connection.submit(Command::Begin { transaction: transaction.clone() })
@@ -83,16 +83,16 @@ impl XaSession {
     /// branch.
     ///
     /// # Errors
-    /// Returns [`Error::IllegalState`] if the session is not associated with `xid`. If a send has failed or a
-    /// delivery was released, rolls back the branch and returns [`Error::TransactionRolledBack`].
-    pub async fn end(&self, xid: &Xid) -> Result<(), Error> {
+    /// Returns [`JmsError::IllegalState`] if the session is not associated with `xid`. If a send has failed or a
+    /// delivery was released, rolls back the branch and returns [`JmsError::TransactionRolledBack`].
+    pub async fn end(&self, xid: &Xid) -> Result<(), JmsError> {
         let transaction = TransactionId::Xa(xid.clone());
         let (receipt, rollback_only) = {
             let mut state = self.inner.state.lock();
             self.inner.check_usable("end")?;
             if state.transaction.take_if(|current| *current == transaction).is_none() {
                 let reason = format!("the session is not associated with {xid}");
-                return Err(Error::IllegalState { operation: "end", reason });
+                return Err(JmsError::IllegalState { operation: "end", reason });
             }
             let (_, ranges) = self.inner.settle_ranges(&mut state, &AckKind::Standard, Some(&transaction));
             if !ranges.is_empty() {
@@ -102,7 +102,7 @@ impl XaSession {
         };
         if let Some(reason) = rollback_only {
             self.rollback(xid).await?;
-            return Err(Error::TransactionRolledBack { reason: reason.text, is_full: reason.is_full });
+            return Err(JmsError::TransactionRolledBack { reason: reason.text, is_full: reason.is_full });
         }
         Ok(receipt.await.map(drop)?)
     }
@@ -110,9 +110,9 @@ impl XaSession {
     /// Prepares a branch. A prepared branch survives a crash of the client or of a persistent broker.
     ///
     /// # Errors
-    /// Returns [`Error::TransactionRolledBack`] if the broker has rolled back the branch instead. Also fails if
+    /// Returns [`JmsError::TransactionRolledBack`] if the broker has rolled back the branch instead. Also fails if
     /// the branch is unknown, or if a session is still associated with it.
-    pub async fn prepare(&self, xid: &Xid) -> Result<Vote, Error> {
+    pub async fn prepare(&self, xid: &Xid) -> Result<Vote, JmsError> {
         Ok(match self.complete("prepare", BranchRequest::Prepare, xid).await? {
             Confirmation::Prepared { must_commit: false } => Vote::ReadOnly,
             _ => Vote::Prepared,
@@ -123,7 +123,7 @@ impl XaSession {
     ///
     /// # Errors
     /// Fails if the branch is unknown or not prepared, or if an operator has heuristically rolled it back.
-    pub async fn commit(&self, xid: &Xid) -> Result<(), Error> {
+    pub async fn commit(&self, xid: &Xid) -> Result<(), JmsError> {
         self.complete("commit", BranchRequest::Commit, xid).await.map(drop)
     }
 
@@ -131,7 +131,7 @@ impl XaSession {
     ///
     /// # Errors
     /// See [`XaSession::prepare`].
-    pub async fn commit_one_phase(&self, xid: &Xid) -> Result<(), Error> {
+    pub async fn commit_one_phase(&self, xid: &Xid) -> Result<(), JmsError> {
         self.complete("commit_one_phase", BranchRequest::CommitOnePhase, xid).await.map(drop)
     }
 
@@ -139,7 +139,7 @@ impl XaSession {
     ///
     /// # Errors
     /// Fails if the branch is unknown, is still associated with this session, or was heuristically committed.
-    pub async fn rollback(&self, xid: &Xid) -> Result<(), Error> {
+    pub async fn rollback(&self, xid: &Xid) -> Result<(), JmsError> {
         self.complete("rollback", BranchRequest::Rollback, xid).await.map(drop)
     }
 
@@ -148,7 +148,7 @@ impl XaSession {
     ///
     /// # Errors
     /// Fails if the session is closed, or if the user may not use XA transactions.
-    pub async fn recover(&self) -> Result<Vec<Xid>, Error> {
+    pub async fn recover(&self) -> Result<Vec<Xid>, JmsError> {
         self.inner.check_usable("recover")?;
         Ok(match self.inner.connection.submit(Command::Recover).await? {
             Confirmation::Recovered(branches) => branches,
@@ -160,7 +160,7 @@ impl XaSession {
     ///
     /// # Errors
     /// Fails if the broker has no such record.
-    pub async fn forget(&self, xid: &Xid) -> Result<(), Error> {
+    pub async fn forget(&self, xid: &Xid) -> Result<(), JmsError> {
         self.inner.check_usable("forget")?;
         let transaction = TransactionId::Xa(xid.clone());
         Ok(self.inner.connection.submit(Command::Forget { transaction }).await.map(drop)?)
@@ -171,7 +171,7 @@ impl XaSession {
         operation: &'static str,
         request: BranchRequest,
         xid: &Xid,
-    ) -> Result<Confirmation, Error> {
+    ) -> Result<Confirmation, JmsError> {
         self.inner.check_usable(operation)?;
         let (connection, xid) = (Arc::clone(&self.inner.connection), xid.clone());
         let transaction = TransactionId::Xa(xid.clone());
@@ -183,7 +183,7 @@ impl XaSession {
         };
         if is_associated {
             let reason = format!("a session is still associated with {xid}; call `end` first");
-            return Err(Error::IllegalState { operation, reason });
+            return Err(JmsError::IllegalState { operation, reason });
         }
         let receipt = connection.submit(request.command(transaction));
         // The task releases the received messages after a rollback, even if the caller drops this future.

@@ -35,10 +35,7 @@ impl State {
             subscriber.sign(&mut letter);
             self.letters_sent += 1;
             // The broker would drop an id that the queue has seen before, as it has if a retried letter fails again.
-            renew_id(
-                &mut letter,
-                MessageId { producer: producer.to_string().into(), sequence: self.letters_sent },
-            );
+            renew_id(&mut letter, MessageId::new(producer.to_string().into(), self.letters_sent));
             let context = RequestContext::Send {
                 message_id: letter.headers().message_id.clone(),
                 destination: letter.headers().destination.clone(),

@@ -165,7 +165,7 @@ async fn consume(client: &Client, peer: &mut MockPeer, credit: Credit) {
 fn dispatch(sequence: u64) -> MessageDispatch {
     let mut message = CoreMessage::from_text("m");
     message.headers_mut().destination = Some(Destination::queue("q").unwrap());
-    message.headers_mut().message_id = Some(CoreMessageId { producer: "ID:p:1:1".into(), sequence });
+    message.headers_mut().message_id = Some(CoreMessageId::new("ID:p:1:1".into(), sequence));
     let message = Message::from_core(&message).unwrap();
     MessageDispatch {
         consumer_id: crate::codec::structures::ConsumerId {
@@ -327,7 +327,7 @@ async fn client_periodically_makes_a_transacted_send_synchronous() {
     for (confirmed, sequence) in (1..=1_000).enumerate() {
         let mut message = CoreMessage::from_bytes(vec![0; 1_000]);
         message.headers_mut().destination = Some(Destination::queue("q").unwrap());
-        message.headers_mut().message_id = Some(CoreMessageId { producer: identity.clone(), sequence });
+        message.headers_mut().message_id = Some(CoreMessageId::new(identity.clone(), sequence));
         message.headers_mut().delivery_mode = corriere_core::DeliveryMode::NonPersistent;
         let send = SendMessage {
             producer,
@@ -424,7 +424,7 @@ async fn queued_send_fails_when_connection_is_lost() {
         let mut message = CoreMessage::from_bytes(vec![0; bytes]);
         let headers = message.headers_mut();
         headers.destination = Some(Destination::queue("q").unwrap());
-        headers.message_id = Some(CoreMessageId { producer: "p".into(), sequence });
+        headers.message_id = Some(CoreMessageId::new("p".into(), sequence));
         headers.delivery_mode = corriere_core::DeliveryMode::NonPersistent;
         let send = SendMessage { producer, message: message.into(), transaction: None, timeout: None };
         client.connection.submit(Command::Send(send))
@@ -525,7 +525,7 @@ async fn close_waits_for_async_sends_and_reports_an_error_if_they_remain_unconfi
         let mut message = CoreMessage::from_text("last");
         let headers = message.headers_mut();
         headers.destination = Some(Destination::queue("q").unwrap());
-        headers.message_id = Some(CoreMessageId { producer: "p".into(), sequence: 1 });
+        headers.message_id = Some(CoreMessageId::new("p".into(), 1));
         headers.delivery_mode = corriere_core::DeliveryMode::NonPersistent;
         let timeout = Some(SendMessage::NO_TIMEOUT);
         let send = SendMessage { producer, message: message.into(), transaction: None, timeout };

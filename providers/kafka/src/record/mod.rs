@@ -242,6 +242,6 @@ fn complete(message: &mut Message, record: &NativeRecord, is_tombstone: bool) {
         // An inbox needs the same id for each delivery. The time distinguishes the records of a recreated topic.
         let (topic, partition) = (record.topic(), record.partition().unwrap_or(0));
         let producer = format!("ID:KAFKA:{topic}:{}:{partition}", stored_at.0).into();
-        headers.message_id = Some(MessageId { producer, sequence: record.sequence().unwrap_or(0) });
+        headers.message_id = Some(MessageId::new(producer, record.sequence().unwrap_or(0)));
     }
 }

@@ -92,7 +92,7 @@ async fn topics_and_groups_are_created_and_deleted_with_a_token() {
     or_timeout(session.unsubscribe_shared("oauth")).await.unwrap();
     let error = or_timeout(session.unsubscribe_shared("oauth")).await.unwrap_err();
     assert!(
-        matches!(error, corriere_core::Error::Provider(ProviderError::UnknownSubscription { .. })),
+        matches!(error, corriere_core::JmsError::Provider(ProviderError::UnknownSubscription { .. })),
         "{error}"
     );
 }

@@ -160,7 +160,7 @@ pub(crate) async fn start(url: &str, mut listener: ListenerDef) -> Application {
     app
 }
 
-pub(crate) async fn connect(url: &str) -> Result<Session, corriere_core::Error> {
+pub(crate) async fn connect(url: &str) -> Result<Session, corriere_core::JmsError> {
     let connection = ConnectionFactory::from_url(url).unwrap().create_connection().await?;
     connection.start()?;
     connection.create_session(AcknowledgeMode::Auto).await
@@ -170,7 +170,7 @@ pub(crate) fn queue(name: &str) -> Destination {
     Destination::queue(name).unwrap()
 }
 
-pub(crate) async fn send(session: &Session, name: &str, text: &str) -> Result<(), corriere_core::Error> {
+pub(crate) async fn send(session: &Session, name: &str, text: &str) -> Result<(), corriere_core::JmsError> {
     session.send(&queue(name), &Message::from_text(text), &SendOptions::default()).await.map(drop)
 }
 

@@ -88,7 +88,7 @@ impl Stored {
 /// Returns an id that has remained a property, because its producer's name does not start with `ID:`.
 fn foreign_id(message: &Message) -> Option<MessageId> {
     let (producer, sequence) = message.properties().get(MESSAGE_ID)?.as_str()?.rsplit_once(':')?;
-    Some(MessageId { producer: producer.into(), sequence: sequence.parse().ok()? })
+    Some(MessageId::new(producer.into(), sequence.parse().ok()?))
 }
 
 fn json_object(headers: &[(Cow<'static, str>, String)]) -> String {
@@ -153,7 +153,7 @@ mod tests {
         set_amqp_sections(&mut message, Some(Bytes::from_static(b"\0\xff")));
         let headers = message.headers_mut();
         headers.destination = Some("topic://größe,queue://b".parse().unwrap());
-        headers.message_id = Some(MessageId { producer: "foreign".into(), sequence: 7 });
+        headers.message_id = Some(MessageId::new("foreign".into(), 7));
         headers.correlation_id = Some("a\0%41".into());
         for (name, value) in
             [("a b\0", Value::from("\0")), ("text", "\"🦀\\\t.".into()), ("count", Value::Int(3))]

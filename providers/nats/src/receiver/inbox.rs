@@ -97,9 +97,8 @@ impl Inbox {
         let received = received.await.ok_or(ProviderError::ConnectionLost)?;
         let headers = received.headers.unwrap_or_default();
         let mut message = message::decode(self.destination.clone(), &headers, &received.payload);
-        message.headers_mut().message_id.get_or_insert_with(|| MessageId {
-            producer: format!("ID:NATS:{}", self.connection.unique_id()).into(),
-            sequence: 1,
+        message.headers_mut().message_id.get_or_insert_with(|| {
+            MessageId::new(format!("ID:NATS:{}", self.connection.unique_id()).into(), 1)
         });
         let tag = Tag { ack_subject: Subject::from_static(""), sequence: 0, requeues: 0, original: None };
         Ok(Incoming::new(tag, message))

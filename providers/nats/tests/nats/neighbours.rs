@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::HeaderMap;
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::{Config, DiscardPolicy};
-use corriere_core::{Error, Message, Schedule, Value, identity};
+use corriere_core::{JmsError, Message, Schedule, Value, identity};
 use futures_util::StreamExt;
 
 use crate::server::{Nats, free_port};
@@ -63,7 +63,7 @@ async fn existing_stream_is_used_as_it_is_and_none_is_created() {
     assert_eq!(next_text(&consume(&session, "shop.orders").await.unwrap()).await, "m");
 
     let error = send(&session, "shop.orders", &message).await.unwrap_err();
-    assert!(matches!(&error, Error::Provider(error) if error.is_full()), "{error}");
+    assert!(matches!(&error, JmsError::Provider(error) if error.is_full()), "{error}");
     assert_fails(send(&session, "other", &message).await, "`create_destinations` is `false`");
     assert_fails(consume(&session, "other").await, "`create_destinations` is `false`");
     Schedule::after(Duration::from_hours(1)).apply_to(&mut message);

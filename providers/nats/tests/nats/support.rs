@@ -7,7 +7,8 @@ use async_nats::jetstream;
 use corriere::observability::HealthStatus;
 use corriere::prelude::{Application, ListenerDef};
 use corriere_core::{
-    AcknowledgeMode, ConnectionFactory, Consumer, Delivery, Destination, Error, Message, SendOptions, Session,
+    AcknowledgeMode, ConnectionFactory, Consumer, Delivery, Destination, JmsError, Message, SendOptions,
+    Session,
 };
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -31,7 +32,7 @@ pub(crate) async fn wait_until(mut condition: impl AsyncFnMut() -> bool) {
 }
 
 /// Opens a connection with one session, whose messages the client acknowledges.
-pub(crate) async fn connect(url: &str) -> Result<Session, Error> {
+pub(crate) async fn connect(url: &str) -> Result<Session, JmsError> {
     let connection = or_timeout(ConnectionFactory::from_url(url)?.create_connection()).await?;
     connection.start()?;
     connection.create_session(AcknowledgeMode::Client).await
@@ -85,11 +86,11 @@ pub(crate) fn destination(name: &str) -> Destination {
     name.parse().unwrap()
 }
 
-pub(crate) async fn send(session: &Session, name: &str, message: &Message) -> Result<(), Error> {
+pub(crate) async fn send(session: &Session, name: &str, message: &Message) -> Result<(), JmsError> {
     or_timeout(session.send(&destination(name), message, &SendOptions::default())).await.map(drop)
 }
 
-pub(crate) async fn consume(session: &Session, name: &str) -> Result<Consumer, Error> {
+pub(crate) async fn consume(session: &Session, name: &str) -> Result<Consumer, JmsError> {
     or_timeout(session.create_consumer(&destination(name))).await
 }
 

@@ -6,7 +6,7 @@ use async_nats::jetstream::consumer::{AckPolicy, pull};
 use async_nats::jetstream::stream::{Config, RetentionPolicy, Source};
 use corriere_core::message::NativeRecord;
 use corriere_core::provider::{Cursor, StartPosition};
-use corriere_core::{Consumer, ConsumerOptions, Error, Message, Session, Timestamp};
+use corriere_core::{Consumer, ConsumerOptions, JmsError, Message, Session, Timestamp};
 use futures_util::StreamExt;
 
 use crate::server::Nats;
@@ -18,7 +18,7 @@ fn jobs(retention: RetentionPolicy) -> Config {
     Config { name: "JOBS".to_owned(), subjects: vec!["jobs.>".to_owned()], retention, ..Config::default() }
 }
 
-pub(crate) async fn consume_as(session: &Session, queue: &str, cursor: Cursor) -> Result<Consumer, Error> {
+pub(crate) async fn consume_as(session: &Session, queue: &str, cursor: Cursor) -> Result<Consumer, JmsError> {
     let options = ConsumerOptions::default().with_cursor(cursor);
     or_timeout(session.create_consumer_with(&destination(queue), &options)).await
 }

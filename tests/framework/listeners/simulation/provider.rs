@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_core::attempts::{Attempts, FailureOutcome};
 use corriere_core::provider::{AckKind, CauseKind, ProviderError};
-use corriere_core::{Error, RedeliveryPolicy};
+use corriere_core::{JmsError, RedeliveryPolicy};
 
 use super::scenario::{MAX_ATTEMPTS, Scenario};
 use super::trace::{Event, Fate, Output, Trace};
@@ -45,7 +45,7 @@ enum Place {
 struct Transaction {
     outputs: Vec<Output>,
     /// The first rejection, which makes the commit fail.
-    failure: Option<Error>,
+    failure: Option<JmsError>,
 }
 
 pub(super) struct Delivery {
@@ -119,7 +119,7 @@ impl<'a> Provider<'a> {
         self.last_transaction
     }
 
-    pub(super) fn send(&mut self, output: Output, transaction: Option<u64>) -> Result<(), Error> {
+    pub(super) fn send(&mut self, output: Output, transaction: Option<u64>) -> Result<(), JmsError> {
         self.check_connection()?;
         let result = self.admit(output);
         let Some(transaction) = transaction else {
@@ -133,7 +133,7 @@ impl<'a> Provider<'a> {
         if self.scenario.defers_rejections { Ok(()) } else { result }
     }
 
-    fn admit(&mut self, output: Output) -> Result<(), Error> {
+    fn admit(&mut self, output: Output) -> Result<(), JmsError> {
         if output.is_invalid {
             return Err(ProviderError::Security { reason: "invalid".to_owned() }.into());
         }
@@ -145,7 +145,7 @@ impl<'a> Provider<'a> {
         Ok(())
     }
 
-    pub(super) fn commit(&mut self, transaction: u64, acks: &[usize]) -> Result<(), Error> {
+    pub(super) fn commit(&mut self, transaction: u64, acks: &[usize]) -> Result<(), JmsError> {
         self.check_connection()?;
         let Transaction { outputs, failure } =
             self.transactions.remove(&transaction).expect("the transaction is open");
@@ -163,11 +163,11 @@ impl<'a> Provider<'a> {
                 self.fail(*message, CauseKind::Overtaken, Some(Duration::ZERO));
             }
         }
-        Err(Error::TransactionRolledBack { reason: error.to_string(), is_full: error.is_full() })
+        Err(JmsError::transaction_rolled_back(error.to_string(), error.is_full()))
     }
 
     /// Applies an ack, which has no effect on a message that the consumer does not have.
-    pub(super) fn settle(&mut self, message: usize, kind: &AckKind) -> Result<(), Error> {
+    pub(super) fn settle(&mut self, message: usize, kind: &AckKind) -> Result<(), JmsError> {
         self.check_connection()?;
         if !matches!(self.messages[message].place, Place::Delivered { .. }) {
             return Ok(());
@@ -210,7 +210,7 @@ impl<'a> Provider<'a> {
         self.trace.push(Event::SessionEnded);
     }
 
-    pub(super) fn check_connection(&self) -> Result<(), Error> {
+    pub(super) fn check_connection(&self) -> Result<(), JmsError> {
         if self.is_connected { Ok(()) } else { Err(ProviderError::ConnectionLost.into()) }
     }
 

@@ -8,7 +8,7 @@ use corriere::listener_container::DeliveryOutcome;
 use corriere_container::settlement::{
     self, Action, Arrival, Custody, Ending, Machine, Remedy, Report, Resolution, Run, Step, Transaction, Turn,
 };
-use corriere_core::Error;
+use corriere_core::JmsError;
 use corriere_core::client::{Access, Rejected, Rejection};
 use corriere_core::provider::{AckKind, Cause, CauseKind};
 use corriere_tests::random::Random;
@@ -49,7 +49,7 @@ struct PendingStep {
 #[derive(Default)]
 struct Answer {
     rejections: Vec<Rejection>,
-    error: Option<Error>,
+    error: Option<JmsError>,
 }
 
 struct Worker<'a> {
@@ -201,7 +201,7 @@ impl Worker<'_> {
         }
     }
 
-    fn acknowledge(&mut self, len: usize) -> Result<(), Error> {
+    fn acknowledge(&mut self, len: usize) -> Result<(), JmsError> {
         self.messages_of_oldest(len)
             .into_iter()
             .try_for_each(|it| self.provider.settle(it, &AckKind::Standard))
@@ -294,7 +294,7 @@ impl Worker<'_> {
                 self.handler = Some(handler);
             }
             Err(error) => {
-                let is_own = !error.is_back_pressure() && !matches!(error, Error::IllegalState { .. });
+                let is_own = !error.is_back_pressure() && !matches!(error, JmsError::IllegalState { .. });
                 let result = if is_own { CallResult::Failed } else { CallResult::Hindered };
                 self.fail(&mut handler, failure_of(&error), result);
             }
@@ -302,7 +302,7 @@ impl Worker<'_> {
     }
 
     /// Returns whether the operation is complete.
-    fn perform(&mut self, handler: &mut Handler<'_>, operation: Operation) -> Result<bool, Error> {
+    fn perform(&mut self, handler: &mut Handler<'_>, operation: Operation) -> Result<bool, JmsError> {
         let access = match operation {
             Operation::Wait => return Ok(self.random.one_in(5)),
             Operation::Outlast => return Ok(!self.machine.has_earlier()),
@@ -320,7 +320,7 @@ impl Worker<'_> {
                 return Ok(false);
             }
             Turn::Refused => {
-                return Err(Error::IllegalState { operation: "send", reason: "overtaken".to_owned() });
+                return Err(JmsError::illegal_state("send", "overtaken".to_owned()));
             }
             Turn::Granted(held) => held,
         };
@@ -366,7 +366,7 @@ impl Worker<'_> {
         output
     }
 
-    fn send_in_session(&mut self, output: Output) -> Result<(), Error> {
+    fn send_in_session(&mut self, output: Output) -> Result<(), JmsError> {
         let transaction = self.scenario.is_transacted().then(|| self.session_transaction());
         self.provider.send(output, transaction)
     }
@@ -580,6 +580,6 @@ fn failure(kind: CauseKind) -> settlement::Failure {
     }
 }
 
-fn failure_of(error: &Error) -> settlement::Failure {
+fn failure_of(error: &JmsError) -> settlement::Failure {
     failure(if error.is_back_pressure() { CauseKind::Resource } else { CauseKind::Failure })
 }

@@ -64,7 +64,7 @@ async fn ack_by_message_id_selects_one_of_two_messages_with_the_same_preserved_i
     let messages = [1, 2].map(|sequence| {
         let mut message = Message::from_text(sequence.to_string());
         let headers = message.headers_mut();
-        headers.message_id = Some(MessageId { producer: "ID:shop".into(), sequence });
+        headers.message_id = Some(MessageId::new("ID:shop".into(), sequence));
         headers.preserved_id = Some("ID:AMQP_ULONG:1".into());
         message
     });
@@ -91,7 +91,7 @@ async fn ack_without_a_subscription_selects_one_of_two_queues_with_the_same_pres
         peer.request(&format!("SUBSCRIBE\ndestination:/queue/{name}\nack:client")).await;
         let mut message = Message::from_text(name);
         let headers = message.headers_mut();
-        headers.message_id = Some(MessageId { producer: "ID:shop".into(), sequence });
+        headers.message_id = Some(MessageId::new("ID:shop".into(), sequence));
         headers.preserved_id = Some("ID:AMQP_ULONG:1".into());
         server.broker.queue(name).unwrap().import(vec![message]).await.unwrap();
         last_id = peer.message(name).await.header("message-id").to_owned();

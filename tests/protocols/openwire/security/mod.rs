@@ -11,7 +11,7 @@ use corriere::broker::BrokerAccess;
 use corriere::config::Document;
 use corriere_activemq::structures::ConnectionInfo;
 use corriere_core::provider::Password;
-use corriere_core::{Connection, ConnectionFactory, Error};
+use corriere_core::{Connection, ConnectionFactory, JmsError};
 
 use crate::openwire::peer::Peer;
 
@@ -39,7 +39,7 @@ async fn start_example(name: &str) -> Application {
     builder.start().await.unwrap()
 }
 
-async fn connect(app: &Application, options: &str) -> Result<Connection, Error> {
+async fn connect(app: &Application, options: &str) -> Result<Connection, JmsError> {
     let connection = ConnectionFactory::from_url(&format!("{}?{options}", app.listen_urls()[0]))?
         .create_connection()
         .await?;
@@ -47,7 +47,7 @@ async fn connect(app: &Application, options: &str) -> Result<Connection, Error> 
     Ok(connection)
 }
 
-async fn connect_as(app: &Application, user: &str) -> Result<Connection, Error> {
+async fn connect_as(app: &Application, user: &str) -> Result<Connection, JmsError> {
     connect(app, &format!("jms.userName={user}&jms.password={PASSWORD}&jms.clientID=shop")).await
 }
 

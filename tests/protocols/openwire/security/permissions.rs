@@ -16,10 +16,10 @@ use corriere_tests::client_helpers::{next, queue, send_text, text};
 use super::*;
 use crate::openwire::log::{capture_warnings, logged};
 
-fn is_allowed<T>(result: Result<T, Error>) -> bool {
+fn is_allowed<T>(result: Result<T, JmsError>) -> bool {
     match result {
         Ok(_) => true,
-        Err(Error::Provider(ProviderError::Security { .. })) => false,
+        Err(JmsError::Provider(ProviderError::Security { .. })) => false,
         Err(error) => panic!("{error}"),
     }
 }

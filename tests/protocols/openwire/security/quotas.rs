@@ -27,16 +27,16 @@ async fn session_of(app: &Application, user: &str) -> Session {
     connect_as(app, user).await.unwrap().create_session(AcknowledgeMode::Auto).await.unwrap()
 }
 
-async fn schedule(session: &Session, to: &Destination) -> Result<(), Error> {
+async fn schedule(session: &Session, to: &Destination) -> Result<(), JmsError> {
     let mut message = Message::from_text("x");
     Schedule::after(Duration::from_secs(1_000_000)).apply_to(&mut message);
     session.send(to, &message, &SendOptions::default()).await.map(drop)
 }
 
 #[track_caller]
-fn assert_exceeds<T>(result: Result<T, Error>, setting: &str) {
+fn assert_exceeds<T>(result: Result<T, JmsError>, setting: &str) {
     assert!(
-        matches!(result, Err(Error::Provider(ProviderError::QuotaExceeded { .. }))),
+        matches!(result, Err(JmsError::Provider(ProviderError::QuotaExceeded { .. }))),
         "{:?}",
         result.err()
     );

@@ -65,7 +65,7 @@ impl Ledger {
         let (sequence, mut message) = (self.records.len() as u64, Message::from_text("m"));
         let headers = message.headers_mut();
         headers.destination = Some(to.clone());
-        headers.message_id = Some(MessageId { producer: format!("ID:producer-{producer}").into(), sequence });
+        headers.message_id = Some(MessageId::new(format!("ID:producer-{producer}").into(), sequence));
         headers.delivery_mode =
             if is_persistent { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
         (sequence, message)

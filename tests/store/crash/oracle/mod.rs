@@ -32,7 +32,7 @@ pub(crate) fn copy_id(message: &Message) -> MessageId {
     let origin = message.original_destination().or_else(|| message.headers().destination.clone());
     let member =
         ["a", "b", "t", "u"].iter().position(|name| origin.as_ref().is_some_and(|it| it.name() == *name));
-    MessageId { sequence: id.sequence * 10 + member.unwrap_or(9) as u64, ..id }
+    MessageId::new(id.producer, id.sequence * 10 + member.unwrap_or(9) as u64)
 }
 
 /// A description of a violated invariant.

@@ -13,7 +13,7 @@ mod tests;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use corriere::core::{Error, Message};
+use corriere::core::{JmsError, Message};
 
 pub(crate) use link::Link;
 
@@ -226,7 +226,7 @@ impl Oracle {
     }
 
     /// Records the result of a non-transacted send.
-    pub(crate) fn record_send_result(&self, name: MessageKey, outcome: Result<(), &Error>) {
+    pub(crate) fn record_send_result(&self, name: MessageKey, outcome: Result<(), &JmsError>) {
         let mut state = self.state();
         let now = state.next_event();
         let entry = state.entry_mut(name);
@@ -377,6 +377,6 @@ impl Oracle {
 
 /// Returns whether `error` means that the broker rejected a send because a resource limit was reached. In
 /// that case, the message was definitely not enqueued.
-pub(crate) fn is_resource_exhausted(error: &Error) -> bool {
-    matches!(error, Error::Provider(error) if error.is_resource_exhausted())
+pub(crate) fn is_resource_exhausted(error: &JmsError) -> bool {
+    matches!(error, JmsError::Provider(error) if error.is_resource_exhausted())
 }

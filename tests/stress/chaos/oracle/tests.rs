@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use corriere::core::{Error, Message, ProviderError};
+use corriere::core::{JmsError, Message, ProviderError};
 
 use super::{
     AckState, DeliveryHandle, Link, MessageKey, Oracle, SendSpec, TransactionNumber, TransactionStatus,
@@ -207,7 +207,7 @@ fn detects_delivery_of_a_message_that_the_broker_rejected() {
     let (message_id, destination) = ("ID:1".to_owned(), "queue://orders".to_owned());
     let error =
         ProviderError::ResourceExhausted { message_id, destination, reason: "the memory is full".to_owned() };
-    fixture.oracle.record_send_result(order, Err(&Error::from(error)));
+    fixture.oracle.record_send_result(order, Err(&JmsError::from(error)));
     fixture.assert_valid();
     fixture.process(&consumer, ORDERS, order);
     fixture.assert_violation("its send was rejected or never committed");

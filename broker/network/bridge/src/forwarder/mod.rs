@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use corriere_core::provider::{
     AckKind, Cause, CauseKind, Command, Credit, Dispatch, MAX_PREFETCH_BYTES, ProviderError,
 };
-use corriere_core::{Destination, Error, Message, ProducerId, SubscriptionId};
+use corriere_core::{Destination, JmsError, Message, ProducerId, SubscriptionId};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use hashlink::LinkedHashMap;
@@ -154,11 +154,11 @@ struct Transfer<'a> {
 }
 
 enum Completion<'a> {
-    Subscribed(SubscriptionId, Result<(), Error>),
+    Subscribed(SubscriptionId, Result<(), JmsError>),
     ResubscribeDue(SubscriptionId),
     Sent(Transfer<'a>, Option<Publication>, Result<(), ProviderError>),
     RetryDue(Transfer<'a>),
-    QueueCreated(SubscriptionId, Destination, Result<(), Error>),
+    QueueCreated(SubscriptionId, Destination, Result<(), JmsError>),
     Done,
 }
 
@@ -231,7 +231,7 @@ impl<'a> Forwarder<'a> {
         let Some(open) = self.routes.get(&id) else { return };
         let credit = Credit::Window { prefetch: self.prefetch(), extension: Some(0) };
         let receipt = open.from.subscribe(id, &open.route, credit);
-        let subscribed = async { receipt?.await.map(drop).map_err(Error::from) };
+        let subscribed = async { receipt?.await.map(drop).map_err(JmsError::from) };
         self.opening.insert(id);
         self.operations.push(Box::pin(async move { Completion::Subscribed(id, subscribed.await) }));
     }
@@ -290,7 +290,7 @@ impl<'a> Forwarder<'a> {
         }
     }
 
-    pub(crate) fn on_delivery(&mut self, dispatch: Dispatch) -> Result<(), Error> {
+    pub(crate) fn on_delivery(&mut self, dispatch: Dispatch) -> Result<(), JmsError> {
         let id = dispatch.subscription;
         let weight =
             MAX_PREFETCH_BYTES.div_ceil(self.prefetch().into()).max(2 * dispatch.message.size() as u64);
@@ -312,7 +312,7 @@ impl<'a> Forwarder<'a> {
     }
 
     /// Sends a delivered message to the other broker, unless it is a topic message that must be skipped.
-    fn forward(&mut self, mut transfer: Transfer<'a>) -> Result<(), Error> {
+    fn forward(&mut self, mut transfer: Transfer<'a>) -> Result<(), JmsError> {
         let (id, original) = (transfer.dispatch.subscription, transfer.dispatch.message.clone());
         let Some(OpenRoute { route, to, .. }) = self.routes.get(&id) else {
             let cause =
@@ -416,7 +416,7 @@ impl<'a> Forwarder<'a> {
 
     /// Returns a proxy queue on the target broker, creating it if necessary. The bridge forwards replies from
     /// this queue to `requester`, a temporary destination on the source broker.
-    fn reply_queue(&mut self, requester: &Destination) -> Result<Destination, Error> {
+    fn reply_queue(&mut self, requester: &Destination) -> Result<Destination, JmsError> {
         if let Some((queue, _)) = self.reply_queues.to_back(requester) {
             return Ok(queue.clone());
         }
@@ -435,7 +435,7 @@ impl<'a> Forwarder<'a> {
     }
 
     /// Waits until an operation completes and handles its outcome. Cancel safe.
-    pub(crate) async fn complete_next(&mut self) -> Result<(), Error> {
+    pub(crate) async fn complete_next(&mut self) -> Result<(), JmsError> {
         let Some(completion) = self.operations.next().await else { return pending().await };
         match completion {
             Completion::Subscribed(id, outcome) => self.on_subscribed(id, outcome)?,
@@ -468,7 +468,7 @@ impl<'a> Forwarder<'a> {
         self.settle(copy, AckKind::Individual);
     }
 
-    fn on_subscribed(&mut self, id: SubscriptionId, outcome: Result<(), Error>) -> Result<(), Error> {
+    fn on_subscribed(&mut self, id: SubscriptionId, outcome: Result<(), JmsError>) -> Result<(), JmsError> {
         self.opening.remove(&id);
         let Some(open) = self.routes.get_mut(&id) else { return Ok(()) };
         let Err(error) = outcome else {
@@ -540,7 +540,7 @@ impl<'a> Forwarder<'a> {
     }
 
     /// Closes all routes, then waits until the messages that are still being forwarded have been settled.
-    pub(crate) async fn finish(mut self) -> Result<(), Error> {
+    pub(crate) async fn finish(mut self) -> Result<(), JmsError> {
         for id in self.routes.keys().copied().collect::<Vec<_>>() {
             self.close(id);
         }

@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 
 use corriere_core::provider::{Command, MAX_PREFETCH_BYTES, ProviderError};
-use corriere_core::{Destination, Error, SubscriptionId};
+use corriere_core::{Destination, JmsError, SubscriptionId};
 
 use super::{Completion, Forwarder, OpenRoute, RETRY_DELAY};
 use crate::demand::{Route, RouteKind};
@@ -73,7 +73,7 @@ impl Forwarder<'_> {
         &mut self,
         id: SubscriptionId,
         queue: &Destination,
-        outcome: Result<(), Error>,
+        outcome: Result<(), JmsError>,
     ) {
         self.opening.remove(&id);
         if let Err(error) = outcome {

@@ -67,7 +67,7 @@ impl Producer {
             id,
             link,
             target,
-            last_message_id: MessageId { producer: identity, sequence: 0 },
+            last_message_id: MessageId::new(identity, 0),
             delivery_count,
             credit: 0,
             unconfirmed: 0,

@@ -132,13 +132,13 @@ impl Protocols {
             enabled = self.enabled(|protocol| names.iter().any(|name| name.eq_ignore_ascii_case(protocol)));
             enabled.retain(|factory| !factory.has_starttls());
             if enabled.len() != names.len() {
-                return Err(BindError::Options(UrlOptionError::Value {
-                    url: address.to_owned(),
-                    option: "auto.protocols",
-                    value: names.join(","),
-                    expected: "distinct protocols of this build, such as `openwire,stomp,websocket,amqp,mqtt,http`; \
+                return Err(BindError::Options(UrlOptionError::value(
+                    address.to_owned(),
+                    "auto.protocols",
+                    names.join(","),
+                    "distinct protocols of this build, such as `openwire,stomp,websocket,amqp,mqtt,http`; \
                                `websocket` also needs a protocol to carry",
-                }));
+                )));
             }
         }
         let constructors = enabled

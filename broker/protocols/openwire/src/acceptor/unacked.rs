@@ -233,7 +233,7 @@ impl UnackedDeliveries {
             // version 9, which has no `text_view`.
             let producer = id.producer_id.as_ref()?;
             let sequence = u64::try_from(id.producer_sequence_id).ok()?;
-            by_id.get(&MessageId { producer: producer.connection_id.clone(), sequence })
+            by_id.get(&MessageId::new(producer.connection_id.clone(), sequence))
         })
     }
 

@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     fn id(sequence: usize) -> MessageId {
-        MessageId { producer: "ID:p".into(), sequence: sequence.try_into().unwrap() }
+        MessageId::new("ID:p".into(), sequence.try_into().unwrap())
     }
 
     #[test]

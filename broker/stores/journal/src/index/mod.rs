@@ -376,7 +376,7 @@ impl Index {
                         let Some(queue) = self.queues.get(&reference.queue) else { continue };
                         found.sends.push((queue.owner.recipient(), reference.recovered(*stored)));
                         let id = producer.clone();
-                        found.ids.push(id.map(|(producer, sequence)| MessageId { producer, sequence }));
+                        found.ids.push(id.map(|(producer, sequence)| MessageId::new(producer, sequence)));
                     }
                     Operation::Remove { stored, .. } => {
                         found.acknowledged.extend(self.visible(*stored).map(|_| *stored));

@@ -75,10 +75,8 @@ fn destination() -> impl Strategy<Value = Destination> {
 }
 
 fn message_id() -> impl Strategy<Value = MessageId> {
-    (text(), any::<u64>()).prop_map(|(producer, sequence)| MessageId {
-        producer: Arc::from(format!("ID:{producer}")),
-        sequence,
-    })
+    (text(), any::<u64>())
+        .prop_map(|(producer, sequence)| MessageId::new(Arc::from(format!("ID:{producer}")), sequence))
 }
 
 fn message() -> impl Strategy<Value = Message> {

@@ -9,7 +9,9 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, Error, Message, SendOptions, Session};
+use corriere_core::{
+    AcknowledgeMode, ConnectionFactory, Destination, JmsError, Message, SendOptions, Session,
+};
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_replication::{ClusterStatus, Role};
 use corriere_store::fs::FileSystem;
@@ -142,7 +144,7 @@ pub(crate) async fn open_session(factory: &ConnectionFactory, mode: AcknowledgeM
     connection.create_session(mode).await.unwrap()
 }
 
-async fn send(session: &Session, queue: &str, id: Id) -> Result<(), Error> {
+async fn send(session: &Session, queue: &str, id: Id) -> Result<(), JmsError> {
     let (queue, message) = (Destination::queue(queue).unwrap(), Message::from_text(body(id)));
     session.send(&queue, &message, &SendOptions::default()).await.map(drop)
 }
@@ -197,7 +199,7 @@ async fn transact(session: &Session, messages: &[(&str, Id)], mut must_roll_back
     }
     match session.commit().await {
         Ok(()) => Outcome::Confirmed,
-        Err(Error::TransactionRolledBack { .. }) => Outcome::Failed,
+        Err(JmsError::TransactionRolledBack { .. }) => Outcome::Failed,
         Err(_) => Outcome::Unknown,
     }
 }

@@ -480,7 +480,7 @@ impl Instance {
         message_key: &str,
     ) -> sqlx::Result<()> {
         envelope::address(&mut message, &self.key, method);
-        let id = MessageId { producer: ConnectionId::unique().as_str().into(), sequence: 1 };
+        let id = MessageId::new(ConnectionId::unique().as_str().into(), 1);
         let options = SendOptions::default().with_priority(message.headers().priority);
         set_send_headers(&mut message, queue, &id, &options, self.now);
         let group = keys::group_key(&message, Some(&self.sender()));

@@ -17,7 +17,7 @@ use super::handler::{handling_rejection, is_handling_rejection};
 use super::settlement::remove_if_settled;
 use super::{Access, Delivery, HandlerGuard, SendOptions, Session, SessionInner};
 use crate::destination::Destination;
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::id::{MessageId, SubscriptionId, TransactionId};
 use crate::message::Message;
 use crate::provider::{AckKind, Cause, Command, ConsumerProblem, ProviderError, Receipt};
@@ -35,7 +35,7 @@ pub trait SessionOwner: Send + Sync {
         &self,
         operation: &'static str,
         access: Access,
-    ) -> Pin<Box<dyn Future<Output = Result<(), Error>> + Send + '_>>;
+    ) -> Pin<Box<dyn Future<Output = Result<(), JmsError>> + Send + '_>>;
 }
 
 /// The broker's refusal of an output or a commit.
@@ -46,7 +46,7 @@ pub struct Rejection {
     /// What was refused.
     pub what: Rejected,
     /// The provider's error.
-    pub error: Error,
+    pub error: JmsError,
     /// Whether the session still holds the messages. It does not if their consumer has closed during a commit.
     pub is_held: bool,
 }
@@ -207,7 +207,7 @@ impl OwnedSession {
         destination: &Destination,
         message: Message,
         options: &SendOptions,
-    ) -> Result<(MessageId, Option<Output>), Error> {
+    ) -> Result<(MessageId, Option<Output>), JmsError> {
         self.inner().prepare_reply(destination, Arc::new(message), options)
     }
 
@@ -257,7 +257,7 @@ impl OwnedSession {
     /// # Errors
     /// Fails if the session or its connection has ended, and a delivery is unsettled.
     #[inline]
-    pub fn acknowledge(&self, first: &Delivery, last: &Delivery) -> Result<bool, Error> {
+    pub fn acknowledge(&self, first: &Delivery, last: &Delivery) -> Result<bool, JmsError> {
         let (session, (subscription, start)) = (self.inner(), first.position());
         let numbers = start..last.position().1 + 1;
         match session.check_usable("acknowledge") {
@@ -272,7 +272,12 @@ impl OwnedSession {
     ///
     /// # Errors
     /// Fails if the broker does not confirm that.
-    pub async fn release(&self, delivery: &Delivery, kind: AckKind, rolls_back: bool) -> Result<(), Error> {
+    pub async fn release(
+        &self,
+        delivery: &Delivery,
+        kind: AckKind,
+        rolls_back: bool,
+    ) -> Result<(), JmsError> {
         let (subscription, number) = delivery.position();
         if rolls_back {
             self.inner().check_usable("release")?;
@@ -310,7 +315,7 @@ impl OwnedSession {
     ///
     /// # Errors
     /// Fails if the broker does not confirm that.
-    pub async fn recover(&self, cause: Cause) -> Result<(), Error> {
+    pub async fn recover(&self, cause: Cause) -> Result<(), JmsError> {
         self.recover_after(cause, Duration::ZERO).await
     }
 
@@ -318,7 +323,7 @@ impl OwnedSession {
     ///
     /// # Errors
     /// Fails if the broker does not confirm that.
-    pub async fn recover_after(&self, cause: Cause, delay: Duration) -> Result<(), Error> {
+    pub async fn recover_after(&self, cause: Cause, delay: Duration) -> Result<(), JmsError> {
         self.inner().check_usable("requeue")?;
         self.inner().requeue(cause, delay).await
     }
@@ -384,7 +389,7 @@ impl Session {
     /// # Errors
     /// Fails if a held send is rejected, or if an earlier message must be redelivered first.
     #[doc(hidden)]
-    pub async fn take_turn(&self) -> Result<(), Error> {
+    pub async fn take_turn(&self) -> Result<(), JmsError> {
         if is_handling_rejection() {
             return Ok(());
         }
@@ -398,7 +403,7 @@ impl Session {
     /// # Errors
     /// Fails if an earlier message must be redelivered first.
     #[doc(hidden)]
-    pub async fn wait_for_earlier_messages() -> Result<(), Error> {
+    pub async fn wait_for_earlier_messages() -> Result<(), JmsError> {
         match Self::current() {
             Some(session) if !is_handling_rejection() => {
                 session.inner.take_turn("send", Access::Follow).await
@@ -423,11 +428,11 @@ impl SessionInner {
     }
 
     /// Waits until the owner, if there is one, lets `operation` reach the broker.
-    pub(super) async fn take_turn(&self, operation: &'static str, access: Access) -> Result<(), Error> {
+    pub(super) async fn take_turn(&self, operation: &'static str, access: Access) -> Result<(), JmsError> {
         let Some(owner) = self.owner() else { return Ok(()) };
         if is_handling_rejection() {
             let reason = "the container settles this message; return a disposition instead".to_owned();
-            return Err(Error::IllegalState { operation, reason });
+            return Err(JmsError::IllegalState { operation, reason });
         }
         if owner.try_turn(access) {
             return Ok(());

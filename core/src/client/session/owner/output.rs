@@ -9,7 +9,7 @@ use crate::client::session::send::SendGuard;
 use crate::client::session::{AcknowledgeMode, SendOptions, SessionInner, SessionState};
 use crate::destination::Destination;
 use crate::discard::DiscardReason;
-use crate::error::Error;
+use crate::error::JmsError;
 use crate::id::{MessageId, TransactionId};
 use crate::message::Message;
 use crate::provider::{Capability, Command, ProviderError, Receipt, SendMessage};
@@ -170,7 +170,7 @@ impl SessionInner {
         destination: &Destination,
         mut message: Arc<Message>,
         options: &SendOptions,
-    ) -> Result<(MessageId, Option<Output>), Error> {
+    ) -> Result<(MessageId, Option<Output>), JmsError> {
         self.check_composite(destination)?;
         let needs_session = !self.can_defer(destination, &message, options);
         let state = &mut *self.state.lock();

@@ -35,7 +35,7 @@ impl MessageId {
         let digest = digest(producer.connection_id.as_bytes()) ^ numbers;
         let producer = CORE_PRODUCERS
             .with(|memo| memo.shard(digest).get(producer, producer.connection_id.len(), format));
-        producer.map(|producer| corriere_core::MessageId { producer, sequence })
+        producer.map(|producer| corriere_core::MessageId::new(producer, sequence))
     }
 
     /// Returns the `JMSMessageID` if it differs from the id of the send.
@@ -51,7 +51,7 @@ impl MessageId {
             None => self.to_string().parse().ok(),
             Some(ProducerId { connection_id, session_id: 0, value: 0 }) => {
                 let sequence = u64::try_from(self.producer_sequence_id).ok()?;
-                let id = corriere_core::MessageId { producer: Arc::clone(connection_id), sequence };
+                let id = corriere_core::MessageId::new(Arc::clone(connection_id), sequence);
                 (id.to_string() == text).then_some(id)
             }
             Some(_) => None,

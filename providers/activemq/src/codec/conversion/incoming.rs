@@ -56,23 +56,19 @@ impl Message {
 
     fn headers(&self) -> Result<Headers, ConversionError> {
         let level = u8::try_from(self.priority.clamp(0, 9)).unwrap_or_default();
-        Ok(Headers {
-            destination: to_core(self.destination.as_ref(), "destination")?,
-            delivery_mode: if self.persistent {
-                DeliveryMode::Persistent
-            } else {
-                DeliveryMode::NonPersistent
-            },
-            priority: Priority::new(level).unwrap_or_default(),
-            message_id: self.message_id.as_ref().map(MessageId::to_core).transpose()?,
-            preserved_id: self.message_id.as_ref().and_then(MessageId::preserved_id),
-            timestamp: to_timestamp(self.timestamp).unwrap_or_default(),
-            expiration: to_timestamp(self.expiration),
-            correlation_id: self.correlation_id.clone(),
-            reply_to: to_core(self.reply_to.as_ref(), "reply_to")?,
-            message_type: self.message_type.clone(),
-            delivery_count: 0,
-        })
+        let mut headers = Headers::default();
+        headers.destination = to_core(self.destination.as_ref(), "destination")?;
+        headers.delivery_mode =
+            if self.persistent { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
+        headers.priority = Priority::new(level).unwrap_or_default();
+        headers.message_id = self.message_id.as_ref().map(MessageId::to_core).transpose()?;
+        headers.preserved_id = self.message_id.as_ref().and_then(MessageId::preserved_id);
+        headers.timestamp = to_timestamp(self.timestamp).unwrap_or_default();
+        headers.expiration = to_timestamp(self.expiration);
+        headers.correlation_id = self.correlation_id.clone();
+        headers.reply_to = to_core(self.reply_to.as_ref(), "reply_to")?;
+        headers.message_type = self.message_type.clone();
+        Ok(headers)
     }
 
     fn add_properties(

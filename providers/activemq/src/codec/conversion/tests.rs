@@ -87,7 +87,7 @@ prop_compose! {
         headers.destination = Some(Destination::queue("orders").unwrap());
         headers.reply_to =
             Some(Destination::temporary(DestinationKind::TemporaryTopic, "ID:h-1:1:1").unwrap());
-        headers.message_id = Some(corriere_core::MessageId { producer: producer.into(), sequence });
+        headers.message_id = Some(corriere_core::MessageId::new(producer.into(), sequence));
         headers.priority = Priority::new(level).unwrap();
         headers.timestamp = Timestamp(times.0);
         headers.expiration = times.1.map(Timestamp);

@@ -20,7 +20,7 @@ const PRODUCER: &str = "ID:host-1:1:1:1";
 
 fn dispatch(number: u64, sequence: u64, epoch: u32) -> Dispatch {
     let mut message = Message::from_text("");
-    message.headers_mut().message_id = Some(MessageId { producer: PRODUCER.into(), sequence });
+    message.headers_mut().message_id = Some(MessageId::new(PRODUCER.into(), sequence));
     Dispatch {
         subscription: SubscriptionId(1),
         number,
@@ -288,7 +288,7 @@ fn closed_consumer_tracks_delivered_messages_until_they_are_acknowledged() {
 fn lookup_of_a_non_activemq_message_id_works_without_the_text_view_field() {
     let mut unacked = UnackedDeliveries::default();
     let mut message = Message::from_text("");
-    message.headers_mut().message_id = Some(MessageId { producer: "ID:4711-18c2".into(), sequence: 7 });
+    message.headers_mut().message_id = Some(MessageId::new("ID:4711-18c2".into(), 7));
     unacked.record(&Dispatch { message: Arc::new(message.clone()), ..dispatch(1, 1, 0) }, 1);
     let wire_id = wire::Message::from_core(&message).unwrap().message_id.unwrap();
     assert_eq!(unacked.number_of(&wire_id), Some(1));
@@ -300,7 +300,7 @@ fn deliveries_with_the_same_preserved_id_are_acknowledged_separately() {
     let mut unacked = UnackedDeliveries::default();
     for (number, producer) in [(1, "ID:h:1:1"), (2, "ID:h:1:1"), (3, "ID:odd")] {
         let mut message = Message::from_text("");
-        message.headers_mut().message_id = Some(MessageId { producer: producer.into(), sequence: number });
+        message.headers_mut().message_id = Some(MessageId::new(producer.into(), number));
         message.headers_mut().preserved_id = Some("ID:h:1:1:1".into());
         let wire_id = wire::Message::from_core(&message).unwrap().message_id.unwrap();
         unacked.record(&Dispatch { message: Arc::new(message), number, ..dispatch(1, 1, 0) }, 0);

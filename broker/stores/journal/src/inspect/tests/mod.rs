@@ -42,7 +42,7 @@ fn run(store: &JournalStore, operations: Vec<StoreOperation>) {
 fn message(stored: u64, bytes: usize) -> Arc<Message> {
     let mut message = Message::from_text(format!("{stored}: {}", "x".repeat(bytes)));
     message.set_property("table", 7).unwrap();
-    message.headers_mut().message_id = Some(MessageId { producer: "ID:p".into(), sequence: stored });
+    message.headers_mut().message_id = Some(MessageId::new("ID:p".into(), stored));
     Arc::new(message)
 }
 

@@ -206,7 +206,7 @@ fn full_store_allows_moving_a_message_to_a_subscription() {
     let confirmed = fill(&store, 1);
     let publish = |enqueue_reason| {
         let mut message = Message::clone(&message(9_000, 300));
-        message.headers_mut().message_id = Some(MessageId { producer: "ID:gone".into(), sequence: 1 });
+        message.headers_mut().message_id = Some(MessageId::new("ID:gone".into(), 1));
         StoreOperation::Append {
             stored: StoredId(9_000),
             recipients: [Addressee::subscription(topic.clone(), name.clone())].into(),

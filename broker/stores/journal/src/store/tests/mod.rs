@@ -141,7 +141,7 @@ fn queue(name: &str) -> Destination {
 
 fn message(stored: u64, bytes: usize) -> Arc<Message> {
     let mut message = Message::from_bytes(vec![stored as u8; bytes]);
-    message.headers_mut().message_id = Some(MessageId { producer: "ID:p".into(), sequence: stored });
+    message.headers_mut().message_id = Some(MessageId::new("ID:p".into(), stored));
     Arc::new(message)
 }
 

@@ -212,8 +212,7 @@ fn recovery_restores_only_the_most_recently_active_producers() {
             .unwrap();
     for stored in 1..=1_100 {
         let mut message = Message::from_text("x");
-        message.headers_mut().message_id =
-            Some(MessageId { producer: format!("ID:{stored}").into(), sequence: 5 });
+        message.headers_mut().message_id = Some(MessageId::new(format!("ID:{stored}").into(), 5));
         drop(submit(
             &store.store,
             vec![StoreOperation::Append {
