@@ -15,6 +15,6 @@
 //! ```
 
 pub use corriere_container::application::{
-    ConfigNotice, ListenerRegistrar, PlannedBean, PlannedFactory, PlannedListener, ShutdownSignal,
-    ValidationReport, termination_signal,
+    ConfigNotice, PlannedBean, PlannedFactory, PlannedListener, ShutdownSignal, ValidationReport,
+    termination_signal,
 };

@@ -15,5 +15,5 @@
 //! ```
 
 pub use corriere_container::config::{
-    ConfigError, Destinations, Document, EffectiveConfig, Location, Origin, UnknownDestination,
+    ConfigError, ConfigValue, Destinations, Document, EffectiveConfig, Location, Origin, UnknownDestination,
 };

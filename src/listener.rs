@@ -15,7 +15,7 @@
 //!     let builder = Application::builder();
 //!     # let builder = builder.listeners([]);
 //!     let app = builder.start().await?;
-//!     app.listener_registrar().register(ListenerDef::new("quote", on_quote).queue("quotes")).await?;
+//!     app.listener_registry().register(ListenerDef::new("quote", on_quote).queue("quotes")).await?;
 //!     let total: u64 = app.template()?.to("quotes").convert_send_and_receive(&3).await?;
 //!     assert_eq!(total, 15);
 //!     Ok(())

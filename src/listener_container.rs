@@ -1,7 +1,8 @@
 //! Inspect, pause, resize and stop running listeners. Start with
 //! [`Application::listener_registry`](crate::Application::listener_registry).
 
+pub use corriere_container::application::ListenerRegistry;
 pub use corriere_container::listener_container::{
     AbandonedInvocation, ContainerError, ContainerState, ContainerStatus, DeliveryOutcome, ListenerContainer,
-    ListenerRegistry, StopReport,
+    StopReport,
 };

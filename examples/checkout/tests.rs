@@ -63,7 +63,7 @@ async fn payment_after_the_deadline_is_refunded(app: TestApp) {
     app.send(PAYMENTS, &Payment { order_id: 1, is_approved: true }).await;
     app.idle().await;
     assert_eq!(app.take_one::<Order>(REFUNDS).await.cents, 1250);
-    app.is_empty(SHIPMENTS);
+    app.assert_empty(SHIPMENTS);
 }
 
 #[test]

@@ -69,7 +69,7 @@ async fn priority_lanes_example_sends_both_status_messages_atomically(app: TestA
     app.fail_next_send("status2");
     app.send_message("orders", Message::from_text("7").set_property("priority", "high").unwrap()).await;
     app.settled(lanes::high_lane::DEF).await.failed().times(1);
-    app.is_empty("status1");
+    app.assert_empty("status1");
 
     app.advance(secs(1));
     for queue in ["status1", "status2"] {

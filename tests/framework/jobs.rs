@@ -106,7 +106,7 @@ async fn success_supersedes_the_retries_of_earlier_runs_unless_runs_may_overlap(
         assert!(runs_after(&app, HOUR).await.is_empty());
         assert_eq!(runs_after(&app, HOUR).await, [2]);
         assert_eq!(runs_after(&app, HOUR - 1).await, expected);
-        app.idle().await.is_empty(QUEUE);
+        app.idle().await.assert_empty(QUEUE);
     }
 }
 
@@ -243,7 +243,7 @@ pub(crate) async fn runs_of_two_instances_do_not_overlap(url: &str) {
     // An operator starts another run, which reaches the idle instance.
     broker.send(&queue("jobs.slow"), ["now"]).await;
     let has_received = |app: &Application| {
-        let status = app.container("slow").unwrap().status();
+        let status = app.listener_registry().get("slow").unwrap().status();
         status.busy > 0 || status.failed > 0
     };
     wait_until("both instances have a message", || apps.iter().all(has_received)).await;

@@ -32,7 +32,7 @@ async fn permanent_failure_reaches_the_caller_without_details(app: TestApp) {
         }
         // Another kind of requester would mistake the failure for a reply.
         app.template().to(queue).reply_to("replies").convert_and_send("reject").await.unwrap();
-        app.idle().await.is_empty("replies");
+        app.idle().await.assert_empty("replies");
     }
 }
 
@@ -61,7 +61,7 @@ async fn listener_without_replies_cannot_be_made_to_write_to_another_queue(app: 
     let forged = app.template().to("orders").reply_to("payouts").correlation_id("corriere-request:1");
     forged.convert_and_send("forged").await.unwrap();
     assert_eq!(app.idle().await.dead_letters("orders").await.len(), 1);
-    app.is_empty("payouts");
+    app.assert_empty("payouts");
 }
 
 async fn ask(template: Bean<JmsTemplate>) -> String {
@@ -111,7 +111,7 @@ async fn application_is_idle_while_a_handler_awaits_a_reply_that_only_the_test_c
         .start()
         .await;
     app.send("calls", &0).await;
-    app.idle().await.is_empty("results");
+    app.idle().await.assert_empty("results");
 
     let request = app.take_message("questions").await;
     let (reply_to, id) = (request.headers().reply_to.clone(), request.headers().correlation_id.clone());

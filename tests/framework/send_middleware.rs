@@ -91,7 +91,7 @@ async fn each_send_of_a_template_passes_the_middleware_once_in_order(app: TestAp
 async fn request_and_reply_of_a_listener_that_was_added_later_pass_the_middleware(app: TestApp) {
     let app = configure(app).start().await;
     let echo = ListenerDef::new("echo", async |number: u32| number).queue("in");
-    app.application().listener_registrar().register(echo).await.unwrap();
+    app.application().listener_registry().register(echo).await.unwrap();
     let template: JmsTemplate = app.bean_by_type();
 
     let reply = or_timeout(template.to("in").send_and_receive(&from_tenant("acme", 1))).await.unwrap();
@@ -225,7 +225,7 @@ async fn rejection_or_panic_fails_the_whole_batch_and_names_the_middleware(app: 
         let expected = format!("Censor` rejected the message to queue://out: {reason}");
         assert!(error.to_string().ends_with(&expected), "{error}");
     }
-    app.is_empty("out");
+    app.assert_empty("out");
 }
 
 #[corriere::test]
@@ -238,7 +238,7 @@ async fn rejected_output_rolls_back_and_dead_letters_the_input(app: TestApp) {
         assert!(property(&letter, "dlqDeliveryFailureCause").contains("unlucky"), "{letter:?}");
     }
     assert_eq!(app.saga_state::<Trial>("acme").await, None);
-    app.idle().await.is_empty("out");
+    app.idle().await.assert_empty("out");
 }
 
 #[test]

@@ -53,7 +53,7 @@ impl Service {
         let app = or_timeout(Box::pin(application_builder(&self.config).listeners([listener]).start()))
             .await
             .unwrap();
-        let (table, owner) = app.container("hooks").unwrap().stored_retries().unwrap();
+        let (table, owner) = app.listener_registry().get("hooks").unwrap().stored_retries().unwrap();
         Running { app, table, owner }
     }
 
@@ -277,7 +277,7 @@ async fn failures_stop_no_healthy_message_and_survive_a_kill(service: Service, c
 
     service.send(&running, [0; 10]).await;
     or_timeout(running.app.listener_registry().start("hooks")).await.unwrap();
-    let container = running.app.container("hooks").unwrap();
+    let container = running.app.listener_registry().get("hooks").unwrap();
     while container.status().handled < 10 {
         let failed = container.status().failed;
         wait_until("the listener advances", || {
@@ -328,7 +328,7 @@ async fn retries_that_are_always_due_take_turns_with_new_messages(service: Servi
     let service = Service { config, ..service };
     let running = service.start(listener).await;
     running.add_due(&service, Message::from_text("1")).await;
-    let container = running.app.container("hooks").unwrap();
+    let container = running.app.listener_registry().get("hooks").unwrap();
     wait_until("the retries have begun", || container.status().failed > 5).await;
     service.send(&running, [0; 5]).await;
     wait_until("the healthy messages have passed", || container.status().handled == 5).await;
@@ -376,7 +376,7 @@ async fn database_outage_stops_no_healthy_message_and_repeats_no_stored_one() {
     database.stop();
     may_end.notify_one();
     service.send(&running, [2, 0]).await;
-    let container = running.app.container("hooks").unwrap();
+    let container = running.app.listener_registry().get("hooks").unwrap();
     wait_until("all three have run", || container.status().handled == 2 && container.status().failed > 0)
         .await;
     wait_until("health tells", || container.status().problem().is_some_and(|it| it.contains("data source")))

@@ -22,7 +22,7 @@ use crate::rabbitmq_returns::wait_for_ready;
 async fn start(url: &str, config: &str, listeners: impl IntoIterator<Item = ListenerDef>) -> Application {
     let builder = application_builder(&format!("[connection_factories.mq]\nurl = '{url}'\n{config}"));
     let app = or_timeout(builder.listeners(listeners).start()).await.unwrap();
-    for container in app.containers() {
+    for container in app.listener_registry().all() {
         or_timeout(container.ready()).await;
     }
     app
@@ -234,7 +234,7 @@ async fn queues_of_others_are_neither_created_nor_recreated() {
     for (name, url) in [("plain", peer.url()), ("failover", &format!("failover:({})", peer.url()))] {
         let (q, gone) = (peer.queue(name), peer.queue("gone"));
         let app = start(url, "", [double().queue(q.name()).set("maximum_recovery_interval", "1s")]).await;
-        let status = || app.containers()[0].status();
+        let status = || app.listener_registry().all()[0].status();
         raw_channel(&peer).await.queue_delete(q.name().into(), QueueDeleteOptions::default()).await.unwrap();
         let is_down = || status().connection_error.is_some_and(|error| error.contains("create it again"));
         wait_until("the listener is down", is_down).await;
@@ -267,7 +267,7 @@ async fn request_with_an_unusable_reply_address_runs_once() {
     for ack in ["auto", "transacted"] {
         let q = peer.queue(ack);
         let app = start(peer.url(), "", [double().queue(q.name()).set("ack", ack)]).await;
-        let status = || app.containers()[0].status();
+        let status = || app.listener_registry().all()[0].status();
         for address in addresses {
             let earlier = status().handled;
             publish(&peer, "", q.name(), b"1", BasicProperties::default().with_reply_to(address.into()))

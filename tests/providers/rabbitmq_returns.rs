@@ -83,7 +83,7 @@ async fn trials_of_a_circuit_breaker_return_nothing() {
         let listener = listener.set("circuit_breaker.failures", "1").set("circuit_breaker.open_for", "30ms");
         let app =
             start(&peer, &queue, listener.set("redelivery.initial_delay", "10ms").set(key, value)).await;
-        let status = || app.containers()[0].status();
+        let status = || app.listener_registry().all()[0].status();
         wait_until("many trials have failed", || status().failed >= 20).await;
         is_down.store(false, Ordering::Relaxed);
         wait_until(&format!("{queue} has been handled"), || status().handled == 150).await;
@@ -106,7 +106,7 @@ async fn prefetch_grows_in_order_and_pauses_return_nothing() {
             }
         });
         let app = start(&peer, &queue, listener.set("ack", ack)).await;
-        let container = app.containers()[0].clone();
+        let container = app.listener_registry().all()[0].clone();
         for count in 201..=204 {
             wait_until("the handler waits", || calls.lock().unwrap().len() == count).await;
             container.pause().unwrap();
@@ -149,7 +149,7 @@ async fn messages_pass_postponed_ones_in_a_classic_queue_with_a_single_active_co
         if number < 3 { Err(ListenerError::postpone(Duration::from_secs(1), "not ready")) } else { Ok(()) }
     });
     let app = start(&peer, &queue, listener.set("concurrency", "4-4")).await;
-    wait_until("the others have passed", || app.containers()[0].status().handled == 7).await;
+    wait_until("the others have passed", || app.listener_registry().all()[0].status().handled == 7).await;
     or_timeout(app.stop()).await;
 }
 
@@ -171,7 +171,8 @@ async fn auto_delete_queue_survives_resizing() {
             }
         });
         let app = start(&peer, &queue, listener.set("concurrency", concurrency).set(key, value)).await;
-        wait_until("every message is handled", || app.containers()[0].status().handled == 45).await;
+        wait_until("every message is handled", || app.listener_registry().all()[0].status().handled == 45)
+            .await;
         or_timeout(app.stop()).await;
     }
 }
@@ -194,7 +195,7 @@ async fn auto_delete_queue_survives_a_pause() {
         channel.queue_declare(queue.name().into(), options, FieldTable::default()).await.unwrap();
         let listener = ListenerDef::new("jobs", async || {}).queue(queue.name()).set(key, value);
         let app = or_timeout(application(url, listener).start()).await.unwrap();
-        let container = app.containers()[0].clone();
+        let container = app.listener_registry().all()[0].clone();
         or_timeout(container.ready()).await;
         for handled in [30, 60] {
             container.pause().unwrap();
@@ -228,10 +229,10 @@ async fn single_active_consumer_keeps_its_turn_whatever_its_speed() {
         let listener = listener.set("concurrency", concurrency);
         let apps = [start(&peer, &queue, listener.clone()).await, start(&peer, &queue, listener).await];
         for app in &apps {
-            or_timeout(app.containers()[0].ready()).await;
+            or_timeout(app.listener_registry().all()[0].ready()).await;
         }
         fill(&peer, &queue, 300).await;
-        let handled = || apps.each_ref().map(|app| app.containers()[0].status().handled);
+        let handled = || apps.each_ref().map(|app| app.listener_registry().all()[0].status().handled);
         wait_until("every message is handled", || handled()[0] + handled()[1] == 300).await;
         assert!(handled().contains(&0), "{queue}: {:?}", handled());
         for app in apps {
@@ -254,7 +255,7 @@ async fn single_worker_keeps_its_order_through_restarts_and_a_lost_connection_du
         [(failing.clone().set("prefetch", "100"), false), (failing.clone(), false), (failing, true)]
     {
         let app = or_timeout(application(&url, listener).start()).await.unwrap();
-        wait_until("the first message fails", || app.containers()[0].status().failed == 1).await;
+        wait_until("the first message fails", || app.listener_registry().all()[0].status().failed == 1).await;
         wait_for_ready(&peer, queue.name(), 0).await;
         if is_cut {
             proxy.go_offline();
@@ -275,10 +276,13 @@ async fn slow_listener_holds_one_message_for_each_worker() {
         let queue = limited_queue(&peer, concurrency, 5, 40).await;
         let listener = ListenerDef::new("jobs", async |shutdown: Shutdown| shutdown.requested().await);
         let app = start(&peer, &queue, listener.set("concurrency", concurrency)).await;
-        wait_until("all workers are busy", || app.containers()[0].status().busy == workers as usize).await;
+        wait_until("all workers are busy", || {
+            app.listener_registry().all()[0].status().busy == workers as usize
+        })
+        .await;
         let second = start(&peer, &queue, ListenerDef::new("jobs", async || {})).await;
         eventually("a second instance gets all other jobs", || {
-            match second.containers()[0].status().handled {
+            match second.listener_registry().all()[0].status().handled {
                 handled if handled == 40 - u64::from(workers) => Ok(()),
                 handled => Err(format!("{handled} beside {concurrency} workers")),
             }
@@ -301,7 +305,7 @@ async fn listener_that_has_become_slow_shares_what_it_has_prefetched() {
             }
         });
         let slow = start(&peer, &queue, listener.set("concurrency", concurrency)).await;
-        let handled = |app: &Application| app.containers()[0].status().handled;
+        let handled = |app: &Application| app.listener_registry().all()[0].status().handled;
         wait_until("a slow job has finished", || handled(&slow) > 400).await;
         let fast = start(&peer, &queue, ListenerDef::new("jobs", async || {})).await;
         wait_until("all jobs are done", || handled(&slow) + handled(&fast) == 600).await;

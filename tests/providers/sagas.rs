@@ -51,8 +51,10 @@ async fn saga_receives_an_early_message_and_a_timeout(peer: &Peer) {
     let template = app.template().unwrap().with_receive_timeout(ReceiveTimeout::Indefinite);
 
     template.to(&added).property("basket", 7).convert_and_send("tea").await.unwrap();
-    wait_until("the early message is held", || app.container("basket_added").unwrap().status().handled == 1)
-        .await;
+    wait_until("the early message is held", || {
+        app.listener_registry().get("basket_added").unwrap().status().handled == 1
+    })
+    .await;
     template.to(&opened).property("basket", 7).convert_and_send(receipts.name()).await.unwrap();
     let items = or_timeout(template.receive_and_convert_from::<Vec<String>>(&receipts)).await.unwrap();
     assert_eq!(items.unwrap(), ["tea"]);
@@ -79,7 +81,7 @@ async fn saga_shares_its_subscription_or_names_virtual_topics(peer: &Peer) {
     let started = or_timeout(builder.start()).await;
     if peer.is_corriere() || peer.uses_kit() {
         let app = started.unwrap();
-        or_timeout(app.container("rumour").unwrap().ready()).await;
+        or_timeout(app.listener_registry().get("rumour").unwrap().ready()).await;
         or_timeout(app.stop()).await;
     } else {
         assert!(started.unwrap_err().to_string().contains("use a virtual topic"));

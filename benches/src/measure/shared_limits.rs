@@ -43,7 +43,9 @@ async fn used_share(url: &str, listener: ListenerDef) -> Result<f64> {
     }
     service.resume("work").await?;
     sleep(secs(2)).await;
-    let handled = || apps.iter().flat_map(Application::containers).map(|it| it.status().handled).sum::<u64>();
+    let handled = || {
+        apps.iter().flat_map(|app| app.listener_registry().all()).map(|it| it.status().handled).sum::<u64>()
+    };
     let (before, start) = (handled(), Instant::now());
     sleep(secs(10)).await;
     let rate = (handled() - before) as f64 / start.elapsed().as_secs_f64();

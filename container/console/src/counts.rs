@@ -7,8 +7,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use corriere_container::application::ListenerRegistry;
 use corriere_container::dead_letters::{Access, DeadLetters, Summary};
-use corriere_container::listener_container::{ContainerSettings, ListenerContainer, ListenerRegistry};
+use corriere_container::listener_container::{ContainerSettings, ListenerContainer};
 use corriere_container::messages::{Messages, QueueSummary, State};
 use corriere_core::provider::{Capability, LagGauge};
 use corriere_core::{AcknowledgeMode, JmsError};

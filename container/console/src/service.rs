@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::sync::Weak;
 use std::time::Instant;
 
-use corriere_container::application::Application;
+use corriere_container::application::{Application, ListenerRegistry};
 use corriere_container::dead_letters::DeadLetters;
-use corriere_container::listener_container::ListenerRegistry;
 use corriere_container::messages::Messages;
 use corriere_container::service::instance_name;
 use corriere_core::Clock;

@@ -10,7 +10,7 @@ mod plan;
 
 pub use error::Error;
 pub(crate) use lifecycle::runtime;
-pub use lifecycle::{Application, ApplicationBuilder, ListenerRegistrar, ShutdownSignal, termination_signal};
+pub use lifecycle::{Application, ApplicationBuilder, ListenerRegistry, ShutdownSignal, termination_signal};
 pub use plan::beans::PlannedBean;
 pub use plan::check::ValidationReport;
 pub use plan::factories::PlannedFactory;

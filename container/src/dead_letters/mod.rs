@@ -42,7 +42,7 @@ pub use self::source::{MAX_PAGE_BYTES, is_found_by};
 #[doc(hidden)]
 pub use self::table::{LetterQuery, LetterTable};
 use crate::beans::{Bean, Beans};
-use crate::listener_container::ListenerRegistry;
+use crate::listener_container::WeakContainerSet;
 use crate::service::Membership;
 
 const MAX_LISTED_LETTERS: usize = 1_000;
@@ -266,7 +266,7 @@ pub(crate) struct RunningService {
 
 impl RunningService {
     /// Starts the collector if a data source asks for it. Otherwise nothing happens until a handle is used.
-    pub(crate) fn start(listeners: ListenerRegistry, beans: &Beans) -> Self {
+    pub(crate) fn start(listeners: WeakContainerSet, beans: &Beans) -> Self {
         let table = beans.all::<dyn LetterTable>().next().map(Bean::into_arc);
         let service = Arc::new(Service::new(listeners, table.clone()));
         if let Some(table) = table {

@@ -18,7 +18,7 @@ use super::ordered::{self, Ordered, SharedQueues};
 use super::owner::Owner;
 use super::source::Source;
 use super::table::{Collected, LetterTable};
-use crate::listener_container::{ListenerContainer, ListenerRegistry};
+use crate::listener_container::{ListenerContainer, WeakContainerSet};
 
 pub(super) const NO_QUEUE: &str = "the letters are discarded, passed to an exchange, or spread over the queues of a wildcard; set `dead_letter_queue` on the listener";
 const PARTIAL: &str = "only the oldest letters have been counted; for all of them, set `collect_dead_letters = true` in \
@@ -31,7 +31,7 @@ const SUMMARY_AGE_FACTOR: u32 = 100;
 
 #[derive(Debug)]
 pub(super) struct Service {
-    pub(super) listeners: ListenerRegistry,
+    pub(super) listeners: WeakContainerSet,
     pub(super) table: Option<Arc<dyn LetterTable>>,
     /// The service's instances, once the application has started.
     pub(super) instances: std::sync::OnceLock<crate::service::Service>,
@@ -50,7 +50,7 @@ pub(super) struct Service {
 }
 
 impl Service {
-    pub(super) fn new(listeners: ListenerRegistry, table: Option<Arc<dyn LetterTable>>) -> Self {
+    pub(super) fn new(listeners: WeakContainerSet, table: Option<Arc<dyn LetterTable>>) -> Self {
         Self {
             listeners,
             table,

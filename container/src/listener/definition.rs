@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::{BoxFuture, Handler, IntoHandler, Invocation, ListenerError, Outcome, PayloadTypes};
 use crate::beans::{BeanArgument, BeanRequest};
-use crate::config::ListenerDefaults;
+use crate::config::{ConfigValue, ListenerDefaults, setting_text};
 
 /// A message handler with its id and settings.
 ///
@@ -139,13 +139,13 @@ impl ListenerDef {
     /// Makes the listener consume from a queue. `name` is a key of `[destinations]` or a physical name.
     #[must_use]
     pub fn queue(self, name: impl Into<String>) -> Self {
-        self.unset("topic").set("queue", name)
+        self.unset("topic").set("queue", name.into())
     }
 
     /// Makes the listener consume from a topic. `name` is a key of `[destinations]` or a physical name.
     #[must_use]
     pub fn topic(self, name: impl Into<String>) -> Self {
-        self.unset("queue").set("topic", name)
+        self.unset("queue").set("topic", name.into())
     }
 
     /// Sets a listener option. `key` can be any key of the `[listeners.ID]` table, such as `selector` or
@@ -154,9 +154,9 @@ impl ListenerDef {
     /// `${…}` placeholders in `value` are expanded. If `value` contains untrusted text, escape each `${` as
     /// `$${` to prevent expansion.
     #[must_use]
-    pub fn set(mut self, key: &'static str, value: impl Into<String>) -> Self {
+    pub fn set(mut self, key: &'static str, value: impl Into<ConfigValue>) -> Self {
         self = self.unset(key);
-        self.settings.to_mut().push((key, Cow::Owned(value.into())));
+        self.settings.to_mut().push((key, Cow::Owned(setting_text(value.into()))));
         self
     }
 

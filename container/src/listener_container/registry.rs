@@ -1,4 +1,4 @@
-//! A registry for starting, stopping, pausing and resuming listeners by id.
+//! The containers of an application.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Weak};
@@ -8,32 +8,18 @@ use parking_lot::Mutex;
 use super::{ContainerError, ContainerSettings, ListenerContainer, StopReport};
 use crate::listener::ListenerDef;
 
-/// A cloneable handle that controls an application's listeners by id, like Spring's
-/// `JmsListenerEndpointRegistry`. The registry does not keep the listeners running.
-///
-/// ```
-/// use corriere::prelude::*;
-///
-/// #[corriere::main]
-/// async fn main() -> Result<(), Error> {
-///     let audit = ListenerDef::new("audit", async |line: String| println!("{line}")).queue("audit");
-///     let app = Application::builder().add_listener(audit).start().await?;
-///     app.listener_registry().pause("audit")?;
-///     app.listener_registry().resume("audit")?;
-///     Ok(())
-/// }
-/// ```
+/// A view of an application's containers that does not keep them running.
 #[derive(Clone, Debug)]
-pub struct ListenerRegistry(Weak<Mutex<Members>>);
+pub(crate) struct WeakContainerSet(Weak<Mutex<Members>>);
 
-impl ListenerRegistry {
+impl WeakContainerSet {
     pub(crate) fn new(containers: &ContainerSet) -> Self {
         Self(Arc::downgrade(&containers.0))
     }
 
     /// Returns the containers of all listeners.
     #[must_use]
-    pub fn all(&self) -> Vec<ListenerContainer> {
+    pub(crate) fn all(&self) -> Vec<ListenerContainer> {
         self.0.upgrade().map(|members| ContainerSet(members).all()).unwrap_or_default()
     }
 
@@ -41,41 +27,9 @@ impl ListenerRegistry {
     ///
     /// # Errors
     /// Returns [`ContainerError::Unknown`] if the application has no listener with this id.
-    pub fn get(&self, id: &str) -> Result<ListenerContainer, ContainerError> {
+    pub(crate) fn get(&self, id: &str) -> Result<ListenerContainer, ContainerError> {
         let found = self.all().into_iter().find(|container| container.listener().id == id);
         found.ok_or_else(|| ContainerError::Unknown { listener: id.to_owned() })
-    }
-
-    /// Starts a stopped listener. See [`ListenerContainer::restart`].
-    ///
-    /// # Errors
-    /// Fails if the id is unknown or the application is shutting down.
-    pub async fn start(&self, id: &str) -> Result<(), ContainerError> {
-        self.get(id)?.restart().await
-    }
-
-    /// Stops a listener and closes its connection. See [`ListenerContainer::stop`].
-    ///
-    /// # Errors
-    /// Fails if the id is unknown.
-    pub async fn stop(&self, id: &str) -> Result<StopReport, ContainerError> {
-        Ok(self.get(id)?.stop().await)
-    }
-
-    /// Pauses a listener in this process. `Service::pause` reaches all instances. See [`ListenerContainer::pause`].
-    ///
-    /// # Errors
-    /// Fails if the id is unknown or the listener is stopped.
-    pub fn pause(&self, id: &str) -> Result<(), ContainerError> {
-        self.get(id)?.pause()
-    }
-
-    /// Resumes a paused listener.
-    ///
-    /// # Errors
-    /// Fails if the id is unknown or the listener is stopped.
-    pub fn resume(&self, id: &str) -> Result<(), ContainerError> {
-        self.get(id)?.resume()
     }
 }
 

@@ -23,7 +23,7 @@ use self::service::Service;
 pub use self::source::QueueSummary;
 #[doc(hidden)]
 pub use self::source::{Catalog, CatalogProvider, Query, Source};
-use crate::listener_container::ListenerRegistry;
+use crate::listener_container::WeakContainerSet;
 
 const MAX_LISTED_MESSAGES: usize = 1_000;
 const MAX_SEARCH_BYTES: usize = 1_000;
@@ -168,7 +168,7 @@ pub(crate) struct RunningMessages {
 }
 
 impl RunningMessages {
-    pub(crate) fn new(listeners: ListenerRegistry, factories: &[(String, ConnectionFactory)]) -> Self {
+    pub(crate) fn new(listeners: WeakContainerSet, factories: &[(String, ConnectionFactory)]) -> Self {
         Self { service: Arc::new(Service::new(listeners, factories)), tasks: JoinSet::new() }
     }
 

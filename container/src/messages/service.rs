@@ -13,7 +13,7 @@ use super::browsed::{Browsed, Scheduled};
 use super::model::{Count, State};
 use super::source::{Catalog, CatalogProvider, QueueSummary, Source};
 use super::stored::{self, StoredRetries};
-use crate::listener_container::{ContainerSettings, ListenerContainer, ListenerRegistry};
+use crate::listener_container::{ContainerSettings, ListenerContainer, WeakContainerSet};
 
 const BROWSED: &str = "this broker does not tell waiting from running messages or short retries, and ActiveMQ shows only \
     the first 400; use the broker's own console to purge";
@@ -22,13 +22,13 @@ const NOT_BROWSED: &str =
 
 #[derive(Debug)]
 pub(super) struct Service {
-    pub(super) listeners: ListenerRegistry,
+    pub(super) listeners: WeakContainerSet,
     /// The catalogs by key. They are kept, because they have database connections.
     catalogs: Mutex<BTreeMap<String, Arc<dyn Catalog>>>,
 }
 
 impl Service {
-    pub(super) fn new(listeners: ListenerRegistry, factories: &[(String, ConnectionFactory)]) -> Self {
+    pub(super) fn new(listeners: WeakContainerSet, factories: &[(String, ConnectionFactory)]) -> Self {
         let service = Self { listeners, catalogs: Mutex::default() };
         // Beside listeners, a factory that only sends leads to the queues of another service.
         if service.listeners.all().is_empty() {

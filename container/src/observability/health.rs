@@ -16,7 +16,7 @@ use serde::Serialize;
 
 #[cfg(feature = "metrics")]
 use self::sampler::Sampler;
-use crate::listener_container::{ContainerState, ContainerStatus, ListenerRegistry};
+use crate::listener_container::{ContainerState, ContainerStatus, WeakContainerSet};
 
 /// How long the readiness check waits for one broker of a `failover:` URL before it also tries the next one.
 const NEXT_BROKER_DELAY: Duration = Duration::from_millis(250);
@@ -80,7 +80,7 @@ pub(super) enum Phase {
 /// The parts of a running application that health checks and metrics inspect.
 #[derive(Debug)]
 pub(crate) struct Components {
-    pub(crate) listeners: ListenerRegistry,
+    pub(crate) listeners: WeakContainerSet,
     /// The connection factories, with their bean names.
     pub(crate) factories: Vec<(String, ConnectionFactory)>,
 }

@@ -20,7 +20,7 @@ use super::orders::{self, Command, Order};
 use super::summary::{Instance, Summarizer};
 use crate::config::ListenerOptions;
 use crate::controls::{Controls, Kind, ServiceStore, key_of};
-use crate::listener_container::ListenerRegistry;
+use crate::listener_container::WeakContainerSet;
 
 /// How often the pauses and the orders are read.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -49,7 +49,7 @@ pub(super) struct Member {
     name: String,
     version: Option<String>,
     pub(super) store: Option<Arc<dyn ServiceStore>>,
-    pub(super) listeners: ListenerRegistry,
+    pub(super) listeners: WeakContainerSet,
     pub(super) retries: OnceLock<Box<dyn RetryExecutor>>,
     /// The keys of the paused listeners.
     paused: Mutex<HashSet<String>>,
@@ -71,7 +71,7 @@ pub fn instance_name() -> String {
 impl Member {
     pub(super) fn new(
         store: Option<Arc<dyn ServiceStore>>,
-        listeners: ListenerRegistry,
+        listeners: WeakContainerSet,
         version: Option<String>,
     ) -> Self {
         let name = instance_name();

@@ -22,7 +22,7 @@ pub use self::summary::{Instance, ListenerSummary, RecentError, RunningMessage};
 use crate::controls::{Kind, ServiceStore, key_of};
 use crate::listener::Concurrency;
 use crate::listener_container::{
-    ContainerError, ContainerSet, ContainerSettings, ContainerState, ListenerRegistry,
+    ContainerError, ContainerSet, ContainerSettings, ContainerState, WeakContainerSet,
 };
 
 /// How long a pause waits for the other instances. One that has died stays listed for a while.
@@ -241,7 +241,7 @@ impl Membership {
         version: Option<String>,
     ) -> Self {
         Self {
-            member: Arc::new(Member::new(store, ListenerRegistry::new(containers), version)),
+            member: Arc::new(Member::new(store, WeakContainerSet::new(containers), version)),
             task: Mutex::default(),
         }
     }

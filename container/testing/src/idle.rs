@@ -215,7 +215,7 @@ impl RunningTestApp {
     }
 
     fn container(&self, listener: &ListenerDef) -> ListenerContainer {
-        self.application().container(listener.id).unwrap_or_else(|| {
+        self.application().listener_registry().get(listener.id).unwrap_or_else(|_| {
             panic!("listener `{}` was not started; add it with `.listeners([…])`", listener.id)
         })
     }

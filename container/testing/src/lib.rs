@@ -42,6 +42,7 @@ mod transport;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, OnceLock};
 
+use corriere_container::config::{ConfigValue, Document};
 use corriere_core::{Clock, Timestamp};
 use corriere_simulation::SimFileSystem;
 #[cfg(feature = "sql")]
@@ -54,7 +55,6 @@ use tracing_subscriber::layer::SubscriberExt;
 use case::Kind;
 use corriere_container::application::ApplicationBuilder;
 use corriere_container::beans::Bean;
-use corriere_container::config::Document;
 use corriere_container::harness;
 use corriere_container::listener::ListenerDef;
 use corriere_container::observability::log_filter;
@@ -77,7 +77,7 @@ const START_TIME: Timestamp = Timestamp(1_767_225_600_000);
 pub struct TestApp {
     document: Document,
     /// Configuration overrides, applied at startup.
-    overrides: Vec<(String, config::ValueKind)>,
+    overrides: Vec<(String, ConfigValue)>,
     /// Functions that customize the application builder, in the order in which they were added.
     customizers: Vec<Customizer>,
     listeners: Vec<ListenerDef>,
@@ -138,7 +138,7 @@ impl TestApp {
 
     /// Overrides a configuration key, for example `.set("listeners.on_order.redelivery.maximum_redeliveries", 2)`.
     /// Overrides take precedence over [`TestApp::config`], regardless of call order.
-    pub fn set(mut self, key: &str, value: impl Into<config::ValueKind>) -> Self {
+    pub fn set(mut self, key: &str, value: impl Into<ConfigValue>) -> Self {
         self.overrides.push((key.to_owned(), value.into()));
         self
     }

@@ -6,7 +6,6 @@ use corriere_simulation::CrashMode;
 use super::observer::OutcomeRecorder;
 use super::running_app::RunningTestApp;
 use super::setup::Instance;
-use corriere_container::application::Application;
 use corriere_container::harness;
 
 impl RunningTestApp {
@@ -79,7 +78,7 @@ impl RunningTestApp {
         let Self { instance: Instance { setup, files, broker, .. }, template, .. } = self;
         // Crash the file system first, so that the old instance's cleanup cannot affect the recovered state.
         let surviving_files = files.crash(mode);
-        let containers = application.as_ref().map(Application::containers).unwrap_or_default();
+        let containers = application.as_ref().map(|app| app.listener_registry().all()).unwrap_or_default();
         let kills: Vec<_> = containers.iter().map(harness::kill).collect();
         stop(broker).await;
         for kill in kills {

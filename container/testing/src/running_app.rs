@@ -188,7 +188,7 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the destination is not empty.
     #[track_caller]
-    pub fn is_empty(&self, destination: impl Into<DestinationRef>) -> &Self {
+    pub fn assert_empty(&self, destination: impl Into<DestinationRef>) -> &Self {
         let destination = destination.into();
         let pending = self.instance.broker.counts(&self.resolve(&destination)).unwrap_or_default().pending;
         assert!(pending == 0, "`{destination}` should be empty, but holds {pending} messages");
@@ -221,8 +221,11 @@ impl RunningTestApp {
 
     fn dead_letter_queues(&self, source: &Destination) -> Vec<String> {
         let mut names = Vec::from_iter(self.instance.config.dead_letter_queue(source));
-        for container in
-            self.instance.application.iter().flat_map(|application| application.get().containers())
+        for container in self
+            .instance
+            .application
+            .iter()
+            .flat_map(|application| application.get().listener_registry().all())
         {
             let settings = container.settings();
             if settings.destination.includes(source) {

@@ -173,7 +173,7 @@ impl Setup {
         #[cfg(feature = "sql")]
         corriere_sql::harness::adopt_factory(&application, stand_ins.factory_for_test());
         self.run.on_started(application.listener_registry(), self.clock.clone());
-        for container in application.containers() {
+        for container in application.listener_registry().all() {
             if let Err(error) = wait_for_remote_listener(&container, self.run.patience).await {
                 let listener = container.listener().id;
                 panic!(

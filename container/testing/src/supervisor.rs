@@ -9,11 +9,10 @@
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use corriere_container::application::Application;
+use corriere_container::application::{Application, ListenerRegistry};
 #[cfg(feature = "sql")]
 use corriere_container::beans::Bean;
 use corriere_container::harness;
-use corriere_container::listener_container::ListenerRegistry;
 use corriere_core::panic::catch_panic;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};

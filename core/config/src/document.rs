@@ -13,6 +13,7 @@ use super::source::file::{self, ConfigFile};
 use super::source::{environment, placeholder};
 use super::tables::external;
 use super::{Configuration, EffectiveConfig, ListenerDefaults, key_path, named_policy};
+use crate::config_value::ConfigValue;
 
 /// A raw configuration that has not been validated yet.
 ///
@@ -127,8 +128,8 @@ impl Document {
     /// Sets a key such as `templates.order_template.receive_timeout`, overriding the files and the
     /// environment. Quote segments that contain special characters:
     /// `templates."order.template".receive_timeout`. The key is validated when the application starts.
-    pub fn set(&mut self, key: impl Into<String>, value: impl Into<ValueKind>) {
-        self.overrides.push((key.into(), Value::new(Some(&origin::code()), value)));
+    pub fn set(&mut self, key: impl Into<String>, value: impl Into<ConfigValue>) {
+        self.overrides.push((key.into(), Value::new(Some(&origin::code()), value.into().0)));
     }
 
     /// Returns whether the key at `path`, such as `["broker", "listen"]`, is set explicitly by a file, an

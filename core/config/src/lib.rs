@@ -17,6 +17,7 @@
 
 mod ack_mode;
 mod concurrency;
+mod config_value;
 mod destinations;
 mod diagnostics;
 mod document;
@@ -43,6 +44,7 @@ pub mod value;
 
 pub use ack_mode::{AckMode, AckModeError};
 pub use concurrency::{Concurrency, ConcurrencyError};
+pub use config_value::{ConfigValue, setting_text};
 pub use destinations::{Destinations, UnknownDestination};
 pub use diagnostics::secret::{MASK, external_redaction, mask_passwords};
 pub use diagnostics::{ConfigError, ConfigErrors, Location, Origin, Setting, known_names, unknown_name};

@@ -57,7 +57,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<(), RunError> {
     }
     let stays_up = arguments.console.is_some() && result.is_ok();
     if !stays_up {
-        for container in app.containers() {
+        for container in app.listener_registry().all() {
             container.stop().await;
         }
     }

@@ -77,7 +77,7 @@ impl<D> SendBuilder<'_, D> {
     ///     let template = app.template()?;
     ///
     ///     let responder = ListenerDef::new("length", async |text: String| text.len()).queue("lengths");
-    ///     app.listener_registrar().register(responder).await?;
+    ///     app.listener_registry().register(responder).await?;
     ///
     ///     let length: usize = template.to("lengths").convert_send_and_receive("tea").await?;
     ///     assert_eq!(length, 3);

@@ -120,7 +120,7 @@ async fn worker(_message: Message) {}
 async fn listener_keeps_working_after_the_admin_api_closes_its_connection() {
     let app = admin_application("").listeners([worker::DEF]).start().await.unwrap();
     let client = AdminClient::new(&app);
-    let listener = app.container("worker").unwrap();
+    let listener = app.listener_registry().get("worker").unwrap();
     listener.pause().unwrap();
     assert_eq!(client.get("/ready")["ok"], true);
     listener.resume().unwrap();

@@ -352,5 +352,5 @@ async fn broker_is_available_to_constructors_and_close_methods(app: TestApp) {
     assert_eq!(app.take_one::<String>("life").await, "begins");
     assert_eq!(app.take_one::<String>("life").await, "ends");
     assert_eq!(app.take_one::<String>("life").await, "begins");
-    app.is_empty("life");
+    app.assert_empty("life");
 }

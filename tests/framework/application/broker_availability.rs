@@ -47,11 +47,15 @@ async fn startup_does_not_wait_for_external_broker() {
         .await
         .unwrap()
         .unwrap();
-    assert_eq!(app.containers()[0].status().subscribed, 0, "external broker should reject the client id");
+    assert_eq!(
+        app.listener_registry().all()[0].status().subscribed,
+        0,
+        "external broker should reject the client id"
+    );
 
     // The container keeps retrying and connects once the client id is free.
     holder.close().await.unwrap();
-    timeout(TEST_TIMEOUT, app.containers()[0].ready()).await.unwrap();
+    timeout(TEST_TIMEOUT, app.listener_registry().all()[0].ready()).await.unwrap();
     timeout(TEST_TIMEOUT, app.stop()).await.unwrap();
     external.stop();
 }

@@ -29,7 +29,7 @@ async fn durable_listeners_share_a_client_id_and_stop_independently(app: TestApp
         for running in ids.iter().copied().filter(|id| *id != stopped) {
             assert_eq!(app.take_one::<usize>(running).await, price);
         }
-        app.is_empty(stopped);
+        app.assert_empty(stopped);
         registry.start(stopped).await.unwrap();
         assert_eq!(app.take_one::<usize>(stopped).await, price);
     }

@@ -112,7 +112,7 @@ async fn listener_pipeline_keeps_processing_while_the_broker_is_at_its_memory_li
                 })
                 .await;
                 sends.join_all().await;
-                assert!(app.containers().iter().all(|container| container.status().failed == 0));
+                assert!(app.listener_registry().all().iter().all(|container| container.status().failed == 0));
                 app.stop().await;
                 server.stop().await;
             }

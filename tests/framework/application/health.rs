@@ -75,7 +75,7 @@ async fn liveness_is_up_during_an_outage_if_the_listener_is_paused_or_stopped() 
     let (_broker, proxy) = remote_broker("health-stop").await;
     proxy.go_offline();
     let app = application("").url(proxy.url()).listeners([idle_listener()]).start().await.unwrap();
-    let container = app.container("work").unwrap();
+    let container = app.listener_registry().get("work").unwrap();
     or_timeout(async {
         while container.status().connection_error.is_none() {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;

@@ -113,14 +113,13 @@ fn configuration_overrides_the_destination_of_a_closure_listener() {
 #[corriere::test]
 async fn closure_listener_can_be_registered_and_unregistered_at_runtime(app: TestApp) {
     let app = app.bean(1_u32).start().await;
-    let (registrar, registry) =
-        (app.application().listener_registrar(), app.application().listener_registry());
+    let registry = app.application().listener_registry();
     for (factor, result) in [(Arc::new(2), 21), (Arc::new(3), 31)] {
         app.send("numbers", &10).await;
-        registrar.register(multiplier(Arc::clone(&factor))).await.unwrap();
+        registry.register(multiplier(Arc::clone(&factor))).await.unwrap();
         assert_eq!(app.take_one::<u32>("out").await, result);
         assert_eq!(registry.all().len(), 1);
-        registrar.unregister("multiplier").await.unwrap();
+        registry.unregister("multiplier").await.unwrap();
         corriere_tests::client_helpers::wait_until("the closure is dropped", || {
             Arc::strong_count(&factor) == 1
         })
@@ -133,7 +132,7 @@ async fn registering_an_invalid_listener_fails_without_adding_it(app: TestApp) {
     let idle = |id| ListenerDef::new(id, async || {});
     let durable = |id| idle(id).topic("t").set("subscription", "audit").set("client_id", "shop");
     let app = app.listeners([durable("first")]).start().await;
-    let registrar = app.application().listener_registrar();
+    let registry = app.application().listener_registry();
     for (listener, reason) in [
         (idle("first").queue("q"), "already has a listener"),
         (idle("second"), "`.queue(name)`"),
@@ -142,11 +141,11 @@ async fn registering_an_invalid_listener_fails_without_adding_it(app: TestApp) {
         (multiplier(Arc::new(2)), "u32"),
         (durable("second"), "audit"),
     ] {
-        let error = registrar.register(listener).await.unwrap_err().to_string();
+        let error = registry.register(listener).await.unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
-        assert_eq!(app.application().containers().len(), 1, "{error}");
+        assert_eq!(app.application().listener_registry().all().len(), 1, "{error}");
     }
     app.into_application().stop().await;
-    let error = registrar.register(idle("late").queue("q")).await.unwrap_err().to_string();
+    let error = registry.register(idle("late").queue("q")).await.unwrap_err().to_string();
     assert!(error.contains("application has stopped"), "{error}");
 }

@@ -48,7 +48,7 @@ async fn replies_from_one_listener_are_consumed_by_a_second_listener(app: TestAp
     let mut subjects = outbox.0.lock().unwrap().clone();
     subjects.sort();
     assert_eq!(subjects, ["Order 1", "Order 2", "Order 3"]);
-    app.is_empty("orders").is_empty("emails");
+    app.assert_empty("orders").assert_empty("emails");
 }
 
 #[corriere::test]
@@ -60,7 +60,10 @@ async fn disabled_listener_leaves_messages_queued(app: TestApp) {
         .await;
     app.send("orders", &Order { id: 1 }).await;
     app.settled(on_order::DEF).await.acked().times(1);
-    assert!(app.application().container("on_email").is_none(), "disabled listener should have no container");
+    assert!(
+        app.application().listener_registry().get("on_email").is_err(),
+        "disabled listener should have no container"
+    );
     assert_eq!(app.take_one::<Email>("emails").await.subject, "Order 1");
 }
 
@@ -118,8 +121,8 @@ async fn listener_container_can_be_looked_up_by_listener_id() {
         .start()
         .await
         .unwrap();
-    assert_eq!(app.container("on_order").unwrap().listener().id, "on_order");
-    assert!(app.container("on_email").is_none());
+    assert_eq!(app.listener_registry().get("on_order").unwrap().listener().id, "on_order");
+    assert!(app.listener_registry().get("on_email").is_err());
     assert_eq!(app.listeners()[0].settings.concurrency.to_string(), "1-2");
     let rendered = app.listeners()[0].to_string();
     assert_eq!(

@@ -91,7 +91,7 @@ fn on_work_blocking(text: String, delivery: Delivery, watch: Bean<DeliveryProbe>
 
 /// Pauses a listener, and waits until the broker can no longer dispatch to it.
 async fn pause(app: &RunningTestApp, id: &str) {
-    let container = app.application().container(id).unwrap();
+    let container = app.application().listener_registry().get(id).unwrap();
     container.pause().unwrap();
     wait_until("the consumer is closed", || container.status().subscribed == 0).await;
 }
@@ -123,7 +123,7 @@ async fn crash_while_a_handler_is_running_increments_the_delivery_count(app: Tes
     app.settled(on_work::DEF).await.acked().times(1);
     // The first crash only flags the message as redelivered.
     assert_eq!(watch.seen(), pairs(&[("one", 1), ("one", 2), ("one", 2), ("one", 3)]));
-    app.is_empty("work");
+    app.assert_empty("work");
 }
 
 #[corriere::test]
@@ -167,7 +167,7 @@ async fn explicitly_acknowledged_message_is_not_redelivered_after_a_crash(app: T
     watch.wait_for_start().await;
     let app = app.crash().await;
     app.settled(on_work_acknowledging::DEF).await.acked().times(0).failed().times(0);
-    app.is_empty("work");
+    app.assert_empty("work");
     assert_eq!(watch.seen(), pairs(&[("one", 1)]));
 }
 
@@ -221,13 +221,13 @@ async fn crash_discards_uncommitted_sends(app: TestApp) {
     watch.wait_for_start().await;
     let app = app.crash().await;
     watch.wait_for_start().await;
-    app.is_empty("copies").is_empty("results");
+    app.assert_empty("copies").assert_empty("results");
     watch.permits.add_permits(1);
     app.settled(on_work_transacted::DEF).await.acked().times(1);
     let app = app.crash().await;
     assert_eq!(app.take_one::<String>("results").await, "one");
     assert_eq!(app.take_message("copies").await.as_text().unwrap(), Some("one"));
-    app.is_empty("copies").is_empty("results").is_empty("work");
+    app.assert_empty("copies").assert_empty("results").assert_empty("work");
     assert_eq!(watch.seen(), pairs(&[("one", 1), ("one", 2)]));
 }
 
@@ -251,7 +251,7 @@ async fn transactions_are_atomic_across_power_cuts(app: TestApp) {
         results.push(app.take_one::<String>("results").await);
         copies.push(app.take_message("copies").await.as_text().unwrap().unwrap().to_owned());
     }
-    app.is_empty("copies").is_empty("results").is_empty("work");
+    app.assert_empty("copies").assert_empty("results").assert_empty("work");
     for mut found in [results, copies] {
         found.sort();
         sent.sort();
@@ -274,7 +274,7 @@ async fn successfully_sent_messages_survive_power_cuts_and_keep_their_order(app:
     for text in &sent {
         assert_eq!(app.take_one::<String>("kept").await, *text);
     }
-    app.is_empty("kept");
+    app.assert_empty("kept");
 }
 
 #[corriere::test]
@@ -296,7 +296,7 @@ async fn template_created_before_a_crash_cannot_send_to_the_restarted_broker(app
     let result = tokio::time::timeout(TEST_TIMEOUT, template.convert_and_send_to("kept", "late")).await;
     result.expect("send on the crashed instance should not hang").unwrap_err();
     assert_ne!(broker.name(), app.broker().name());
-    app.is_empty("kept");
+    app.assert_empty("kept");
 }
 
 #[corriere::test]
@@ -332,7 +332,7 @@ async fn non_persistent_messages_are_lost_on_restart(app: TestApp) {
     app.send("work", "kept").await;
     let app = app.restart().await;
     assert_eq!(app.take_one::<String>("work").await, "kept");
-    app.is_empty("work");
+    app.assert_empty("work");
 }
 
 /// Forwards each number. Signals the probe at each multiple of 50, and never returns for 170.
@@ -369,7 +369,7 @@ async fn crash_while_forwarding(app: TestApp, ack: &str) -> Vec<u32> {
     let mut app = app.listeners([forwards_numbers::DEF]).start().await;
     pause(&app, "forwards_numbers").await;
     app.template().to("work").convert_and_send_batch(&(1..=200).collect::<Vec<u32>>()).await.unwrap();
-    app.application().container("forwards_numbers").unwrap().resume().unwrap();
+    app.application().listener_registry().get("forwards_numbers").unwrap().resume().unwrap();
     let work = Destination::queue("work").unwrap();
     loop {
         let is_done = || app.broker().counts(&work).is_none_or(|counts| counts.pending == 0);

@@ -33,8 +33,8 @@ async fn workers_of_a_shared_subscription_handle_each_message_once(app: TestApp)
     registry.start("live").await.unwrap();
     assert_eq!(app.take_one::<u32>("out").await, 9);
     app.settled(share::LIVE).await;
-    app.is_empty("out");
-    app.is_empty("live");
+    app.assert_empty("out");
+    app.assert_empty("live");
 }
 
 #[jms_listener(id = "late", topic = "t.>?consumer.retroactive=true", auto_start = false, send_to = "q.a,q.b")]

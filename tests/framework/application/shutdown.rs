@@ -101,7 +101,7 @@ async fn only_listeners_with_a_negative_phase_take_work_while_the_service_finish
     let responder = ListenerDef::new("responder", double).queue("numbers");
     let config = "[broker]\nname = 'service-phase'\n[listeners.responder]\nphase = -1";
     let app = application(config).listeners([job, responder]).start().await.unwrap();
-    let (template, job) = (app.template().unwrap(), app.container("job").unwrap());
+    let (template, job) = (app.template().unwrap(), app.listener_registry().get("job").unwrap());
     let mut answer = None;
     terminate(app, async || {
         template.convert_and_send_to("jobs", &1).await.unwrap();

@@ -101,7 +101,7 @@ async fn beans_are_dropped_before_stop_returns() {
         let (app, dropped) = start("noted", uses_drop_flag::DEF, &AppHandle::default()).await;
         let template: JmsTemplate = app.bean("any").unwrap();
         // A container handle must not keep the beans alive.
-        let container = app.container("uses_drop_flag").unwrap();
+        let container = app.listener_registry().get("uses_drop_flag").unwrap();
         template.convert_and_send_to("noted", "x").await.unwrap();
         timeout(TEST_TIMEOUT, app.stop()).await.unwrap();
         assert!(dropped.load(Ordering::SeqCst), "round {round}");
@@ -126,7 +126,7 @@ async fn stop_waits_for_blocking_handler() {
         .unwrap();
     let template: JmsTemplate = app.bean("any").unwrap();
     template.convert_and_send_to("blocked", "x").await.unwrap();
-    wait_until("the handler is running", || app.containers()[0].status().busy == 1).await;
+    wait_until("the handler is running", || app.listener_registry().all()[0].status().busy == 1).await;
     let mut stop = Box::pin(app.stop());
     assert!(
         timeout(Duration::from_millis(50), &mut stop).await.is_err(),

@@ -190,7 +190,7 @@ async fn message_sent_after_an_explicit_commit_belongs_to_the_next_transaction(a
     app.send("ending", "fails").await;
     app.settled(commits_explicitly::DEF).await.failed().times(1);
     assert_eq!(app.take_one::<String>("before").await, "fails", "committed send should remain");
-    app.is_empty("after").is_empty("ending");
+    app.assert_empty("after").assert_empty("ending");
 }
 
 #[derive(Clone, Debug, Default)]
@@ -216,7 +216,7 @@ async fn handler_blocked_in_receive_is_aborted_when_the_shutdown_timeout_expires
     let app = app.config(text).bean(started.clone()).listeners([receives_indefinitely::DEF]).start().await;
     app.send("patient", "one").await;
     timeout(TEST_TIMEOUT, started.0.notified()).await.unwrap();
-    let container = app.application().container("receives_indefinitely").unwrap();
+    let container = app.application().listener_registry().get("receives_indefinitely").unwrap();
     let report = timeout(TEST_TIMEOUT, container.stop()).await.unwrap();
     assert_eq!(report.abandoned.len(), 1);
     app.advance(Duration::from_secs(1));

@@ -41,7 +41,7 @@ async fn test_app_can_receive_the_reply_sent_by_a_listener(app: TestApp) {
     app.send("orders", &Order { id: 7 }).await;
     app.settled(on_order::DEF).await.acked().times(1);
     assert_eq!(app.take_one::<Receipt>("receipts").await, Receipt { order: 7 });
-    app.is_empty("receipts").is_empty("orders");
+    app.assert_empty("receipts").assert_empty("orders");
 }
 
 #[corriere::test]
@@ -138,7 +138,7 @@ async fn dead_letter_lookup_uses_the_dlq_from_the_destination_policy(app: TestAp
     app.send("orders", "not an order").await;
     app.settled(on_order::DEF).await.dead_lettered().times(1);
     assert_eq!(app.dead_letters("orders").await.len(), 1);
-    app.is_empty("ActiveMQ.DLQ");
+    app.assert_empty("ActiveMQ.DLQ");
 }
 
 #[corriere::test]
@@ -148,7 +148,7 @@ async fn broker_and_clock_continue_while_the_application_is_stopped(app: TestApp
         app.template().to("orders").time_to_live(secs(5)).convert_and_send(&Order { id: 1 }).await.unwrap();
         app.send("orders", &Order { id: 2 }).await;
         app.advance(secs(10));
-        app.is_empty("receipts");
+        app.assert_empty("receipts");
 
         let app = app.start().await;
         app.settled(on_order::DEF).await.acked().times(1);

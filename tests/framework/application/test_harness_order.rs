@@ -29,6 +29,6 @@ async fn delivery_counters_are_up_to_date_as_soon_as_the_listener_is_idle(app: T
     for number in 1..=500 {
         app.send("many", "x").await;
         app.settled(on_many::DEF).await.acked().times(number);
-        assert_eq!(app.application().container("on_many").unwrap().status().handled, number);
+        assert_eq!(app.application().listener_registry().get("on_many").unwrap().status().handled, number);
     }
 }

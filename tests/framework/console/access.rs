@@ -50,7 +50,7 @@ fn status(client: &AdminClient, line: &str, headers: &[(&str, &str)]) -> u16 {
 }
 
 fn is_paused(app: &Application) -> bool {
-    app.container("charge").unwrap().status().state == ContainerState::Paused
+    app.listener_registry().get("charge").unwrap().status().state == ContainerState::Paused
 }
 
 #[test]

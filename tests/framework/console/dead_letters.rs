@@ -117,7 +117,7 @@ async fn long_retry_outlasts_its_request_shows_progress_and_can_be_stopped() {
     wait_until("two are handled", || client.get("overview")["tasks"][0]["handled"] == 2).await;
     let task = format!("tasks/{}", client.get("overview")["tasks"][0]["id"]);
     assert_eq!(client.get(&task)["total"], 200);
-    let status = || app.container("slow").unwrap().status();
+    let status = || app.listener_registry().get("slow").unwrap().status();
     wait_until("the third handler runs", || status().busy == 1).await;
     assert_eq!(client.call(&format!("POST {task}/stop"), "").0, 202);
     permits.add_permits(200);

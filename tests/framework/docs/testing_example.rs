@@ -21,7 +21,7 @@ async fn order_is_confirmed_after_retry(app: TestApp) {
 
     app.send("orders", &7).await;
     app.settled(on_order::DEF).await.failed().times(1);
-    app.is_empty("emails");
+    app.assert_empty("emails");
 
     // Skip the redelivery delay.
     app.advance(secs(1));

@@ -104,7 +104,7 @@ async fn request_from_a_handler(app: TestApp) {
     let app = app.listeners([ask_for_double::DEF, double()]).start().await;
     app.send("in", &21).await;
     assert_eq!(app.take_one::<i64>("out").await, 42);
-    app.idle().await.is_empty("out");
+    app.idle().await.assert_empty("out");
 }
 
 #[jms_listener(queue = "in", ack = "transacted", send_to = "out")]
@@ -123,7 +123,7 @@ async fn retry_waits_for_its_delay(app: TestApp) {
     app.settled(fail_once::DEF).await.failed().times(1).delayed().times(1);
 
     app.advance(secs(59));
-    app.idle().await.is_empty("out");
+    app.idle().await.assert_empty("out");
     app.advance(secs(1));
     assert_eq!(drain::<i64>(&app, "out").await, [7]);
 }
@@ -241,7 +241,7 @@ async fn durable_subscription_over_tcp(app: TestApp) {
     app.send("topic://news", &2).await;
     assert_eq!(app.take_one::<i64>("out").await, 1);
     assert_eq!(app.take_one::<i64>("out").await, 2);
-    app.idle().await.is_empty("out");
+    app.idle().await.assert_empty("out");
 }
 
 #[corriere::test(faults)]
@@ -268,7 +268,7 @@ async fn test_has_faults_and_crashes_of_its_own(app: TestApp) {
     let app = app.listeners([forward("forward")]).start().await;
     app.fail_next_send("out");
     app.send("in", &1).await;
-    app.idle().await.is_empty("out");
+    app.idle().await.assert_empty("out");
 
     let app = app.crash().await;
     app.advance(secs(10));

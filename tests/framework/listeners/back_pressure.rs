@@ -37,7 +37,7 @@ async fn reply_timeout_costs_an_attempt_only_if_the_broker_has_accepted_the_requ
         policies.questions = { queue = 'questions', max_messages = 1 }",
     );
     let app = app.listeners(ask.clone()).start().await;
-    let container = app.application().container("ask").unwrap();
+    let container = app.application().listener_registry().get("ask").unwrap();
     // A handler may use twice the limit, so the first request fits and the second is blocked.
     app.send("questions", &0).await;
     for number in 1..=2 {

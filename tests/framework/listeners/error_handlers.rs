@@ -38,7 +38,7 @@ async fn listener_error_handler_overrides_the_application_error_handler(app: Tes
     for queue in ["a", "b", "c"] {
         app.send(queue, &1).await;
     }
-    app.idle().await.is_empty("a").is_empty("DLQ.a");
+    app.idle().await.assert_empty("a").assert_empty("DLQ.a");
     assert_eq!(app.bean_by_type::<Bean<Log>>().all(), ["inherits: false", "inherits: true"]);
     app.settled(panicking::OVERRIDES).await.dead_lettered().times(1);
     app.settled(panicking::UNLUCKY).await.delayed().times(1);
@@ -111,6 +111,6 @@ async fn connection_loss_is_reported_and_the_in_flight_message_is_redelivered(ap
     log.gate.add_permits(2);
     app.idle().await.advance(secs(1));
     assert_eq!(app.take_one::<String>("out").await, "text");
-    app.idle().await.is_empty("out");
+    app.idle().await.assert_empty("out");
     assert_eq!(log.all(), ["called", "stalling: false", "connection of Some(\"stalling\")", "called"]);
 }

@@ -122,7 +122,7 @@ fn timed_subscriber(text: String, log: Bean<Log>) {
 #[corriere::test]
 async fn topic_listener_misses_no_messages_while_paused_or_after_a_handler_timeout(app: TestApp) {
     let app = app.listeners([timed_subscriber::DEF]).bean(Log::default()).start().await;
-    let container = app.application().container("timed_subscriber").unwrap();
+    let container = app.application().listener_registry().get("timed_subscriber").unwrap();
     container.restart().await.unwrap();
     container.pause().unwrap();
     wait_until("the paused listener subscribes", || container.status().subscribed == 1).await;
@@ -137,7 +137,7 @@ async fn topic_listener_misses_no_messages_while_paused_or_after_a_handler_timeo
 async fn paused_topic_listener_subscribes_again_after_a_connection_loss(app: TestApp) {
     let app = app.listeners([timed_subscriber::DEF]);
     let app = app.customize(|app| app.error_handler(Log::default())).start().await;
-    let container = app.application().container("timed_subscriber").unwrap();
+    let container = app.application().listener_registry().get("timed_subscriber").unwrap();
     container.restart().await.unwrap();
     container.pause().unwrap();
     wait_until("the paused listener subscribes", || container.status().subscribed == 1).await;
@@ -225,7 +225,7 @@ async fn idempotent_listener_handles_concurrent_duplicates_only_once(app: TestAp
     }
     app.send("in", "no key").await;
     assert_eq!(app.take_one::<String>("out").await, "a");
-    app.idle().await.is_empty("in").is_empty("out");
+    app.idle().await.assert_empty("in").assert_empty("out");
     assert_eq!(text_of(&app.dead_letters("in").await[0]), "no key");
 }
 
@@ -261,7 +261,7 @@ async fn idempotent_listener_skips_and_counts_a_repeated_outbox_row_but_not_a_co
         app.idle().await;
     }
     assert_eq!([app.take_one::<String>("out").await, app.take_one::<String>("out").await], ["a", "b"]);
-    app.is_empty("out");
+    app.assert_empty("out");
     assert!(DiscardReason::Duplicate.total() > skipped);
 }
 
@@ -282,7 +282,7 @@ async fn idempotent_listener_handles_each_forward_but_only_one_return_of_a_dead_
         for _ in 0..expected {
             assert_eq!(app.take_one::<String>("out").await, "order");
         }
-        app.is_empty("out");
+        app.assert_empty("out");
     }
 }
 
@@ -359,5 +359,5 @@ async fn middleware_can_call_an_idempotent_listener_twice_without_duplicating_th
     send_keyed(&app, "a").await;
     send_keyed(&app, "a").await;
     assert_eq!(app.take_one::<String>("out").await, "a");
-    app.idle().await.is_empty("in").is_empty("out");
+    app.idle().await.assert_empty("in").assert_empty("out");
 }

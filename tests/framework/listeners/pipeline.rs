@@ -276,7 +276,7 @@ impl ErrorHandler for DeadLetters {
 async fn later_handlers_do_not_run_again_if_the_rejected_input_is_dead_lettered(app: TestApp) {
     let app = app.config("[listeners.forward]\nack = 'transacted'\nprefetch = 100").bean(Log::default());
     let app = app.listeners([forward::DEF]).customize(|app| app.error_handler(DeadLetters)).start().await;
-    let container = app.application().container("forward").unwrap();
+    let container = app.application().listener_registry().get("forward").unwrap();
     container.pause().unwrap();
     wait_until("the consumer is closed", || container.status().subscribed == 0).await;
     for text in ["a", "b", "c", "d", "e"] {
@@ -291,7 +291,7 @@ async fn later_handlers_do_not_run_again_if_the_rejected_input_is_dead_lettered(
         assert_eq!(app.take_one::<String>("out").await, text);
     }
     assert_eq!(app.bean_by_type::<Bean<Log>>().all(), ["a", "b", "c", "d", "e"]);
-    app.is_empty("errors");
+    app.assert_empty("errors");
 }
 
 #[jms_listener(queue = "in")]

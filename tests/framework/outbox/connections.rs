@@ -108,7 +108,7 @@ async fn waiting_handlers_leave_a_reserve_write_nothing_and_exclude_duplicates(d
         let send = fixture.template.to("orders").property(MESSAGE_KEY, r"'); \' ? {now} corriere_inbox é");
         send.convert_and_send(&id).await.unwrap();
     }
-    let busy = || fixture.app.container("gated").unwrap().status().busy;
+    let busy = || fixture.app.listener_registry().get("gated").unwrap().status().busy;
     wait_until("every worker has a message", || busy() == 6 && gate.calls() >= 4).await;
     let pool: PgPool = fixture.app.bean("db").unwrap();
     let select = "SELECT COUNT(*) FROM pg_stat_activity WHERE datname = current_database() \

@@ -68,7 +68,7 @@ async fn send(app: &Application, millis: u64) {
 }
 
 fn state(app: &Application) -> ContainerState {
-    app.container("work").unwrap().status().state
+    app.listener_registry().get("work").unwrap().status().state
 }
 
 async fn pause_reaches_all_instances_and_survives_them(service: Deployment) {
@@ -179,7 +179,10 @@ async fn only_limited_listeners_wait_for_a_database_that_is_away() {
     database.stop();
     for app in &apps {
         send(app, 0).await;
-        wait_until("a worker has the message", || app.container("work").unwrap().status().busy == 1).await;
+        wait_until("a worker has the message", || {
+            app.listener_registry().get("work").unwrap().status().busy == 1
+        })
+        .await;
     }
     free.run(&unlimited, 1, 500).await;
     for service in [&permits, &rate] {
@@ -198,7 +201,7 @@ async fn message_that_waits_for_a_limit_survives_a_pause_and_a_stop_without_an_a
     let limit =
         [("rate_limit.messages", "1"), ("rate_limit.per", "1h"), ("rate_limit.shared", "true"), one_attempt];
     let app = service.start(&limit).await;
-    let busy = || app.container("work").unwrap().status().busy;
+    let busy = || app.listener_registry().get("work").unwrap().status().busy;
     service.run(&app, 1, 0).await;
     send(&app, 0).await;
     wait_until("the message waits", || busy() == 1).await;

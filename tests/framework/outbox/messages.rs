@@ -169,7 +169,7 @@ async fn single_worker_stops_waiting_for_a_changed_retry(url: &str) {
     wait_for_counts(&messages, HOOKS, [1, 0, 1, 0]).await;
     messages.delete(HOOKS, State::Retrying, &first.id).await.unwrap();
     wait_for_counts(&messages, HOOKS, [0, 0, 0, 0]).await;
-    let status = || app.container("hooks").unwrap().status();
+    let status = || app.listener_registry().get("hooks").unwrap().status();
     assert_eq!(status().failed, 2, "a deleted message has run");
 
     // No message follows this one.

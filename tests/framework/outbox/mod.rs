@@ -99,8 +99,10 @@ async fn outage_dead_letters_nothing(database: &mut Database) {
     .await;
     database.stop();
     fixture.template.convert_and_send_to("orders", &1).await.unwrap();
-    wait_until("a delivery has failed", || fixture.app.container("record").unwrap().status().failed > 0)
-        .await;
+    wait_until("a delivery has failed", || {
+        fixture.app.listener_registry().get("record").unwrap().status().failed > 0
+    })
+    .await;
     assert_eq!(fixture.app.health().readiness().await.status, HealthStatus::Down);
     database.start();
     fixture.wait_for_count("effects", 1).await;

@@ -223,7 +223,7 @@ async fn inbox_handler_and_saga_step_cost_one_commit() {
     let builder = with_database_url(&database.url()).listeners([booking(), Meter::DEFS]);
     let shop = Shop::start(builder).await;
     shop.template.to("meter.parked").property("meter", "a").convert_and_send(&3_600_000).await.unwrap();
-    let handled = |id| shop.app.container(id).unwrap().status().handled;
+    let handled = |id| shop.app.listener_registry().get(id).unwrap().status().handled;
     wait_until("the saga has started", || handled(Meter::PARKED.id) == 1).await;
 
     // Transaction ids alone would also count the notifications, which change no row.

@@ -123,7 +123,7 @@ async fn arguments_mean_what_they_do_in_rust(url: &str) {
     assert_eq!(first.properties().get("region"), Some(&"é".into()));
     assert_eq!([shop.receive("a").await, shop.receive("a").await], [1, 2]);
 
-    or_timeout(shop.app.container("echo").unwrap().ready()).await;
+    or_timeout(shop.app.listener_registry().get("echo").unwrap().ready()).await;
     send(&shop.pool, "'topic://news', '4'").await.unwrap();
     assert_eq!(shop.receive("echoes").await, 4);
     shop.stop().await;

@@ -111,7 +111,7 @@ async fn statement_and_sql_function_reach_the_broker_of_a_test(app: TestApp) {
 
     let pool = app.bean::<PgPool>("database");
     sqlx::query("SELECT send('orders', '2', delay => '1 hour')").execute(&pool).await.unwrap();
-    app.idle().await.is_empty("orders");
+    app.idle().await.assert_empty("orders");
     app.advance(secs(3_600));
     assert_eq!(app.take_one::<i64>("orders").await, 2);
 }

@@ -24,7 +24,7 @@ async fn test_opens_a_configured_database_only_if_it_names_it(app: TestApp) {
     let config = format!("[data_sources.'my.shop']\nurl = '{url}'");
 
     let isolated = app.config(&config).start().await;
-    isolated.idle().await.is_empty("orders");
+    isolated.idle().await.assert_empty("orders");
 
     let named = TestApp::new().config(&config).set("data_sources.'my.shop'.url", url).start().await;
     assert_eq!(named.take_one::<i64>("orders").await, 7);

@@ -76,5 +76,5 @@ async fn payment_counts_only_if_it_is_on_time(app: TestApp) {
 
     app.send(EVENTS, &Event::Paid(Payment { order_id: 8 })).await;
     assert_eq!(app.take_one(REFUNDS).await.order_id, 8);
-    app.idle().await.is_empty(SHIPMENTS);
+    app.idle().await.assert_empty(SHIPMENTS);
 }

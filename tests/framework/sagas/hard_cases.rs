@@ -74,7 +74,9 @@ pub(super) async fn parallel_messages_on_two_applications_lose_no_update_and_nev
     }
     totals.sort_unstable();
     assert_eq!(totals, Vec::from_iter(1..=20));
-    for container in other.containers().iter().chain(&app.application().containers()) {
+    for container in
+        other.listener_registry().all().iter().chain(&app.application().listener_registry().all())
+    {
         assert_eq!(container.status().failed, 0, "{}", container.listener().id);
     }
     other.stop().await;
@@ -149,7 +151,7 @@ pub(super) async fn duplicates_and_late_messages_change_nothing(url: &str) {
     app.send(ENTRIES, &entry("a", 100)).await;
     app.advance(secs(60));
     assert_eq!(app.saga_state("a").await, Some(Tally::Open(12)));
-    app.is_empty(TOTALS).is_empty(ALARMS);
+    app.assert_empty(TOTALS).assert_empty(ALARMS);
     app.settled(Tally::ADDED).await.failed().times(0);
 }
 
@@ -163,14 +165,14 @@ pub(super) async fn timeout_fires_once_unless_it_is_cancelled_or_restarted(url: 
     app.idle().await.advance(secs(MONTH - 1));
     app.send(ENTRIES, &action("cancelled", Action::CancelAlarm)).await;
     app.send(ENTRIES, &action("restarted", Action::SetAlarm(2))).await;
-    app.idle().await.is_empty(ALARMS);
+    app.idle().await.assert_empty(ALARMS);
     for id in ["fired", "restarted"] {
         app.advance(secs(1));
         assert_eq!(app.take_one(ALARMS).await, id);
-        app.idle().await.is_empty(ALARMS);
+        app.idle().await.assert_empty(ALARMS);
     }
     app.advance(secs(MONTH));
-    app.idle().await.is_empty(ALARMS);
+    app.idle().await.assert_empty(ALARMS);
 }
 
 pub(super) async fn timeout_is_cancelled_even_if_its_message_is_in_the_broker(url: &str) {
@@ -189,7 +191,7 @@ pub(super) async fn timeout_is_cancelled_even_if_its_message_is_in_the_broker(ur
     app.idle().await;
     registry.start(Tally::ALARM_DEF.id).await.unwrap();
     app.settled(Tally::ALARM_DEF).await.acked().times(3);
-    app.idle().await.is_empty(ALARMS);
+    app.idle().await.assert_empty(ALARMS);
 }
 
 pub(super) async fn failed_step_changes_nothing_and_sends_nothing(url: &str) {
@@ -201,7 +203,7 @@ pub(super) async fn failed_step_changes_nothing_and_sends_nothing(url: &str) {
     set_fault(&app, true);
     app.send(ENTRIES, &action("a", Action::Write)).await;
     assert_eq!(app.saga_state("a").await, Some(Tally::Open(0)));
-    app.is_empty(TOTALS);
+    app.assert_empty(TOTALS);
     assert_eq!(
         (count(&app, "effects").await, count(&app, "corriere_saga WHERE status = 'failing'").await),
         (0, 1)
@@ -296,7 +298,7 @@ pub(super) async fn older_state_is_upgraded_and_newer_state_is_left_alone(url: &
         old.idle().await.advance(secs(1));
     }
     assert!(old.idle().await.dead_letters(ENTRIES).await.is_empty());
-    old.is_empty(TOTALS);
+    old.assert_empty(TOTALS);
 }
 
 pub(super) async fn newer_state_is_failing_and_its_messages_wait_outside_the_broker(url: &str) {
@@ -306,7 +308,7 @@ pub(super) async fn newer_state_is_failing_and_its_messages_wait_outside_the_bro
     app.send(ENTRIES, &entry("a", 10)).await;
     for seconds in [1, 60] {
         app.idle().await.advance(secs(seconds));
-        app.idle().await.is_empty(ENTRIES).is_empty("saga.tally.alarm").is_empty(ALARMS);
+        app.idle().await.assert_empty(ENTRIES).assert_empty("saga.tally.alarm").assert_empty(ALARMS);
         assert_eq!(count(&app, "corriere_saga WHERE status = 'failing'").await, 1);
     }
 
@@ -340,7 +342,7 @@ pub(super) async fn corrupt_instance_is_failing_until_it_is_retried_or_aborted(u
     assert_eq!(app.saga_state("retried").await, Some(Tally::Open(11)));
     app.advance(secs(60));
     assert_eq!(app.take_one(ALARMS).await, "retried");
-    app.idle().await.is_empty(ALARMS);
+    app.idle().await.assert_empty(ALARMS);
     assert_eq!(count(&app, "corriere_saga_held").await, 0);
 }
 
@@ -389,7 +391,7 @@ pub(super) async fn lost_timeout_is_sent_again_and_fires_once(url: &str) {
     registry.start(Tally::ALARM_DEF.id).await.unwrap();
     app.settled(Tally::ALARM_DEF).await.acked().times(2);
     assert_eq!(app.take_one(ALARMS).await, "a");
-    app.idle().await.is_empty(ALARMS);
+    app.idle().await.assert_empty(ALARMS);
     assert_eq!(count(&app, "corriere_saga_held").await, 0);
 }
 
@@ -422,7 +424,7 @@ pub(super) async fn held_copy_reaches_no_other_recipient_of_the_original(url: &s
     app.send(OPENINGS, &entry("a", 1)).await;
     assert_eq!(totals(&app).await, [1, 11]);
     app.take_message("audit").await;
-    app.idle().await.is_empty("audit");
+    app.idle().await.assert_empty("audit");
 }
 
 pub(super) async fn early_message_beyond_the_limit_is_dead_lettered(url: &str) {

@@ -63,12 +63,12 @@ async fn step_commits_once_and_only_if_the_middleware_succeeds(app: TestApp) {
     to("deposits").property("suspect", true).convert_and_send(&100).await.unwrap();
     app.idle().await.advance(secs(60));
     assert_eq!(app.saga_state("a").await, Some(Savings(1)));
-    app.is_empty(BALANCES);
+    app.assert_empty(BALANCES);
     app.settled(Savings::MATURED_DEF).await.dead_lettered().times(0);
 
     to("deposits").convert_and_send(&10).await.unwrap();
     assert_eq!(app.take_one(BALANCES).await, 11);
-    app.idle().await.is_empty(BALANCES);
+    app.idle().await.assert_empty(BALANCES);
 
     app.advance(secs(60));
     assert_eq!(app.saga_state("a").await, Some(Savings(11)));
@@ -96,8 +96,10 @@ async fn repeated_step_is_counted_once() {
     let app = builder.named_middleware("auditor", Auditor).listeners(Visit::DEFS).start().await.unwrap();
     let template = app.template().unwrap();
     template.to("visits").property("visitor", "a").convert_and_send(&1).await.unwrap();
-    wait_until("the step has committed", || app.container("visit_entered").unwrap().status().handled == 1)
-        .await;
+    wait_until("the step has committed", || {
+        app.listener_registry().get("visit_entered").unwrap().status().handled == 1
+    })
+    .await;
 
     let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
     let url = format!("{}/metrics", app.management_url().unwrap());

@@ -130,7 +130,7 @@ pub(super) async fn failing_message_holds_back_only_its_own_instance(url: &str) 
 
         // The attempts survive a restart.
         app.advance(secs(1));
-        app.idle().await.is_empty(RECEIPTS);
+        app.idle().await.assert_empty(RECEIPTS);
         let app = app.restart().await;
         app.advance(secs(3));
         assert_eq!(app.take_one(RECEIPTS).await, ["a"]);
@@ -199,7 +199,7 @@ pub(super) async fn timeout_has_its_payload_and_headers_and_waits_for_earlier_me
     let app = start_with(url, Cart::DEFS).await;
     send(&app, [Event::Open(1), add(1, "a"), Event::Snooze(1), add(1, "poison"), add(1, "b")]).await;
     for delay in [1, 3] {
-        app.idle().await.is_empty(REMINDERS).advance(secs(delay));
+        app.idle().await.assert_empty(REMINDERS).advance(secs(delay));
     }
     assert_eq!(app.take_one(REMINDERS).await, "acme: cart 1 had 1, and has 2");
 }

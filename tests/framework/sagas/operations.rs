@@ -58,8 +58,10 @@ pub(super) async fn operator_finds_retries_and_aborts_instances(url: &str) {
     client.ok("POST sagas/tally/retry", r#"{"key": ".."}"#);
     wait_for("..", &["started", "failed", "retried", "handled"]).await;
     broker.ok("POST queues/DLQ.entries/retry", "{}");
-    wait_until("the dead letter is skipped", || app.container("tally_added").unwrap().status().handled == 2)
-        .await;
+    wait_until("the dead letter is skipped", || {
+        app.listener_registry().get("tally_added").unwrap().status().handled == 2
+    })
+    .await;
     let retried = wait_for("..", &["started", "failed", "retried", "handled"]).await;
     assert_eq!((&retried["status"], &retried["data"]), (&json!("running"), &json!(r#"{"Open":1}"#)));
 

@@ -27,5 +27,5 @@ async fn timeouts_wait_for_the_backlog_of_each_input(app: TestApp) {
     app.advance(secs(120));
     let app = app.start().await;
     assert_eq!(app.take_one(ALARMS).await, "30");
-    app.idle().await.is_empty(ALARMS);
+    app.idle().await.assert_empty(ALARMS);
 }

@@ -115,7 +115,7 @@ async fn step_that_is_postponed_before_or_during_a_stop_keeps_its_place() {
         wait_until("the first step has begun", || signals.is_used.load(Ordering::SeqCst)).await;
 
         if is_during_stop {
-            let container = app.application().container(Diary::WRITTEN.id).unwrap();
+            let container = app.application().listener_registry().get(Diary::WRITTEN.id).unwrap();
             let proceed = async {
                 wait_until("the consumer has closed", || container.status().subscribed == 0).await;
                 signals.proceed.notify_one();

@@ -148,10 +148,10 @@ async fn trip_is_confirmed_when_both_suppliers_book(app: TestApp) {
 
     // Completing the trip has cancelled its timeout.
     app.advance(secs(30 * DAY));
-    app.idle().await.is_empty(OUTCOMES);
+    app.idle().await.assert_empty(OUTCOMES);
     app.settled(Trip::EXPIRED_DEF).await.acked().times(0);
-    app.is_empty(FLIGHT_CANCELLATIONS);
-    app.is_empty(HOTEL_CANCELLATIONS);
+    app.assert_empty(FLIGHT_CANCELLATIONS);
+    app.assert_empty(HOTEL_CANCELLATIONS);
 }
 
 #[corriere::test]
@@ -170,7 +170,7 @@ async fn flight_is_cancelled_when_the_hotel_is_sold_out(app: TestApp) {
     assert_eq!(app.take_one(FLIGHT_CANCELLATIONS).await, "F-2");
     assert_eq!(app.take_one(OUTCOMES).await, Outcome::SoldOut);
     assert_eq!(app.saga_state::<Trip>(2).await, Some(Trip::Cancelled));
-    app.is_empty(HOTEL_CANCELLATIONS);
+    app.assert_empty(HOTEL_CANCELLATIONS);
 }
 
 #[corriere::test]
@@ -192,7 +192,7 @@ async fn trip_expires_after_30_days_and_a_late_booking_is_cancelled(app: TestApp
 
     app.send(HOTEL_REPLIES, &booked(3, "H-3")).await;
     assert_eq!(app.take_one(HOTEL_CANCELLATIONS).await, "H-3");
-    app.idle().await.is_empty(OUTCOMES);
+    app.idle().await.assert_empty(OUTCOMES);
 }
 
 #[corriere::test]

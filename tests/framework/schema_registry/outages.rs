@@ -47,11 +47,11 @@ async fn messages_wait_in_order_without_losing_an_attempt() {
         fault(&mut registry.state());
         send(&app, "in", &framed(id, &[2])).await;
         send(&app, "in", &framed(1, &[4])).await;
-        let failed = app.container("numbers").unwrap().status().failed;
+        let failed = app.listener_registry().get("numbers").unwrap().status().failed;
         wait_until("health reports the outage", || health().status == HealthStatus::Degraded).await;
         assert!(health().detail.unwrap().contains(reason), "{:?}", health());
         wait_until("the message has been put back", || {
-            app.container("numbers").unwrap().status().failed > failed
+            app.listener_registry().get("numbers").unwrap().status().failed > failed
         })
         .await;
 
@@ -85,8 +85,10 @@ async fn application_starts_before_its_registry_and_is_not_ready_until_it_can_se
     let error = app.template().unwrap().convert_and_send_to("out", &order()).await.unwrap_err().to_string();
     assert!(error.contains("the conversion must wait") && error.contains(&registry.url), "{error}");
     send(&app, "in", &Message::from_text("go")).await;
-    wait_until("the message has been put back", || app.container("orders").unwrap().status().failed > 0)
-        .await;
+    wait_until("the message has been put back", || {
+        app.listener_registry().get("orders").unwrap().status().failed > 0
+    })
+    .await;
 
     registry.state().is_down = false;
     assert_eq!(take_value::<Order>(&app, "out").await, order());
@@ -106,7 +108,8 @@ async fn template_that_lacks_its_schema_costs_its_caller_no_attempt() {
     let app =
         builder(&registry.url, &write_orders("orders-value")).add_listener(listener).start().await.unwrap();
     send(&app, "in", &Message::from_text("go")).await;
-    wait_until("the send has failed", || app.container("sender").unwrap().status().failed > 0).await;
+    wait_until("the send has failed", || app.listener_registry().get("sender").unwrap().status().failed > 0)
+        .await;
 
     registry.state().is_down = false;
     assert_eq!(take_value::<Order>(&app, "out").await, order());

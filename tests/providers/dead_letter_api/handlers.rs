@@ -22,7 +22,7 @@ async fn retry_twice(app: &Application, handler: &Handler, name: &str) {
     wait_for_count(&letters, "orders", 1).await;
     let mut message = letters.list("orders", None, None, 1).await.unwrap().letters.remove(0).message;
     identity::keep(&mut message);
-    let connection = app.containers()[0].settings().factory.create_connection().await.unwrap();
+    let connection = app.listener_registry().all()[0].settings().factory.create_connection().await.unwrap();
     let cause = corriere_core::provider::Cause::failure("a copy");
     let copy = dead_letter::build(&message, &queue(name), &cause, 1, connection.clock().now());
     let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
@@ -99,10 +99,13 @@ async fn retry_of_its_dead_letter_lets_a_failing_saga_instance_continue() {
     let app = start(application_builder(&setup.config()).listeners(Tab::DEFS).bean(handler.clone())).await;
     let (template, letters) = (app.template().unwrap(), app.dead_letters());
     template.to("tabs.opened").property("tab", 1).convert_and_send("Ada").await.unwrap();
-    wait_until("the tab is open", || app.container("tab_opened").unwrap().status().handled == 1).await;
+    wait_until("the tab is open", || {
+        app.listener_registry().get("tab_opened").unwrap().status().handled == 1
+    })
+    .await;
     template.to("topic://tabs.charged").property("tab", 1).convert_and_send(&250).await.unwrap();
     // The last attempt comes through the method's own queue, which has another listener.
-    let ids: Vec<_> = app.containers().iter().map(|container| container.listener().id).collect();
+    let ids: Vec<_> = app.listener_registry().all().iter().map(|container| container.listener().id).collect();
     let failed = or_timeout(async {
         loop {
             for id in &ids {

@@ -27,7 +27,7 @@ async fn first_page(app: &Application, place: &str) -> Summary {
 async fn in_a_queue(setup: Setup, place: &str) {
     let app = setup.start([Handler::failing(outage).listener("orders").queue(&setup.name)]).await;
     let (origin, dead) = (queue(&setup.name), queue(&format!("DLQ.{}", setup.name)));
-    let connection = app.containers()[0].settings().factory.create_connection().await.unwrap();
+    let connection = app.listener_registry().all()[0].settings().factory.create_connection().await.unwrap();
     let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
     let (message, cause) = (Message::from_text("1"), Cause::failure("down"));
     let letter = dead_letter::build(&message, &origin, &cause, 1, connection.clock().now());

@@ -239,7 +239,7 @@ pub(super) async fn raw_headers_outlast_a_failed_retry(setup: Setup) {
     message.set_header("JMSXGroupID", corriere_core::message::group_of_key(b"\xfe\x00").to_string()).unwrap();
     message.set_native_record(record);
     message.keep_native_record();
-    let connection = app.containers()[0].settings().factory.create_connection().await.unwrap();
+    let connection = app.listener_registry().all()[0].settings().factory.create_connection().await.unwrap();
     let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
     session.send(&queue(&setup.name), &message, &SendOptions::default()).await.unwrap();
 
@@ -288,7 +288,7 @@ async fn add_letters(
     numbers: Range<u64>,
 ) {
     let (origin, dead) = (queue(origin), queue(&format!("DLQ.{}", setup.name)));
-    let connection = app.containers()[0].settings().factory.create_connection().await.unwrap();
+    let connection = app.listener_registry().all()[0].settings().factory.create_connection().await.unwrap();
     let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
     let cause = corriere_core::provider::Cause::failure(cause);
     for number in numbers {

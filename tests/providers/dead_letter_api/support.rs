@@ -119,7 +119,7 @@ pub(super) fn group_of(number: u64) -> String {
 /// Starts an application, and waits until its listeners have subscribed.
 pub(super) async fn start(builder: ApplicationBuilder) -> Application {
     let app = or_timeout(builder.start()).await.unwrap();
-    for container in app.containers() {
+    for container in app.listener_registry().all() {
         or_timeout(container.ready()).await;
     }
     app

@@ -194,7 +194,7 @@ async fn child() {
     let Some((builder, mut orders)) = enter_child() else { return };
     let listeners = [handle_job::DEF, handle_batch::DEF, forward_job::DEF, store_job::DEF];
     let app = builder.listeners(listeners).start().await.unwrap();
-    let container = app.containers().remove(0);
+    let container = app.listener_registry().all().remove(0);
     let reporter =
         tokio::spawn(report_health(app.health(), format!("listeners.{}", container.listener().id)));
     loop {

@@ -142,7 +142,7 @@ impl Options {
                 [("certificate", cluster_cert), ("private_key", cluster_key), ("ca", cluster_ca)]
             {
                 if let Some(path) = path {
-                    document.set(format!("broker.replication.{key}"), path.to_str());
+                    document.set(format!("broker.replication.{key}"), path.as_path());
                 }
             }
         }
@@ -180,7 +180,7 @@ pub(super) fn load_configuration(file: Option<&Path>) -> Result<Document> {
 /// Applies `--data`, or its default if no directory is configured.
 pub(super) fn set_data_directory(document: &mut Document, data: Option<&str>) -> Result<()> {
     if data.is_some() || !document.contains(&["broker", "data_directory"]) {
-        document.set("broker.data_directory", std::path::absolute(data.unwrap_or("data"))?.to_str());
+        document.set("broker.data_directory", std::path::absolute(data.unwrap_or("data"))?.as_path());
     }
     Ok(())
 }

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use corriere_container::application::Application;
+use corriere_container::application::{Application, ListenerRegistry};
 use corriere_container::beans::Bean;
 use corriere_container::extension::RunningExtension;
-use corriere_container::listener_container::{ListenerContainer, ListenerRegistry};
+use corriere_container::listener_container::ListenerContainer;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;

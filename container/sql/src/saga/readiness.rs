@@ -1,7 +1,8 @@
 //! Decides when the timeouts of a saga may fire. They must not overtake messages that have waited out an outage.
 
+use corriere_container::application::ListenerRegistry;
 use corriere_container::beans::Bean;
-use corriere_container::listener_container::{ContainerState, ListenerContainer, ListenerRegistry};
+use corriere_container::listener_container::{ContainerState, ListenerContainer};
 use corriere_core::Timestamp;
 
 use super::catch_up::SAMPLE_INTERVAL;

@@ -24,11 +24,11 @@ use crate::application::plan::{Plan, PlanInputs};
 use crate::application::plan::{check, defaults, factories};
 use crate::application::{ConfigNotice, Error, ValidationReport};
 use crate::beans::{Bean, BeanInstance, Beans, Upcast, default_bean_name};
-use crate::config::{ConfigError, ConfigErrors, Configuration, Document};
+use crate::config::{ConfigError, ConfigErrors, ConfigValue, Configuration, Document};
 use crate::controls::ServiceStore;
 use crate::dead_letters::RunningService;
 use crate::listener::{BoxFuture, ListenerDef};
-use crate::listener_container::{ContainerSet, DeliveryObserver, ListenerRegistry};
+use crate::listener_container::{ContainerSet, DeliveryObserver, WeakContainerSet};
 use crate::messages::RunningMessages;
 use crate::middleware::{ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware};
 use crate::observability::{Components, Monitor, logging};
@@ -138,7 +138,7 @@ impl ApplicationBuilder {
     /// Sets a configuration key. The value overrides the configuration file and environment variables.
     ///
     /// For example: `.set("templates.order_template.receive_timeout", "5s")`.
-    pub fn set(mut self, key: impl Into<String>, value: impl Into<config::ValueKind>) -> Self {
+    pub fn set(mut self, key: impl Into<String>, value: impl Into<ConfigValue>) -> Self {
         self.document.set(key, value);
         self
     }
@@ -152,7 +152,7 @@ impl ApplicationBuilder {
     /// Runs an embedded broker that stores its messages in `directory`. This method sets
     /// `broker.data_directory`. Startup fails if the path is not valid Unicode.
     pub fn data_directory(self, directory: impl AsRef<Path>) -> Self {
-        self.set("broker.data_directory", directory.as_ref().to_str())
+        self.set("broker.data_directory", directory.as_ref())
     }
 
     /// Registers a bean named after its type in snake case: `SmtpMailer` becomes `smtp_mailer`.
@@ -427,8 +427,8 @@ impl ApplicationBuilder {
             return Err(error);
         }
         let containers = launcher.containers.clone();
-        let dead_letters = RunningService::start(ListenerRegistry::new(&containers), &beans);
-        let mut messages = RunningMessages::new(ListenerRegistry::new(&containers), &connection_factories);
+        let dead_letters = RunningService::start(WeakContainerSet::new(&containers), &beans);
+        let mut messages = RunningMessages::new(WeakContainerSet::new(&containers), &connection_factories);
         if self.harness.is_none() {
             messages.start();
             // Counting dead letters can burden a broker, so it needs somebody who reads the metrics.
@@ -457,8 +457,10 @@ impl ApplicationBuilder {
         for extension in &app.extensions.0 {
             extension.application_started(&app);
         }
-        app.monitor
-            .set_running(Components { listeners: app.listener_registry(), factories: connection_factories });
+        app.monitor.set_running(Components {
+            listeners: WeakContainerSet::new(&app.containers),
+            factories: connection_factories,
+        });
         Ok(app)
     }
 

@@ -9,7 +9,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::application::Error;
 use crate::job::{BrokerStore, Job, JobSettings, JobStore, JobStores};
 use crate::listener_container::{
-    ContainerSet, ContainerSettings, ContainerState, ListenerContainer, ListenerRegistry,
+    ContainerSet, ContainerSettings, ContainerState, ListenerContainer, WeakContainerSet,
 };
 
 pub(super) fn create_job(
@@ -34,7 +34,7 @@ impl JobTasks {
     pub(super) async fn start(&self, container: &ListenerContainer, containers: &ContainerSet) {
         let Some(job) = &container.settings().job else { return };
         // The registry, unlike the container, does not keep the beans alive.
-        let (id, registry) = (container.listener().id, ListenerRegistry::new(containers));
+        let (id, registry) = (container.listener().id, WeakContainerSet::new(containers));
         let is_active = move || registry.get(id).is_ok_and(|it| it.status().state == ContainerState::Running);
         job.declare().await;
         let task = tokio::spawn(Arc::clone(job).schedule(is_active));

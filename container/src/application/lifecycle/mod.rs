@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use deadline::Deadline;
 use extension::{Extensions, RunningExtension};
 use registrar::Launcher;
-pub use registrar::ListenerRegistrar;
+pub use registrar::ListenerRegistry;
 pub use run::{ShutdownSignal, termination_signal};
 use signals::Signals;
 
@@ -32,7 +32,7 @@ use super::{Error, PlannedListener, ValidationReport};
 use crate::beans::Beans;
 use crate::config::{DEFAULT_TEMPLATE, Destinations, Document, ListenerContainerConfig};
 use crate::dead_letters::{DeadLetters, RunningService};
-use crate::listener_container::{ContainerSet, ListenerContainer, ListenerRegistry, StopReport};
+use crate::listener_container::{ContainerSet, ListenerContainer, StopReport, WeakContainerSet};
 use crate::messages::{Messages, RunningMessages};
 use crate::observability::{Health, Monitor};
 use crate::service::Service;
@@ -207,22 +207,13 @@ impl Application {
         &self.destinations
     }
 
-    /// Returns the container of the listener `id`, or `None` if that listener was not started.
-    #[must_use]
-    pub fn container(&self, id: &str) -> Option<ListenerContainer> {
-        self.listener_registry().get(id).ok()
-    }
-
-    /// Returns a cloneable handle that starts, stops, pauses and resumes listeners by id.
+    /// Returns the handle that lists, controls, adds and removes the listeners of this process.
     #[must_use]
     pub fn listener_registry(&self) -> ListenerRegistry {
-        ListenerRegistry::new(&self.containers)
-    }
-
-    /// Returns a cloneable handle that adds and removes listeners while the application runs.
-    #[must_use]
-    pub fn listener_registrar(&self) -> ListenerRegistrar {
-        ListenerRegistrar(Arc::downgrade(&self.launcher))
+        ListenerRegistry {
+            containers: WeakContainerSet::new(&self.containers),
+            launcher: Arc::downgrade(&self.launcher),
+        }
     }
 
     /// Returns a cloneable handle that counts, lists, retries and discards the dead letters of the listeners.
@@ -256,12 +247,6 @@ impl Application {
         self.extensions.get()
     }
 
-    /// Returns all listener containers.
-    #[must_use]
-    pub fn containers(&self) -> Vec<ListenerContainer> {
-        self.containers.all()
-    }
-
     /// Returns a handle for liveness and readiness checks.
     #[must_use]
     pub fn health(&self) -> Health {
@@ -291,7 +276,7 @@ impl Application {
         let service_ended = CancellationToken::new();
         service_ended.cancel();
         let deadline = self.begin_stop(&service_ended);
-        if self.containers().iter().any(ListenerContainer::is_current) {
+        if self.containers.all().iter().any(ListenerContainer::is_current) {
             // Waiting inside the handler would deadlock, so finish the shutdown in a separate task.
             tokio::spawn(self.finish_stop_boxed(deadline, service_ended));
             return StopReport { deferred: true, abandoned: Vec::new() };
@@ -307,7 +292,7 @@ impl Application {
         }
         self.launcher.jobs.stop_all();
         self.containers.seal();
-        let containers = self.containers();
+        let containers = self.containers.all();
         let longest = containers.iter().map(|container| container.settings().shutdown_timeout).max();
         let deadline =
             Deadline::starting_now(longest.unwrap_or_else(|| longest_shutdown_timeout(&self.listeners)));
@@ -322,7 +307,7 @@ impl Application {
     /// Signals all listener containers in the given shutdown `phase` to stop. Does not wait for them, so that
     /// they drain concurrently.
     fn close_phase(&self, phase: i32, deadline: Deadline) {
-        for container in self.containers().iter().filter(|container| container.phase() == phase) {
+        for container in self.containers.all().iter().filter(|container| container.phase() == phase) {
             container.close_within(deadline.left_for_phase());
         }
     }
@@ -338,7 +323,7 @@ impl Application {
 
     /// Stops the listeners phase by phase.
     async fn stop_listeners(&self, deadline: Deadline, service_ended: &CancellationToken) -> StopReport {
-        let mut containers = self.containers();
+        let mut containers = self.containers.all();
         containers.sort_by_key(|container| Reverse(container.phase()));
         for members in containers.chunk_by(|one, other| one.phase() == other.phase()) {
             let phase = members[0].phase();
@@ -422,10 +407,10 @@ mod tests {
         let app = Application {
             containers: ContainerSet::default(),
             dead_letters: RunningService::start(
-                ListenerRegistry::new(&ContainerSet::default()),
+                WeakContainerSet::new(&ContainerSet::default()),
                 &Beans::default(),
             ),
-            messages: RunningMessages::new(ListenerRegistry::new(&ContainerSet::default()), &[]),
+            messages: RunningMessages::new(WeakContainerSet::new(&ContainerSet::default()), &[]),
             launcher: Arc::default(),
             listeners: Vec::new(),
             beans: Arc::default(),

@@ -20,15 +20,15 @@ use crate::beans::Beans;
 use crate::config::{ConfigError, Document};
 use crate::listener::ListenerDef;
 use crate::listener_container::{
-    ContainerError, ContainerSet, DeliveryObserver, ListenerContainer, ListenerRegistry, StopReport,
+    ContainerError, ContainerSet, DeliveryObserver, ListenerContainer, StopReport, WeakContainerSet,
 };
 use crate::service::Membership;
 
 /// How long startup waits for a remote broker that neither accepts nor refuses a subscription.
 const REMOTE_SUBSCRIPTION_WAIT: Duration = Duration::from_secs(5);
 
-/// A cloneable handle that adds listeners to a running application and removes them. The handle does not keep
-/// the application running.
+/// A cloneable handle that lists, controls, adds and removes the listeners of this process, like Spring's
+/// `JmsListenerEndpointRegistry`. The handle does not keep the application running.
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -37,15 +37,65 @@ const REMOTE_SUBSCRIPTION_WAIT: Duration = Duration::from_secs(5);
 /// async fn main() -> Result<(), Error> {
 ///     let app = Application::builder().start().await?;
 ///     let audit = ListenerDef::new("audit", async |line: String| println!("{line}")).queue("audit");
-///     app.listener_registrar().register(audit).await?;
-///     app.listener_registrar().unregister("audit").await?;
+///     app.listener_registry().register(audit).await?;
+///     app.listener_registry().pause("audit")?;
+///     app.listener_registry().unregister("audit").await?;
 ///     Ok(())
 /// }
 /// ```
 #[derive(Clone, Debug)]
-pub struct ListenerRegistrar(pub(super) Weak<Launcher>);
+pub struct ListenerRegistry {
+    pub(super) containers: WeakContainerSet,
+    pub(super) launcher: Weak<Launcher>,
+}
 
-impl ListenerRegistrar {
+impl ListenerRegistry {
+    /// Returns the containers of all listeners.
+    #[must_use]
+    pub fn all(&self) -> Vec<ListenerContainer> {
+        self.containers.all()
+    }
+
+    /// Returns the container of a listener.
+    ///
+    /// # Errors
+    /// Returns [`ContainerError::Unknown`] if the application has no listener with this id.
+    pub fn get(&self, id: &str) -> Result<ListenerContainer, ContainerError> {
+        self.containers.get(id)
+    }
+
+    /// Starts a stopped listener. See [`ListenerContainer::restart`].
+    ///
+    /// # Errors
+    /// Fails if the id is unknown or the application is shutting down.
+    pub async fn start(&self, id: &str) -> Result<(), ContainerError> {
+        self.get(id)?.restart().await
+    }
+
+    /// Stops a listener and closes its connection. See [`ListenerContainer::stop`].
+    ///
+    /// # Errors
+    /// Fails if the id is unknown.
+    pub async fn stop(&self, id: &str) -> Result<StopReport, ContainerError> {
+        Ok(self.get(id)?.stop().await)
+    }
+
+    /// Pauses a listener in this process. `Service::pause` reaches all instances. See [`ListenerContainer::pause`].
+    ///
+    /// # Errors
+    /// Fails if the id is unknown or the listener is stopped.
+    pub fn pause(&self, id: &str) -> Result<(), ContainerError> {
+        self.get(id)?.pause()
+    }
+
+    /// Resumes a paused listener.
+    ///
+    /// # Errors
+    /// Fails if the id is unknown or the listener is stopped.
+    pub fn resume(&self, id: &str) -> Result<(), ContainerError> {
+        self.get(id)?.resume()
+    }
+
     /// Validates and starts a listener, unless the listener is disabled in the configuration.
     ///
     /// If the listener uses the embedded broker, this method waits until the listener has subscribed. If the
@@ -84,11 +134,11 @@ impl ListenerRegistrar {
     pub async fn unregister(&self, id: &str) -> Result<StopReport, Error> {
         self.launcher(id)?.jobs.stop(id);
         let containers = self.launcher(id)?.containers.clone();
-        Ok(containers.remove(&ListenerRegistry::new(&containers).get(id)?).await)
+        Ok(containers.remove(&self.get(id)?).await)
     }
 
     fn launcher(&self, id: &str) -> Result<Arc<Launcher>, ContainerError> {
-        self.0.upgrade().ok_or_else(|| ContainerError::ApplicationStopped { listener: id.to_owned() })
+        self.launcher.upgrade().ok_or_else(|| ContainerError::ApplicationStopped { listener: id.to_owned() })
     }
 }
 

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::Components;
 use crate::job::JobStatus;
-use crate::listener_container::{ContainerState, ContainerStatus, ListenerRegistry};
+use crate::listener_container::{ContainerState, ContainerStatus, WeakContainerSet};
 
 /// The name of a gauge, its description and the function that reads its value.
 type ListenerGauge = (&'static str, &'static str, fn(&ContainerStatus) -> usize);
@@ -83,7 +83,7 @@ impl Sampler {
         }
     }
 
-    fn sample_listeners(&self, registry: &ListenerRegistry) {
+    fn sample_listeners(&self, registry: &WeakContainerSet) {
         let mut listeners = self.listeners.lock();
         // A recorder cannot remove a series, so the gauges of an unregistered listener are set to zero once.
         listeners.retain(|_, status| status.take().is_some());

@@ -12,9 +12,10 @@ mod state;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_container::application::ListenerRegistry;
 use corriere_container::harness;
 use corriere_container::listener::Invocation;
-use corriere_container::listener_container::{DeliveryReport, ListenerRegistry};
+use corriere_container::listener_container::DeliveryReport;
 use corriere_core::provider::Subscribe;
 use corriere_core::{Clock, ConnectionId, Destination, MessageId, Session};
 use parking_lot::Mutex;

@@ -98,7 +98,7 @@ async fn standby_is_down_while_its_coordinator_is_lost_and_takes_over_afterwards
     let (_turn, state) = (PROXY_PORT.lock().await, Arc::<ProxyState>::default());
     let proxy = start_proxy(Arc::clone(&state)).await;
     let listener = ListenerDef::new("standby", async |_: u32| {}).queue("standby");
-    let handled = |app: &Application| app.container("standby").unwrap().status().handled;
+    let handled = |app: &Application| app.listener_registry().get("standby").unwrap().status().handled;
     let session = connect(&url("")).await.unwrap();
     let owner = start(&url(""), listener.clone()).await;
     send(&session, "standby", "1").await.unwrap();
@@ -131,7 +131,7 @@ async fn idle_listener_is_healthy_until_the_cluster_freezes_and_resumes_afterwar
     let count = async |_: u32| _ = HANDLED.fetch_add(1, Ordering::Relaxed);
     let url = format!("{}?kafka.partitions=3", kafka.url());
     let app = start(&url, ListenerDef::new("thawed", count).queue("thawed")).await;
-    let is_down = || app.container("thawed").unwrap().status().connection_error.is_some();
+    let is_down = || app.listener_registry().get("thawed").unwrap().status().connection_error.is_some();
     // The longer freeze ends the connection, and the shorter one does not.
     for (round, seconds) in [(1, 15), (2, 4), (3, 35)] {
         tokio::time::sleep(secs(12)).await;

@@ -224,7 +224,7 @@ async fn listeners_of_one_topic_have_their_own_groups_and_starts() {
     let builder = Application::builder().set("connection_factories.main.url", url("")).listeners(listeners);
     let app = or_timeout(builder.start()).await.unwrap();
     // Startup waits only briefly for a remote broker.
-    or_timeout(app.container("latest").unwrap().ready()).await;
+    or_timeout(app.listener_registry().get("latest").unwrap().ready()).await;
     send("2").await;
     wait_until("both have the new record", || {
         SEEN.lock().iter().filter(|(_, number)| *number == 2).count() == 2

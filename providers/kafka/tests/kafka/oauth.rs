@@ -52,7 +52,7 @@ async fn listener_resumes_after_an_outage_of_the_identity_provider() {
     let provider = IdentityProvider::start();
     let listener = ListenerDef::new("oauth", async |_: String| {}).queue("oauth.outage");
     let app = start(&url(&provider, "kafka", SECRET), listener).await;
-    let handled = || app.container("oauth").unwrap().status().handled;
+    let handled = || app.listener_registry().get("oauth").unwrap().status().handled;
     let template = app.template().unwrap();
     template.convert_and_send_to("oauth.outage", "before").await.unwrap();
     wait_until("the first message is handled", || handled() >= 1).await;

@@ -117,7 +117,7 @@ pub(crate) fn native_reader(topic: &str) -> StreamConsumer {
 
 /// Returns why the listener `id` is not healthy.
 pub(crate) fn problem(app: &Application, id: &str) -> Option<String> {
-    app.container(id).unwrap().status().problem()
+    app.listener_registry().get(id).unwrap().status().problem()
 }
 
 pub(crate) fn native_client(group: &str) -> ClientConfig {
@@ -154,7 +154,7 @@ pub(crate) async fn start(url: &str, mut listener: ListenerDef) -> Application {
     let builder = Application::builder().set("connection_factories.main.url", url).listeners([listener]);
     let app = or_timeout(builder.start()).await.unwrap();
     // Startup does not wait for a queue's listener, which has to find or create its topics before the test uses them.
-    for container in app.containers() {
+    for container in app.listener_registry().all() {
         or_timeout(container.ready()).await;
     }
     app

@@ -291,7 +291,7 @@ async fn handler_is_told_that_its_message_has_moved_on_while_its_process_stood_s
         thawed.recv().unwrap();
         // The process may have begun to count later than the server.
         std::thread::sleep(Duration::from_secs(1));
-        wait_until(async || app.container("slow").unwrap().status().handled > 0).await;
+        wait_until(async || app.listener_registry().get("slow").unwrap().status().handled > 0).await;
         app.stop().await;
     };
     let process = spawn_blocking(|| {

@@ -68,7 +68,7 @@ impl Driver {
                 None => {}
                 Some(Interruption::LostConnection) => app.drop_connections(),
                 Some(Interruption::Pause) => {
-                    let container = app.application().container("follow_script").unwrap();
+                    let container = app.application().listener_registry().get("follow_script").unwrap();
                     container.pause().unwrap();
                     self.tick(SUSPENSION_TICKS).await;
                     container.resume().unwrap();
