@@ -3,7 +3,9 @@
 
 #[cfg(feature = "postgres")]
 pub use corriere_sql::UsePgPool;
-pub use corriere_sql::saga::{Deadline, Saga, SagaError, SagaSnapshot, SagaState, SagaTimeout, Sagas};
+pub use corriere_sql::saga::{
+    Deadline, Saga, SagaError, SagaSend, SagaSnapshot, SagaState, SagaTimeout, Sagas,
+};
 pub use corriere_sql::{
     BeginWrite, Dialect, Driver, Inbox, Outbox, OutboxStatus, SendInTransaction, SendStatement,
     SqlConnection, sqlx,

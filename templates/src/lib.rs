@@ -24,7 +24,7 @@ pub use converter::{SoapConverter, XmlConverter};
 pub use template::{
     Carries, DestinationRef, DestinationResolver, DynamicDestinationResolver, JmsTemplate,
     JmsTemplateBuilder, Queue, ReceiveBuilder, ReceiveTimeout, RepliesWith, ScheduledMessage, SendBuilder,
-    SendCompletion, TemplateError, Topic,
+    SendCompletion, SendSettings, TemplateError, Topic,
 };
 
 // Re-exported so that `MessageConverter` implementations use a matching version.

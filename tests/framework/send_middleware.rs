@@ -76,7 +76,7 @@ async fn each_send_of_a_template_passes_the_middleware_once_in_order(app: TestAp
     template.to("out").convert_and_send(&1).await.unwrap();
     template.to("out").convert_and_send_batch(&[2, 3]).await.unwrap();
     template.to("out").convert_and_send_async(&4).await.unwrap().await.unwrap();
-    template.to("out").send_with(async |_| Ok(Message::from_text("5"))).await.unwrap();
+    template.to("out").send(&Message::from_text("5")).await.unwrap();
     let pool: AnyPool = app.bean("db");
     let mut transaction = pool.begin_write().await.unwrap();
     template.to("out").convert_and_send_in(&mut transaction, &6).await.unwrap();

@@ -1,11 +1,7 @@
 //! Replies returned by handlers.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use corriere_core::message::{GROUP_ID, group_of_key};
-use corriere_core::{DeliveryMode, Message, MessageError, Priority, SendOptions, Value};
-use corriere_templates::{DestinationRef, MessageConverter};
+use corriere_core::{Message, MessageError, SendOptions};
+use corriere_templates::{DestinationRef, MessageConverter, SendSettings, send_option_methods};
 use serde::Serialize;
 
 use super::empty_reply::{ReplyKind, kind_of};
@@ -17,7 +13,10 @@ use super::{ListenerError, returned};
 /// listener's `send_to`.
 ///
 /// By default, the reply's correlation id is copied from the request. If the request has no correlation id,
-/// its message id is used instead.
+/// its message id is used instead. The group defaults to that of the input, unless the reply answers a request or the
+/// listener sets `inherit_group = false`.
+///
+/// The options are those of a template's send. If one is invalid, such as a priority of 10, the input is dead-lettered.
 ///
 /// ```
 /// use corriere::listener::{Reply, secs};
@@ -27,96 +26,27 @@ use super::{ListenerError, returned};
 /// }
 /// ```
 #[derive(Clone, Debug)]
+#[must_use = "a reply is sent only if the handler returns it"]
 pub struct Reply<T> {
     value: T,
     destination: Option<DestinationRef>,
-    options: SendOptions,
-    /// The requested priority, which is validated when the reply is converted.
-    priority: Option<u8>,
-    properties: Vec<(String, Value)>,
-    correlation_id: Option<Arc<str>>,
-    message_type: Option<Arc<str>>,
+    settings: SendSettings<'static>,
 }
 
 impl<T> Reply<T> {
     /// Creates a reply with the given payload.
-    #[must_use]
     pub fn new(value: T) -> Self {
-        Self {
-            value,
-            destination: None,
-            options: SendOptions::default(),
-            priority: None,
-            properties: Vec::new(),
-            correlation_id: None,
-            message_type: None,
-        }
+        Self { value, destination: None, settings: SendSettings::default() }
     }
 
     /// Sends the reply to `destination`, even if the request has a `JMSReplyTo`. If `destination` is a name that
     /// cannot be resolved, the request is dead-lettered.
-    #[must_use]
     pub fn to(mut self, destination: impl Into<DestinationRef>) -> Self {
         self.destination = Some(destination.into());
         self
     }
 
-    /// Sets whether the reply survives a broker restart.
-    #[must_use]
-    pub fn delivery_mode(mut self, mode: DeliveryMode) -> Self {
-        self.options.delivery_mode = Some(mode);
-        self
-    }
-
-    /// Sets the reply's priority, from 0 (lowest) to 9 (highest). A value above 9 is invalid and causes the
-    /// request message to be dead-lettered.
-    #[must_use]
-    pub fn priority(mut self, level: u8) -> Self {
-        self.priority = Some(level);
-        self
-    }
-
-    /// Sets the reply's time to live. Zero means that the reply never expires.
-    #[must_use]
-    pub fn time_to_live(mut self, time_to_live: Duration) -> Self {
-        self.options.time_to_live = Some(time_to_live);
-        self
-    }
-
-    /// Adds a property to the reply. If the name or value is invalid, the handler invocation fails. Only Corriere and
-    /// ActiveMQ require the name to be a JMS identifier.
-    #[must_use]
-    pub fn property(mut self, name: impl Into<String>, value: impl Into<Value>) -> Self {
-        self.properties.push((name.into(), value.into()));
-        self
-    }
-
-    /// Sets the reply's message group. Default: the group of the input, unless the reply answers a request or the
-    /// listener sets `inherit_group = false`.
-    #[must_use]
-    pub fn group(self, id: impl AsRef<str>) -> Self {
-        self.property(GROUP_ID, id.as_ref())
-    }
-
-    /// Sets the key of a Kafka record, which can be any bytes. It is the reply's [group](Self::group) on every broker.
-    #[must_use]
-    pub fn key(self, key: impl AsRef<[u8]>) -> Self {
-        self.group(group_of_key(key.as_ref()))
-    }
-
-    /// Sets `JMSCorrelationID`, overriding the value taken from the request.
-    #[must_use]
-    pub fn correlation_id(mut self, correlation_id: impl AsRef<str>) -> Self {
-        self.correlation_id = Some(correlation_id.as_ref().into());
-        self
-    }
-
-    /// Sets the reply's `JMSType` header.
-    #[must_use]
-    pub fn message_type(mut self, message_type: impl AsRef<str>) -> Self {
-        self.message_type = Some(message_type.as_ref().into());
-        self
-    }
+    send_option_methods!('static);
 
     /// Returns a reference to the payload.
     #[must_use]
@@ -179,23 +109,13 @@ impl<T: Serialize> IntoReply<returned::Decorated> for Reply<T> {
         converter: &dyn MessageConverter,
     ) -> Result<Option<Box<OutgoingReply>>, ListenerError> {
         let mut message = converter.encode(&self.value).map_err(ListenerError::of_conversion)?;
-        let mut non_jms_property = None;
-        for (name, value) in self.properties {
-            if let Err(error) = message.set_property(&name, value.clone()) {
-                message.set_header(&name, value).map_err(ListenerError::dead_letter)?;
-                non_jms_property = Some(Box::new(error));
-            }
-        }
-        let headers = message.headers_mut();
-        headers.correlation_id = self.correlation_id.or_else(|| headers.correlation_id.take());
-        headers.message_type = self.message_type.or_else(|| headers.message_type.take());
-        let priority = self.priority.map(Priority::new).transpose().map_err(ListenerError::dead_letter)?;
-        let options = self.options.with_priority(priority);
+        let non_jms_property = self.settings.write_to(&mut message).map_err(ListenerError::dead_letter)?;
+        let options = self.settings.send_options().map_err(ListenerError::dead_letter)?;
         Ok(Some(Box::new(OutgoingReply {
             message,
             destination: self.destination,
             options,
-            non_jms_property,
+            unresolved: Some(Box::new(Unresolved { settings: self.settings, non_jms_property })),
         })))
     }
 }
@@ -228,12 +148,20 @@ pub struct OutgoingReply {
     pub destination: Option<DestinationRef>,
     /// The options that the handler chose. They override the listener's `reply` settings.
     pub options: SendOptions,
-    /// Why JMS would refuse one of the properties. Only the container knows whether its broker minds.
-    pub(crate) non_jms_property: Option<Box<MessageError>>,
+    pub(crate) unresolved: Option<Box<Unresolved>>,
+}
+
+/// The parts of a [`Reply`] that depend on the container's broker and destinations.
+#[derive(Clone, Debug)]
+pub(crate) struct Unresolved {
+    /// Only the routing key and `reply_to` remain to be applied.
+    pub(crate) settings: SendSettings<'static>,
+    /// Why JMS would refuse one of the properties.
+    pub(crate) non_jms_property: Option<MessageError>,
 }
 
 impl From<Message> for OutgoingReply {
     fn from(message: Message) -> Self {
-        Self { message, destination: None, options: SendOptions::default(), non_jms_property: None }
+        Self { message, destination: None, options: SendOptions::default(), unresolved: None }
     }
 }

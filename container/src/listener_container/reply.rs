@@ -1,5 +1,6 @@
 //! Turns a handler's return value into an output.
 
+use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 
 use corriere_core::client::{Output, OwnedSession};
@@ -21,12 +22,7 @@ pub(super) fn prepare(
     delivery: &Delivery,
     reply: OutgoingReply,
 ) -> Result<Option<(Output, SentReply)>, ListenerError> {
-    let OutgoingReply { message: mut reply, destination, options, non_jms_property } = reply;
-    if let Some(error) = non_jms_property
-        && shared.settings.factory.restricts_property_names()
-    {
-        return Err(ListenerError::dead_letter(*error));
-    }
+    let OutgoingReply { message: mut reply, destination, options, unresolved } = reply;
     let chosen = destination.map(|destination| destination.resolve(&*shared.settings.destination_resolver));
     let chosen = chosen
         .transpose()
@@ -42,6 +38,18 @@ pub(super) fn prepare(
         }
         return Ok(None);
     };
+    let mut destination = Cow::Borrowed(destination);
+    if let Some(unresolved) = unresolved {
+        if let Some(error) = unresolved.non_jms_property
+            && shared.settings.factory.restricts_property_names()
+        {
+            return Err(ListenerError::dead_letter(error));
+        }
+        let resolver = &*shared.settings.destination_resolver;
+        unresolved.settings.write_reply_to(&mut reply, resolver).map_err(ListenerError::dead_letter)?;
+        destination = unresolved.settings.route(destination).map_err(ListenerError::dead_letter)?;
+    }
+    let destination = &*destination;
     catch_panic_sync(|| shared.settings.converter.adapt_reply(delivery.message(), &mut reply))
         .map_err(|panic| ListenerError::dead_letter(format!("message converter panicked: {panic}")))?;
     let request_id = || request.jms_message_id().map(Into::into);

@@ -109,7 +109,7 @@ impl<D> SendBuilder<'_, D> {
     }
 
     async fn request(mut self, request: Arc<Message>) -> Result<Message, TemplateError> {
-        if self.reply_to.is_some() {
+        if self.settings.reply_to.is_some() {
             return Err(TemplateError::ReplyToOnRequest);
         }
         let (destination, options) = self.resolve()?;

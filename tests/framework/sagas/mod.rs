@@ -8,6 +8,7 @@ mod one_queue;
 mod operations;
 mod outages;
 mod remote_broker;
+mod send_options;
 mod settlement;
 mod tally;
 mod trip;

@@ -80,23 +80,6 @@ async fn send_fails_if_an_option_is_invalid_or_the_post_processor_fails() {
 }
 
 #[tokio::test]
-async fn message_creator_is_called_with_the_session_used_for_the_send() {
-    let fixture = Fixture::start();
-    let template = fixture.template();
-    let create = |session: corriere_core::Session| async move {
-        let mut message = Message::from_text("created");
-        message.set_property("transacted", session.is_transacted())?;
-        Ok(message)
-    };
-    template.send_builder().send_with(create).await.unwrap();
-    template.to("others").send_with(create).await.unwrap();
-    for queue in ["orders", "others"] {
-        let message = template.from(queue).receive().await.unwrap().unwrap();
-        assert_eq!(message.property::<bool>("transacted").unwrap(), Some(false));
-    }
-}
-
-#[tokio::test]
 async fn call_without_a_destination_fails_if_the_template_has_no_default() {
     let fixture = Fixture::start();
     let template = JmsTemplate::builder(fixture.factory.clone()).build().unwrap();

@@ -1,10 +1,12 @@
 //! One call of a saga's method, and what is stored afterwards.
 
+use std::borrow::Cow;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::store::{Envelope, EventKind, Instance, SagaStore, Status, Step, timeout_message};
+use super::{PendingSend, Saga, SagaState, TimeoutChange};
 use corriere_core::client::set_send_headers;
 use corriere_core::provider::ProviderError;
 use corriere_core::{
@@ -19,7 +21,6 @@ use tracing::{Instrument, Span, info_span};
 use super::admission::{Admission, SagaRole, SagaRoute, admit};
 use super::context::{SagaContext, SagaListener, SagaTarget};
 use super::state::{check_version, read_state, write_state};
-use super::{Saga, SagaState, TimeoutChange};
 use crate::inbox::{InboxError, InboxTransaction, UnitOfWork, Work, begin_error};
 use crate::outbox::Outbox;
 use corriere_container::beans::BeanRequest;
@@ -283,13 +284,19 @@ impl SagaCall {
         if let Some(state) = state {
             write_state(&mut self.step.instance, &state)?;
         }
-        for (destination, message) in saga.sends {
+        let connection = invocation.session().connection();
+        for PendingSend { destination, message, settings } in saga.sends {
             let destination = destination.resolve(&*listener.resolver).map_err(ListenerError::dead_letter)?;
+            let destination = settings.route(Cow::Owned(destination)).map_err(ListenerError::dead_letter)?;
+            let options = settings.send_options().map_err(ListenerError::dead_letter)?;
             let mut message = message.map_err(ListenerError::of_conversion)?;
+            settings
+                .apply_to(&mut message, connection.factory(), &*listener.resolver)
+                .map_err(ListenerError::dead_letter)?;
             let span = listener.send_chain.run(&destination, &mut message)?;
             // The session collects the message for the outbox.
             let observation = SendObservation::start(span, &destination, &message);
-            let sent = invocation.session().send_owned(&destination, message, &SendOptions::default()).await;
+            let sent = invocation.session().send_owned(&destination, message, &options).await;
             observation.finish(&sent);
             sent?;
         }

@@ -30,7 +30,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use corriere_core::{Message, Timestamp};
-use corriere_templates::{Carries, ConversionError, DestinationRef, MessageConverter};
+use corriere_templates::{
+    Carries, ConversionError, DestinationRef, MessageConverter, SendSettings, send_option_methods,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -57,12 +59,18 @@ pub use self::timeout::{Deadline, SagaTimeout, TimeoutArgument};
 pub struct Saga<S> {
     key: String,
     converter: Arc<dyn MessageConverter>,
-    sends: Vec<(DestinationRef, Result<Message, ConversionError>)>,
+    sends: Vec<PendingSend>,
     /// The changes to the timeouts by method, in the order of the calls.
     timeouts: Vec<(&'static str, TimeoutChange)>,
     now: Timestamp,
     is_completed: bool,
     state: PhantomData<fn() -> S>,
+}
+
+struct PendingSend {
+    destination: DestinationRef,
+    message: Result<Message, ConversionError>,
+    settings: SendSettings<'static>,
 }
 
 enum TimeoutChange {
@@ -88,10 +96,14 @@ impl<S> Saga<S> {
 
     /// Sends `value` with the listener's converter. If the value cannot be converted or the destination is unknown,
     /// the method's message is dead-lettered.
-    ///
-    /// To set headers or a delay, use a `Bean<JmsTemplate>` argument instead. Its sends join the same transaction.
     pub fn send<T: Serialize + ?Sized>(&mut self, destination: impl Carries<T>, value: &T) {
-        self.sends.push((destination.into(), self.converter.encode(value)));
+        self.to(destination).send(value);
+    }
+
+    /// Starts a [send](Self::send) with the options that a template has, as in
+    /// `saga.to(REMINDERS).delay(secs(60)).send(&reminder)`.
+    pub fn to<D: Into<DestinationRef>>(&mut self, destination: D) -> SagaSend<'_, S, D> {
+        SagaSend { saga: self, destination, settings: SendSettings::default() }
     }
 
     /// Calls a `#[timeout]` method once, after a `Duration` or at a `SystemTime`. Setting a pending timeout again
@@ -133,5 +145,28 @@ impl<S> Saga<S> {
 impl<S> fmt::Debug for Saga<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Saga").field("key", &self.key).finish_non_exhaustive()
+    }
+}
+
+/// A builder for one send of a saga, created by [`Saga::to`].
+#[derive(Debug)]
+#[must_use = "nothing is sent until `send` is called"]
+pub struct SagaSend<'a, S, D> {
+    saga: &'a mut Saga<S>,
+    destination: D,
+    settings: SendSettings<'static>,
+}
+
+impl<S, D> SagaSend<'_, S, D> {
+    send_option_methods!('static);
+
+    /// Sends `value` as [`Saga::send`] does. If an option is invalid, the method's message is dead-lettered.
+    pub fn send<T: Serialize + ?Sized>(self, value: &T)
+    where
+        D: Carries<T>,
+    {
+        let Self { saga, destination, settings } = self;
+        let message = saga.converter.encode(value);
+        saga.sends.push(PendingSend { destination: destination.into(), message, settings });
     }
 }
