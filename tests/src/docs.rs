@@ -15,6 +15,9 @@ mod tutorial {}
 #[doc = include_str!("../../docs/guide/features.md")]
 mod features {}
 
+#[doc = include_str!("../../docs/guide/stability.md")]
+mod stability {}
+
 #[doc = include_str!("../../docs/guide/listeners.md")]
 mod listeners {}
 
