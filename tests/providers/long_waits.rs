@@ -128,7 +128,7 @@ async fn message_keeps_its_schedule_attempts_and_identity_across_a_restart(servi
     let log = Arc::clone(&calls);
     let listener = ListenerDef::new("hooks", move |delivery: Delivery| {
         let (count, offset) =
-            (delivery.delivery_count(), delivery.native_record().and_then(|it| it.offset()));
+            (delivery.delivery_count(), delivery.native_record().and_then(NativeRecord::offset));
         log.lock()
             .unwrap()
             .push((count, (identity::of(&delivery), delivery.headers().jms_message_id(), offset)));

@@ -83,7 +83,7 @@ async fn connect_with_retry(factory: &ConnectionFactory) -> Connection {
         match or_timeout(factory.create_connection()).await {
             Ok(connection) => return connection,
             Err(JmsError::Provider(ProviderError::ClientIdInUse { holder, .. })) => {
-                assert!(!holder.is_empty())
+                assert!(!holder.is_empty());
             }
             Err(other) => panic!("{other}"),
         }

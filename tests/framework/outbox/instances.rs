@@ -47,7 +47,7 @@ impl Deployment {
         let listener =
             ListenerDef::new("work", move |millis: u64| Arc::clone(&calls).handle(millis)).queue("work");
         let listener =
-            settings.iter().fold(listener.set("concurrency", "3-3"), |it, (key, value)| it.set(*key, *value));
+            settings.iter().fold(listener.set("concurrency", "3-3"), |it, (key, value)| it.set(key, *value));
         builder(&self.broker, &self.url).add_listener(listener).start().await.unwrap()
     }
 

@@ -226,7 +226,7 @@ impl Relay {
             match self.failover.repeating(|| self.tables.status()).await {
                 Ok(status) => *self.last_status.lock() = status,
                 Err(error) => {
-                    tracing::warn!(database = %self.source, %error, "cannot measure the outbox lag")
+                    tracing::warn!(database = %self.source, %error, "cannot measure the outbox lag");
                 }
             }
             sleep(MAINTENANCE_INTERVAL).await;
