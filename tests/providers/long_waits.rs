@@ -389,6 +389,37 @@ async fn database_outage_stops_no_healthy_message_and_repeats_no_stored_one() {
     or_timeout(running.app.stop()).await;
 }
 
+/// The listener keeps a message whose insert has timed out, so a row that appeared later would run it twice.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS and PostgreSQL; run `cargo xtask interop`"]
+async fn abandoned_insert_stores_no_retry() {
+    use sqlx::{Connection, Executor, PgConnection};
+    const LOCK: &str = "BEGIN; LOCK corriere_queues.corriere_retries IN SHARE MODE";
+
+    let (nats, database) = (Nats::start(1, ""), Database::postgres());
+    let service = Service::new(&nats.url(), &|_| database.url());
+    let running = service.start(ListenerDef::new("hooks", async |_: u64| {})).await;
+    let mut blocker = PgConnection::connect(&database.url()).await.unwrap();
+    let mut message = Message::from_text("1");
+    message.headers_mut().destination = Some(queue(&service.queue));
+    let rows = [(&message, Wait { delay: HOUR, failures: 1, error: "down".to_owned() })];
+    // Prepares the statement on each connection. Otherwise the lock would stop it before its values are sent.
+    for _ in 0..20 {
+        running.table.add(&running.owner, &rows).await.unwrap();
+    }
+
+    blocker.execute(LOCK).await.unwrap();
+    let insert = running.table.add(&running.owner, &rows);
+    assert!(tokio::time::timeout(Duration::from_secs(1), insert).await.is_err());
+    blocker.execute("COMMIT").await.unwrap();
+    // Waits for the end of the insert.
+    or_timeout(blocker.execute(LOCK)).await.unwrap();
+    blocker.execute("COMMIT").await.unwrap();
+
+    assert_eq!(running.table.count(&running.owner).await.unwrap(), 20);
+    or_timeout(running.app.stop()).await;
+}
+
 fn kafka_url() -> String {
     format!("{}&kafka.partitions=1", Kafka::shared().url_for("GROUP"))
 }

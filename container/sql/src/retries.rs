@@ -19,7 +19,7 @@ use sqlx::{Any, AnyPool, Row};
 use tokio::sync::Mutex;
 
 use crate::dead_letters::id_column;
-use crate::outbox::{keys, row};
+use crate::outbox::{BeginWrite, keys, row};
 
 pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "retries",
@@ -224,7 +224,10 @@ impl RetryTable for Retries {
                 .bind(stored.headers)
                 .bind(stored.body.to_vec());
         }
-        insert.execute(&self.pool).await?;
+        // A caller that times out keeps its messages, so an insert that ends later must roll back.
+        let mut transaction = self.pool.begin_write().await?;
+        insert.execute(&mut *transaction).await?;
+        transaction.commit().await?;
         Ok(())
     }
 
