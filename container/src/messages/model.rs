@@ -116,7 +116,7 @@ impl QueuedMessage {
 #[non_exhaustive]
 pub enum MessagesError {
     /// The service has no such queue.
-    #[error("the service has no queue `{}`", queue.escape_debug())]
+    #[error("the service has no queue `{}`; names have the form `queue://orders`", queue.escape_debug())]
     #[non_exhaustive]
     UnknownQueue {
         /// The requested name.
