@@ -272,21 +272,26 @@ impl ErrorHandler for DeadLetters {
     }
 }
 
+#[jms_listener(queue = "in")]
+async fn misroute(text: String, log: Bean<Log>) -> Reply<String> {
+    log.add(text.clone());
+    // The broker rejects a send to a wildcard.
+    let destination = queue(if text == "c" { "out.>" } else { "out" });
+    Reply::new(text).to(destination)
+}
+
 #[corriere::test]
 async fn later_handlers_do_not_run_again_if_the_rejected_input_is_dead_lettered(app: TestApp) {
-    let app = app.config("[listeners.forward]\nack = 'transacted'\nprefetch = 100").bean(Log::default());
-    let app = app.listeners([forward::DEF]).customize(|app| app.error_handler(DeadLetters)).start().await;
-    let container = app.application().listener_registry().get("forward").unwrap();
+    let app = app.config("[listeners.misroute]\nack = 'transacted'\nprefetch = 100").bean(Log::default());
+    let app = app.listeners([misroute::DEF]).customize(|app| app.error_handler(DeadLetters)).start().await;
+    let container = app.application().listener_registry().get("misroute").unwrap();
     container.pause().unwrap();
     wait_until("the consumer is closed", || container.status().subscribed == 0).await;
     for text in ["a", "b", "c", "d", "e"] {
-        let mut request = json(text);
-        // The broker rejects a send to a wildcard.
-        request.headers_mut().reply_to = Some(queue(if text == "c" { "out.>" } else { "out" }));
-        app.send_message("in", &request).await;
+        app.send_message("in", &json(text)).await;
     }
     container.resume().unwrap();
-    app.settled(forward::DEF).await.acked().times(4).dead_lettered().times(1);
+    app.settled(misroute::DEF).await.acked().times(4).dead_lettered().times(1);
     for text in ["a", "b", "d", "e"] {
         assert_eq!(app.take_one::<String>("out").await, text);
     }
