@@ -205,6 +205,13 @@ fn documented_defaults_match_actual_defaults() {
             assert!(plan_of(&changed, on_order()).is_err(), "the embedded broker accepts only the default");
             continue;
         }
+        // These plans have no data source, so the effect of a shared limit is its refusal.
+        if key.schema.name == "shared"
+            && let Err(error) = plan_of(&changed, on_order())
+        {
+            assert!(error.contains("`rate_limit.shared`"), "{error}");
+            continue;
+        }
         assert_ne!(
             effective_settings(&changed),
             defaults,
