@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
+use corriere_core::provider::ProviderError;
 use corriere_core::schedule::SUSPENDED;
 use corriere_core::{Message, Value};
 use corriere_store::{Recipient, StoreError, StoredId};
@@ -125,8 +126,11 @@ impl QueueCursor {
     /// this method returns the error and the next call continues with the following message.
     ///
     /// This method is cancel safe.
-    pub async fn next(&mut self) -> Option<Result<Arc<Message>, StoreError>> {
-        self.next_with_state().await.map(|outcome| outcome.map(|pending| pending.message))
+    pub async fn next(&mut self) -> Option<Result<Arc<Message>, ProviderError>> {
+        Some(match self.next_with_state().await? {
+            Ok(pending) => Ok(pending.message),
+            Err(error) => Err(ProviderError::Store { reason: error.to_string() }),
+        })
     }
 
     /// Like [`Self::next`], but also returns the message's delivery state.

@@ -84,8 +84,7 @@ async fn browse(
     let replies = QueueHandle::new(runtime, reply_to.clone().into(), reply_to.clone());
     let mut sequence = 0;
     for (mut cursor, _) in queues {
-        while let Some(listed) = cursor.next().await {
-            let listed = listed.map_err(|error| ProviderError::Store { reason: error.to_string() })?;
+        while let Some(listed) = cursor.next().await.transpose()? {
             if !request.selects(&listed) {
                 continue;
             }

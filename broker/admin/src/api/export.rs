@@ -153,10 +153,10 @@ impl Exporter {
             return Ok(record);
         }
         if let Some((source, cursor)) = &mut self.cursor
-            && let Some(result) = cursor.next().await
+            && let Some(result) = cursor.next_with_state().await
         {
             let message = match result {
-                Ok(message) => message,
+                Ok(pending) => pending.message,
                 Err(error) => return unreadable(source.clone(), error),
             };
             self.messages += 1;
