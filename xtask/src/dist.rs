@@ -42,13 +42,13 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     script.run().context("cannot package the server")
 }
 
-/// Lints the Compose file and the workflow, and tests packages of the server that `cargo test` has built.
+/// Lints the Compose file and the workflows, and tests packages of the server that `cargo test` has built.
 pub(crate) fn test(workspace: &Workspace) -> Result<()> {
     let (shell, target) = (&workspace.shell, workspace.metadata.target_directory.as_std_path());
     let compose = find_or_install(workspace, "docker-compose", "docker-compose")?;
     cmd!(shell, "{compose} --file broker/server/deploy/compose/compose.yaml config --quiet").run()?;
     let actionlint = find_or_install(workspace, "actionlint", "actionlint=1.7")?;
-    cmd!(shell, "{actionlint} .github/workflows/ci.yml").run()?;
+    cmd!(shell, "{actionlint}").run()?;
 
     let packages = target.join("test-packages");
     shell.remove_path(&packages)?;
