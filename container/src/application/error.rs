@@ -13,9 +13,10 @@ use corriere_templates::{ConversionError, TemplateError};
 use crate::beans::BeanError;
 use crate::config::{ConfigError, UnknownDestination};
 use crate::dead_letters::DeadLetterError;
-use crate::listener::ConcurrencyError;
+use crate::listener::{ConcurrencyError, ShuttingDown};
 use crate::listener_container::ContainerError;
 use crate::messages::MessagesError;
+use crate::middleware::{HandlerPanic, HandlerTimeout};
 use crate::service::ServiceError;
 
 /// The top-level error type for application code. Corriere's more specific error types convert into `Error`
@@ -68,6 +69,15 @@ pub enum Error {
     /// A listener concurrency setting cannot be parsed.
     #[error(transparent)]
     Concurrency(#[from] ConcurrencyError),
+    /// A handler has stopped early because of a shutdown. Returning this from the handler costs no attempt.
+    #[error(transparent)]
+    ShuttingDown(#[from] ShuttingDown),
+    /// A handler has panicked.
+    #[error(transparent)]
+    HandlerPanic(#[from] HandlerPanic),
+    /// A handler has exceeded its `timeout`.
+    #[error(transparent)]
+    HandlerTimeout(#[from] HandlerTimeout),
     /// A client operation failed, or a message or destination is invalid.
     #[error(transparent)]
     Client(#[from] corriere_core::JmsError),

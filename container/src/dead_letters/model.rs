@@ -29,6 +29,7 @@ pub struct Summary {
 
 /// What can be done with a listener's dead letters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Access {
     /// Everything.
     Full,

@@ -53,12 +53,6 @@ impl<T> Reply<T> {
     pub fn value(&self) -> &T {
         &self.value
     }
-
-    /// Consumes the reply and returns the payload.
-    #[must_use]
-    pub fn into_value(self) -> T {
-        self.value
-    }
 }
 
 /// Valid reply types of a `#[jms_listener]` function: any [`Serialize`] type, [`Reply`], [`Message`], or an

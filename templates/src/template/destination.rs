@@ -13,6 +13,7 @@ use super::error::TemplateError;
 /// Template methods take `impl Into<DestinationRef>`, so they accept a [`Destination`] or a string such as
 /// `orders`, `queue://shop.orders` or `topic://prices`.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum DestinationRef {
     /// A resolved destination.
     Destination(Destination),

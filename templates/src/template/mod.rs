@@ -112,6 +112,7 @@ impl JmsTemplate {
     /// Returns a clone for injection into a transacted listener. The clone logs a warning the first time it
     /// is used outside a transaction, for example in a task spawned without
     /// [`with_session`](corriere_core::with_session).
+    #[doc(hidden)]
     #[must_use]
     pub fn for_transaction(&self) -> Self {
         match self.propagation {

@@ -341,7 +341,7 @@ fn describe_summary(listener: &str, summary: &Summary) -> Value {
     let access = match summary.access {
         Access::Full => "full",
         Access::Ordered => "ordered",
-        Access::None => "none",
+        _ => "none",
     };
     let describe = |group: &CauseGroup| {
         let last_failed_at = group.last_failed_at.map(|time| time.0);

@@ -52,6 +52,7 @@ impl<T> TimeoutArgument<false> for T {
 
 /// The time at which a timeout is due, to the millisecond. Pass a `Duration` or a `SystemTime` for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Deadline {
     /// This long after the current step.
     After(Duration),
