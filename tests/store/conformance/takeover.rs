@@ -11,6 +11,7 @@ use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination};
 use corriere_tests::databases::Database;
 use corriere_tests::fault_proxy::{BrokerAddress, FaultProxy};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
@@ -34,12 +35,12 @@ pub(crate) fn run(server: &mut Database) {
     let failover =
         template(&format!("failover:({},{})?maxReconnectDelay=50", proxies[0].url(), proxies[1].url()));
     RUNTIME.block_on(failover.to("before").send(&Message::from_text("order"))).unwrap();
-    stale.signal(Signal::SIGSTOP);
+    stale.pause();
     let moved_send =
         RUNTIME.spawn(async move { failover.to("moved").send(&Message::from_text("order")).await });
     let late_send = RUNTIME.spawn(async move { client.to("after").send(&Message::from_text("order")).await });
     cluster.wait_for_progress();
-    stale.signal(Signal::SIGCONT);
+    stale.resume();
     wait_until(|| stale.process.try_wait().unwrap().is_some());
     assert_eq!(stale.process.wait().unwrap().code(), Some(1));
     assert!(RUNTIME.block_on(late_send).unwrap().is_err());
@@ -148,8 +149,18 @@ impl Node {
         Self { process, url, _directory: directory }
     }
 
-    fn signal(&self, signal: Signal) {
-        kill(Pid::from_raw(self.process.id().cast_signed()), signal).unwrap();
+    /// Returns once every thread has stopped. On a busy machine, they can serve a request after `kill` has returned.
+    fn pause(&self) {
+        kill(self.pid(), Signal::SIGSTOP).unwrap();
+        waitpid(self.pid(), Some(WaitPidFlag::WUNTRACED)).unwrap();
+    }
+
+    fn resume(&self) {
+        kill(self.pid(), Signal::SIGCONT).unwrap();
+    }
+
+    fn pid(&self) -> Pid {
+        Pid::from_raw(self.process.id().cast_signed())
     }
 }
 
