@@ -24,7 +24,7 @@ use crate::{ClusterStatus, Member};
 
 /// Changes whenever members of different versions can no longer replicate, which includes every change of the store
 /// format. The frames, the first two requests' order and the encoding of a rejection are the same in all versions.
-pub(crate) const PROTOCOL_VERSION: u32 = 4;
+pub(crate) const PROTOCOL_VERSION: u32 = 5;
 
 /// The reply to a request: its result, or the reason why it was rejected.
 pub(crate) type Reply<T> = Result<T, String>;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
@@ -84,7 +84,7 @@ struct Heartbeat {
     /// The leader's vote, and the entry that it expects the member to have.
     question: (Vote, Option<LogId>),
     sent: Instant,
-    task: JoinHandle<io::Result<(Peer, AppendEntriesResponse<Types>)>>,
+    task: JoinHandle<io::Result<(Peer, StreamAppendResult<Types>)>>,
 }
 
 impl RaftNetworkFactory<Types> for Peers {
@@ -139,7 +139,7 @@ impl Peer {
     async fn send_heartbeat(
         &mut self,
         request: AppendEntriesRequest<Types>,
-    ) -> io::Result<AppendEntriesResponse<Types>> {
+    ) -> io::Result<StreamAppendResult<Types>> {
         let (question, election_timeout) = ((request.vote, request.prev_log_id), self.peers.election_timeout);
         if let Some(earlier) = &mut self.heartbeat
             && let Ok(Ok((peer, response))) = (&mut earlier.task).await
@@ -308,17 +308,19 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         if self.peers.restraint.is_silent.load(Ordering::Relaxed) {
             return Err(giving_way());
         }
-        if request.entries.is_empty() {
-            return self.send_heartbeat(request).await.map_err(|error| self.unreachable(&error).into());
-        }
-        let bytes = request.entries.iter().map(entry_bytes).sum();
-        let result = self.rpc(RaftRequest::Append(request), bytes).await;
-        self.record_outcome(result.is_ok());
-        result
+        let response = if request.entries.is_empty() {
+            self.send_heartbeat(request).await.map_err(|error| self.unreachable(&error))?
+        } else {
+            let bytes = request.entries.iter().map(entry_bytes).sum();
+            let result = self.rpc(RaftRequest::Append(request), bytes).await;
+            self.record_outcome(result.is_ok());
+            result?
+        };
+        Ok(response.map_err(Into::into))
     }
 
     async fn vote(

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use openraft::RaftLogReader;
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use tokio::time::timeout;
 
 use super::Running;
@@ -27,7 +27,7 @@ pub(super) struct Acknowledged {
 pub(super) async fn append(
     running: &Running,
     request: AppendEntriesRequest<Types>,
-) -> Result<AppendEntriesResponse<Types>, RaftError<Types>> {
+) -> Result<StreamAppendResult<Types>, RaftError<Types>> {
     let (vote, is_heartbeat) = (request.vote, request.entries.is_empty());
     let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
     if !is_heartbeat {
@@ -38,18 +38,18 @@ pub(super) async fn append(
     let response = match timeout(running.election_timeout / 16, &mut appending).await {
         Ok(response) => response?,
         Err(_) if is_heartbeat && may_repeat(running, vote, last).await => {
-            return Ok(AppendEntriesResponse::Success);
+            return Ok(Ok(last));
         }
         Err(_) => appending.await?,
     };
-    if matches!(response, AppendEntriesResponse::Success) {
+    if response.is_ok() {
         let mut acknowledged = running.acknowledged.lock();
         acknowledged.time = Some(Instant::now());
         if !acknowledged.covers(vote, last) {
             acknowledged.position = Some((vote, last));
         }
     }
-    Ok(response)
+    Ok(response.map_err(Into::into))
 }
 
 /// Returns whether this node still follows `vote`, has told it that it has `entry`, and has a disk that may be working.

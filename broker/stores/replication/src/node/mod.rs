@@ -431,7 +431,7 @@ fn raft_config(election_timeout: Duration) -> Result<Config, Error> {
         // The log is purged by size instead.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        backoff: "50ms 100ms 200ms ...500ms".to_owned(),
+        backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),
         ..Config::default()
     };
     config.validate().map_err(|error| Error::Options(error.to_string()))

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use corriere_net::tls::ServerTls;
 use openraft::Snapshot;
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::StreamAppendError;
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use tokio::net::{TcpListener, TcpStream};
@@ -213,7 +213,7 @@ impl Caller {
                 self.has_led = true;
                 // While the disk hangs, each of the leader's attempts would leave a connection open.
                 let response = timeout(IDLE_TIMEOUT, follower::append(running, request)).await?;
-                if !matches!(response, Ok(AppendEntriesResponse::HigherVote(_))) {
+                if !matches!(response, Ok(Err(StreamAppendError::HigherVote(_)))) {
                     *context.last_contact.lock() = Some(Instant::now());
                 }
                 self.reply(response).await

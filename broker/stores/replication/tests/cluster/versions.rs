@@ -32,6 +32,6 @@ fn caller_with_another_protocol_version_is_told_why_it_is_refused() {
     let mut reply = Vec::new();
     socket.read_to_end(&mut reply).unwrap();
     let reply = String::from_utf8_lossy(&reply);
-    assert!(reply.contains("member `a` uses version 4 of the replication protocol"), "{reply}");
+    assert!(reply.contains("member `a` uses version 5 of the replication protocol"), "{reply}");
     assert!(reply.contains("uses version 99"), "{reply}");
 }
