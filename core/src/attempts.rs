@@ -199,6 +199,23 @@ mod tests {
     }
 
     #[test]
+    fn initial_delay_alone_keeps_the_growth_of_the_default() {
+        for (scope, expected) in [
+            (RetryScope::Group, [5, 15, 45, 135, 300, 300]),
+            (RetryScope::Group, [0, 1, 3, 9, 27, 81]),
+            (RetryScope::Group, [600; 6]),
+            (RetryScope::GroupOrConsumer, [5, 1, 1, 1, 1, 1]),
+        ] {
+            let expected = expected.map(Duration::from_secs);
+            let policy =
+                overrides(scope).with_initial_delay(expected[0]).apply_to(&RedeliveryPolicy::default());
+            let delays =
+                [1, 2, 3, 4, 5, 6].map(|count| policy.for_message(false).delay_with_jitter(count, 7));
+            assert_eq!(delays, expected);
+        }
+    }
+
+    #[test]
     fn back_pressure_holds_back_other_groups_but_a_failure_does_not() {
         for scope in [RetryScope::GroupOrConsumer, RetryScope::Group] {
             let policy = RedeliveryPolicy { scope, ..RedeliveryPolicy::default() };

@@ -8,6 +8,7 @@ use crate::destination::Destination;
 use crate::setters::setters;
 use crate::time::Timestamp;
 
+const DEFAULT_DELAY: Duration = Duration::from_secs(1);
 /// The default backoff. Its six delays add up to about six minutes, which outlasts the restart of another service.
 const BACKOFF_MULTIPLIER: f64 = 3.0;
 const BACKOFF_MAXIMUM_DELAY: Duration = Duration::from_mins(5);
@@ -15,8 +16,9 @@ const BACKOFF_JITTER_PERCENT: u8 = 10;
 
 /// The redelivery policy of a subscription, destination or broker. The broker enforces it.
 ///
-/// The defaults match ActiveMQ: six redeliveries (seven deliveries in total), one second apart. If no delay is set, and a
-/// listener continues while the message waits, the delays triple instead, up to five minutes.
+/// The defaults match ActiveMQ: six redeliveries (seven deliveries in total), one second apart. If a listener continues
+/// while the message waits, and neither `delay` nor `backoff_multiplier` is set, the delays triple instead, from
+/// `initial_delay` up to five minutes.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct RedeliveryPolicy {
@@ -77,11 +79,11 @@ pub enum RetryScope {
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DelayOrigin {
-    /// No override has set a delay.
+    /// No override has set `delay` or `backoff_multiplier`.
     Unset,
-    /// An override has, possibly to its default.
+    /// An override has set one of them, possibly to its default.
     Chosen,
-    /// [`RedeliveryPolicy::with_default_backoff`] has.
+    /// [`RedeliveryPolicy::with_default_backoff`] has made the delays grow.
     DefaultBackoff,
 }
 
@@ -89,8 +91,8 @@ impl Default for RedeliveryPolicy {
     fn default() -> Self {
         Self {
             maximum_redeliveries: Some(6),
-            initial_delay: Duration::from_secs(1),
-            delay: Duration::from_secs(1),
+            initial_delay: DEFAULT_DELAY,
+            delay: DEFAULT_DELAY,
             backoff_multiplier: None,
             maximum_delay: None,
             jitter_percent: 0,
@@ -182,8 +184,7 @@ impl RedeliveryOverrides {
     #[doc(hidden)]
     #[must_use]
     pub fn apply_to(&self, policy: &RedeliveryPolicy) -> RedeliveryPolicy {
-        let sets_delay =
-            self.initial_delay.is_some() || self.delay.is_some() || self.backoff_multiplier.is_some();
+        let sets_growth = self.delay.is_some() || self.backoff_multiplier.is_some();
         RedeliveryPolicy {
             maximum_redeliveries: self.maximum_redeliveries.unwrap_or(policy.maximum_redeliveries),
             initial_delay: self.initial_delay.unwrap_or(policy.initial_delay),
@@ -194,7 +195,7 @@ impl RedeliveryOverrides {
             non_blocking: self.non_blocking.unwrap_or(policy.non_blocking),
             scope: self.scope.max(policy.scope),
             is_blocking_chosen: self.non_blocking.map_or(policy.is_blocking_chosen, |it| !it),
-            delay_origin: if sets_delay { DelayOrigin::Chosen } else { policy.delay_origin },
+            delay_origin: if sets_growth { DelayOrigin::Chosen } else { policy.delay_origin },
             is_jitter_chosen: self.jitter_percent.is_some() || policy.is_jitter_chosen,
             dead_letter_queue: self.dead_letter_queue.as_ref().or(policy.dead_letter_queue.as_ref()).cloned(),
             listener: self.listener.as_ref().or(policy.listener.as_ref()).cloned(),
@@ -231,19 +232,22 @@ impl RedeliveryPolicy {
         with_non_blocking(non_blocking: bool);
     }
 
-    /// Returns this policy with growing delays, unless somebody has set a delay.
+    /// Returns this policy with growing delays, unless somebody has said what follows the first one.
     #[doc(hidden)]
     #[must_use]
     pub fn with_default_backoff(&self) -> Cow<'_, Self> {
         // Code can also assign the fields directly.
-        let delays = |policy: &Self| (policy.initial_delay, policy.delay, policy.backoff_multiplier);
-        if self.delay_origin != DelayOrigin::Unset || delays(self) != delays(&Self::default()) {
+        let has_own_growth = self.delay != DEFAULT_DELAY || self.backoff_multiplier.is_some();
+        if self.delay_origin != DelayOrigin::Unset || has_own_growth {
             return Cow::Borrowed(self);
         }
-        let keeps_jitter = self.is_jitter_chosen || self.jitter_percent > 0;
+        // The default's jitter and cap must not shorten a first delay that the user has chosen.
+        let keeps_jitter =
+            self.is_jitter_chosen || self.jitter_percent > 0 || self.initial_delay != DEFAULT_DELAY;
+        let default_maximum = BACKOFF_MAXIMUM_DELAY.max(self.initial_delay);
         Cow::Owned(Self {
             backoff_multiplier: Some(BACKOFF_MULTIPLIER),
-            maximum_delay: self.maximum_delay.or(Some(BACKOFF_MAXIMUM_DELAY)),
+            maximum_delay: self.maximum_delay.or(Some(default_maximum)),
             jitter_percent: if keeps_jitter { self.jitter_percent } else { BACKOFF_JITTER_PERCENT },
             delay_origin: DelayOrigin::DefaultBackoff,
             ..self.clone()
@@ -265,15 +269,14 @@ impl RedeliveryPolicy {
     pub fn delay_after(&self, failed_deliveries: u32) -> Duration {
         let repeats = failed_deliveries.saturating_sub(1);
         let delay = match self.backoff_multiplier {
-            // Avoid `0 * infinity`, which is NaN.
-            Some(_) if self.initial_delay.is_zero() => Duration::ZERO,
-            Some(factor) => {
-                let exponent = i32::try_from(repeats).unwrap_or(i32::MAX);
-                let seconds = self.initial_delay.as_secs_f64() * factor.max(1.0).powi(exponent);
-                Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
-            }
-            None if repeats == 0 => self.initial_delay,
+            _ if repeats == 0 => self.initial_delay,
             None => self.delay,
+            Some(factor) if !self.initial_delay.is_zero() => multiply(self.initial_delay, factor, repeats),
+            // An immediate first retry cannot grow, so the default's own delays follow it.
+            Some(factor) if self.delay_origin == DelayOrigin::DefaultBackoff => {
+                multiply(self.delay, factor, repeats - 1)
+            }
+            Some(_) => Duration::ZERO,
         };
         self.maximum_delay.map_or(delay, |maximum| delay.min(maximum))
     }
@@ -305,6 +308,13 @@ impl RedeliveryPolicy {
     pub fn next_delivery(&self, now: Timestamp, failed_deliveries: u32, seed: u64) -> Timestamp {
         now.saturating_add(self.delay_with_jitter(failed_deliveries, seed))
     }
+}
+
+/// Multiplies `delay`, which is not zero, by `factor` this many `times`. Saturates on overflow.
+fn multiply(delay: Duration, factor: f64, times: u32) -> Duration {
+    let exponent = i32::try_from(times).unwrap_or(i32::MAX);
+    let seconds = delay.as_secs_f64() * factor.max(1.0).powi(exponent);
+    Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
 }
 
 /// Hashes `seed` and `count` to a number between 0 and 1 using `SplitMix64`.

@@ -63,10 +63,10 @@ fn saga_redelivery(settings: &ContainerSettings, configuration: &Configuration) 
         let mut from_broker = RedeliveryOverrides::from(provider.redelivery.clone());
         // The broker's default must not pass for the listener's own choice.
         from_broker.non_blocking.take_if(|non_blocking| !*non_blocking);
-        let has_default_delays = matches!(provider.redelivery.with_default_backoff(), Cow::Owned(_));
-        if has_default_delays {
-            (from_broker.initial_delay, from_broker.delay, from_broker.backoff_multiplier) =
-                (None, None, None);
+        let has_default_growth = matches!(provider.redelivery.with_default_backoff(), Cow::Owned(_));
+        if has_default_growth {
+            from_broker.delay = None;
+            from_broker.backoff_multiplier = None;
         }
         if !provider.redelivery.is_jitter_chosen {
             from_broker.jitter_percent = None;

@@ -19,8 +19,8 @@ struct RedeliveryConfig {
     /// Delay before the first redelivery.
     #[key(default = "1s", equivalent = "`jms.redeliveryPolicy.initialRedeliveryDelay`")]
     initial_delay: Option<Duration>,
-    /// Delay before each later redelivery, unless `backoff_multiplier` is set. If neither of them nor
-    /// `initial_delay` is set, the delays of a retry that does not block its listener triple, up to five minutes.
+    /// Delay before each later redelivery, unless `backoff_multiplier` is set. If neither of them is set, the delays
+    /// of a retry that does not block its listener triple from `initial_delay`, up to five minutes.
     #[key(default = "1s", equivalent = "`jms.redeliveryPolicy.redeliveryDelay`")]
     delay: Option<Duration>,
     /// Enables exponential backoff: each delay is the previous delay multiplied by this factor.
