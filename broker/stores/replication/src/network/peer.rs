@@ -133,9 +133,8 @@ impl Peer {
         result.map_err(|error| self.unreachable(&error).into())
     }
 
-    /// Sends a request without entries. Raft cancels it when the next heartbeat is due, which on a busy link is too
-    /// early even to reconnect. The request therefore continues in a task, and its reply answers the next heartbeat
-    /// if that one asks the same.
+    /// Sends a request without entries. If it is cancelled, the request continues in a task, and its reply answers
+    /// the next heartbeat if that one asks the same.
     async fn send_heartbeat(
         &mut self,
         request: AppendEntriesRequest<Types>,
@@ -165,8 +164,8 @@ impl Peer {
         Ok(response)
     }
 
-    /// Sends a request for a vote. Raft waits for half an election timeout, which a TLS handshake on a busy machine can
-    /// exceed every time. The request therefore continues in a task, and leaves its connection for the next election.
+    /// Sends a request for a vote. An election lasts for half an election timeout, which a TLS handshake on a busy machine
+    /// can exceed every time. The request therefore continues in a task, and leaves its connection for the next election.
     async fn send_vote_request(
         &mut self,
         kind: fn(VoteRequest<Types>) -> RaftRequest,
@@ -307,13 +306,17 @@ impl RaftNetworkV2<Types> for Peer {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
-        _: RPCOption,
+        option: RPCOption,
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
         if self.peers.restraint.is_silent.load(Ordering::Relaxed) {
             return Err(giving_way());
         }
         let response = if request.entries.is_empty() {
-            self.send_heartbeat(request).await.map_err(|error| self.unreachable(&error))?
+            // Raft dates a reply from the moment at which its heartbeat fell due. On a busy link, the leader would lose its
+            // majority by that reckoning, so a late reply answers a later heartbeat instead.
+            let reply = timeout(option.hard_ttl(), self.send_heartbeat(request)).await;
+            let reply = reply.map_err(|elapsed| Unreachable::<Types>::new(&elapsed))?;
+            reply.map_err(|error| self.unreachable(&error))?
         } else {
             let bytes = request.entries.iter().map(entry_bytes).sum();
             let result = self.rpc(RaftRequest::Append(request), bytes).await;
