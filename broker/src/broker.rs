@@ -460,8 +460,8 @@ impl Provider for Broker {
         self.0.query(|machine| machine.dead_letter_queues(source))
     }
 
-    fn redelivery_policy(&self, destination: &Destination) -> RedeliveryPolicy {
-        self.0.query(|machine| machine.default_redelivery(destination))
+    fn redelivery_policy(&self, destination: &Destination) -> Option<RedeliveryPolicy> {
+        Some(self.0.query(|machine| machine.default_redelivery(destination)))
     }
 
     async fn connect(

@@ -8,8 +8,10 @@ pub mod config;
 #[doc(hidden)]
 pub mod controls;
 pub mod dead_letters;
+mod display;
 #[doc(hidden)]
 pub mod harness;
+mod hold;
 pub mod job;
 pub mod listener;
 pub mod listener_container;

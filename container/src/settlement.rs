@@ -56,6 +56,11 @@ pub enum Disposition {
         /// The delay before redelivery.
         delay: Duration,
     },
+    /// Postpone the message, and hold back this instance's listener for as long, but for at most five minutes.
+    RateLimited {
+        /// The delay before redelivery.
+        delay: Duration,
+    },
     /// Move the message to the dead-letter queue immediately.
     DeadLetter,
     /// Acknowledge and drop the message.
@@ -93,11 +98,28 @@ pub enum Custody {
     /// The broker keeps the message, and its disposition applies.
     Broker,
     /// The participant has stored the message for another attempt, so the container acknowledges it.
-    Stored,
+    Stored {
+        /// The number of the attempt that has failed, starting at 1, as the participant counts them.
+        attempt: u32,
+        /// Whether the message has failed or is postponed.
+        cause: CauseKind,
+        /// The time until the next attempt.
+        delay: Duration,
+    },
+    /// The participant has already stored or finished the message, so the container acknowledges it.
+    Duplicate,
     /// The message has used up the attempts that the participant has counted, and is dead-lettered.
     Exhausted,
     /// The participant is unavailable. The broker keeps the message in its place, which costs no attempt.
     BackPressure,
+}
+
+impl Custody {
+    /// Returns whether the participant has taken the message off the broker's hands.
+    #[must_use]
+    pub fn has_message(self) -> bool {
+        matches!(self, Self::Stored { .. } | Self::Duplicate)
+    }
 }
 
 /// What the machine knows about its listener and its provider.
@@ -184,7 +206,9 @@ pub struct Failure {
 impl Failure {
     /// Returns the delay if the application wants the message later from the broker. Back pressure is not that.
     pub(crate) fn postponement(&self) -> Option<Duration> {
-        let Disposition::Postpone { delay } = self.disposition else { return None };
+        let (Disposition::Postpone { delay } | Disposition::RateLimited { delay }) = self.disposition else {
+            return None;
+        };
         (self.kind != CauseKind::Resource && self.custody == Custody::Broker).then_some(delay)
     }
 }
@@ -490,6 +514,15 @@ impl<M, O> Machine<M, O> {
     #[must_use]
     pub fn is_held_up(&self) -> bool {
         self.is_recovering || self.is_broken()
+    }
+
+    /// Returns whether the oldest message's outputs have been refused for space, or have waited for the broker for `threshold`.
+    #[must_use]
+    pub fn has_blocked_output(&self, threshold: Duration, now: Duration) -> bool {
+        let is_sending =
+            self.window.front().is_some_and(|it| matches!(it.stage, Stage::Retained | Stage::Prepared));
+        let is_slow = self.pending.is_some_and(|pending| now.saturating_sub(pending.since) >= threshold);
+        !self.retry_delay.is_zero() || (is_sending && is_slow)
     }
 
     /// Returns whether the worker may receive a message. `prefetch` is the consumer's present prefetch size.
@@ -943,18 +976,20 @@ impl<M, O> Machine<M, O> {
         let (disposition, kind) = match failure.custody {
             Custody::Exhausted => (Disposition::DeadLetter, failure.kind),
             Custody::BackPressure => (failure.disposition, CauseKind::Resource),
-            Custody::Broker | Custody::Stored => (failure.disposition, failure.kind),
+            Custody::Broker | Custody::Stored { .. } | Custody::Duplicate => {
+                (failure.disposition, failure.kind)
+            }
         };
         let cause =
             Cause::failure(&*failure.text).with_kind(kind).with_listener(Some(self.setup.listener.into()));
         let (ack, outcome, is_final) = match disposition {
-            _ if failure.custody == Custody::Stored => (AckKind::Standard, DeliveryOutcome::Stored, false),
+            _ if failure.custody.has_message() => (AckKind::Standard, DeliveryOutcome::Stored, false),
             Disposition::Redeliver { delay } => {
                 // A handler that has released the message itself may have done so without counting the attempt.
                 let is_last = entry.arrival.is_last_attempt && kind == CauseKind::Failure && !is_settled;
                 (AckKind::Redelivered { delay, cause }, DeliveryOutcome::Redelivered, is_last)
             }
-            Disposition::Postpone { delay } => {
+            Disposition::Postpone { delay } | Disposition::RateLimited { delay } => {
                 // Back pressure keeps its kind, and with it the message's place, whoever has chosen the delay.
                 let cause =
                     if kind == CauseKind::Resource { cause } else { cause.with_kind(CauseKind::Postponed) };

@@ -24,7 +24,9 @@ thread_local! {
 }
 
 /// Milliseconds since 1970-01-01T00:00:00Z, as in `JMSTimestamp` and `JMSExpiration`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
+)]
 pub struct Timestamp(pub u64);
 
 impl Timestamp {

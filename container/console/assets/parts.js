@@ -58,16 +58,32 @@ export function reviewNote(letters, ...target) {
 /** Shows an untrusted error on at most a few lines. */
 export const errorText = (text) => h("span.error-text", { title: text }, text || "(no cause)");
 
+const HOLD_LABELS = {
+  paused: "Paused",
+  disconnected: "Disconnected",
+  circuit_breaker: "Circuit open",
+  rate_limited: "Rate limited",
+  rate_limit: "At rate limit",
+  shared_concurrency: "At shared limit",
+  blocking_retry: "Awaits a retry",
+  retry_window_full: "Full of retries",
+  back_pressure: "Back pressure",
+  stalled: "Stalled",
+};
+
+export const holdLabel = ({ reason }) => HOLD_LABELS[reason] ?? "Held back";
+
 /** Returns the label and the tone that summarise a listener. */
-export function listenerState({ state, problem, failed_per_s, handled_per_s, busy, retrying }) {
+export function listenerState({ state, problem, holds, failed_per_s, handled_per_s, busy, retrying }) {
   if (problem) return ["Problem", "danger"];
   if (state !== "running") return [capitalize(state), "warning"];
   if (failed_per_s > handled_per_s) return ["Failing", "danger"];
+  if (holds.length > 0) return [holdLabel(holds[0]), "warning"];
   if (handled_per_s > 0 || busy > 0) return ["Active", "success"];
   return retrying.count > 0 ? ["Retrying", "warning"] : ["Idle", "neutral"];
 }
 
-export const stateBadge = (listener) => badge(...listenerState(listener), listener.problem);
+export const stateBadge = (listener) => badge(...listenerState(listener), listener.problem ?? listener.holds[0]?.description);
 
 const OUTCOMES = {
   retried: ["Retried", "warning"],

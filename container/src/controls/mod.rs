@@ -15,6 +15,7 @@ use self::permits::Permits;
 use self::rate::SharedRate;
 pub use self::store::{Kind, Reading, ServiceStore};
 use crate::config::ListenerOptions;
+use crate::hold::HoldReason;
 
 /// Returns the name of a listener in the store. Another service may have a listener with the same id.
 pub(crate) fn key_of(listener: &str, destination: &Destination) -> String {
@@ -51,15 +52,20 @@ impl Controls {
         self.permits.is_some() || self.rate.is_some()
     }
 
-    /// Waits until a handler may start on this many messages, however long the store is away. Cancel safe.
-    pub(crate) async fn admit(&self, messages: usize) -> Option<Permit> {
+    /// Waits until a handler may start on this many messages, however long the store is away. Tells `on_wait` which limit it
+    /// turns to. Cancel safe.
+    pub(crate) async fn admit(&self, messages: usize, on_wait: impl Fn(HoldReason)) -> Option<Permit> {
         loop {
             let permit = match &self.permits {
-                Some(permits) => Some(permits.acquire().await),
+                Some(permits) => {
+                    on_wait(HoldReason::SharedConcurrency);
+                    Some(permits.acquire().await)
+                }
                 None => None,
             };
             // The rate comes last, so that nothing can bunch the starts up again.
             if let Some(rate) = &self.rate {
+                on_wait(HoldReason::RateLimit);
                 rate.wait(messages.try_into().unwrap_or(u32::MAX)).await;
             }
             // An outage during that wait may have cost the permit.

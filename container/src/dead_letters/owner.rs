@@ -66,7 +66,9 @@ impl Owner {
             queues,
             owns_queues: settings.options.owns_dead_letter_queue.unwrap_or(is_named_after_source),
             is_successor,
-            policy: settings.redelivery().apply_to(&provider.redelivery_policy(destination)),
+            policy: settings
+                .redelivery()
+                .apply_to(&provider.redelivery_policy(destination).unwrap_or_default()),
             clock: settings.clock.clone(),
         })
     }

@@ -190,8 +190,5 @@ impl fmt::Display for JobStatus {
 }
 
 fn describe(time: Option<Timestamp>) -> String {
-    match time.map(|time| jiff::Timestamp::from_millisecond(time.0.cast_signed())) {
-        Some(Ok(time)) => time.to_string(),
-        _ => "none".to_owned(),
-    }
+    time.map_or_else(|| "none".to_owned(), crate::display::time)
 }

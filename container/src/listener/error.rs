@@ -10,7 +10,7 @@ use corriere_templates::{ConversionError, TemplateError};
 use super::ShuttingDown;
 use crate::settlement::Disposition;
 
-/// A postponed message keeps its position and has no limit, so without a delay it would starve the others.
+/// Nothing limits how often a message is postponed, so without a delay its worker would spin.
 const MIN_POSTPONEMENT: Duration = Duration::from_millis(100);
 
 /// The time after which a message asks for its schema again.
@@ -70,8 +70,7 @@ impl ListenerError {
     /// how often a message is postponed, so use [`retry_after`](Self::retry_after) if the wait may never end.
     ///
     /// Other messages pass it, except those of its group, unless the listener is exclusive or sets `non_blocking = false`.
-    /// A batch is postponed as a whole. After ten postponing calls in a row, the listener makes about one call a second
-    /// until one ends otherwise, and the delay can be longer.
+    /// A batch is postponed as a whole. If every message must wait, use [`rate_limited`](Self::rate_limited).
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -87,6 +86,31 @@ impl ListenerError {
     #[must_use]
     pub fn postpone(delay: Duration, source: impl Into<Self>) -> Self {
         Self::new(Disposition::Postpone { delay: delay.max(MIN_POSTPONEMENT) }, source)
+    }
+
+    /// Says that *every* message must wait for `delay`, as when another service answers "429 Too Many Requests".
+    ///
+    /// The message is [postponed](Self::postpone), and this instance's listener starts no other for `delay`, but for at most
+    /// five minutes. Running handlers continue, and other instances find out by themselves. The holds of several calls do
+    /// not add up, and resuming the listener ends them. Three holds without a success degrade its health.
+    ///
+    /// ```
+    /// use corriere::prelude::*;
+    ///
+    /// /// Returns the seconds of a `Retry-After` header as its error.
+    /// async fn call_sms_gateway(text: &str) -> Result<(), u64> {
+    ///     Ok(())
+    /// }
+    ///
+    /// #[jms_listener(queue = "texts", concurrency = "2-8")]
+    /// async fn on_text(text: String) -> Result<(), ListenerError> {
+    ///     let sent = call_sms_gateway(&text).await;
+    ///     sent.map_err(|seconds| ListenerError::rate_limited(secs(seconds), "the gateway answered 429"))
+    /// }
+    /// ```
+    #[must_use]
+    pub fn rate_limited(delay: Duration, reason: impl Into<Self>) -> Self {
+        Self::new(Disposition::RateLimited { delay: delay.max(MIN_POSTPONEMENT) }, reason)
     }
 
     /// Creates a permanent error. The message is dead-lettered immediately.

@@ -7,12 +7,11 @@ use corriere_core::Clock;
 use corriere_core::panic::catch_panic_sync;
 
 use super::ContainerSettings;
-use super::brake::Brake;
 use super::long_waits::LongWaits;
 use crate::beans::{Bean, BeanError, Beans};
 use crate::middleware::{
     ApplicationMiddleware, CircuitBreaker, DEFAULT_ERROR_HANDLER, ErrorHandler, FetchSchemas,
-    IdempotentConsumer, KeyStore, MemoryKeyStore, Middleware, Pause, RateLimit, Timeout,
+    IdempotentConsumer, KeyStore, MemoryKeyStore, Middleware, Pause, RateLimit, RateLimited, Timeout,
 };
 
 /// The beans, middleware and error handler that a container uses when it calls the listener's handler.
@@ -22,12 +21,16 @@ pub(super) struct Chain {
     /// The middleware, outermost first.
     pub(super) layers: Vec<Arc<dyn Middleware>>,
     pub(super) error_handler: Option<Bean<dyn ErrorHandler>>,
-    pub(super) brake: Brake,
+    pub(super) rate_limited: Arc<RateLimited>,
     pub(super) long_waits: Option<Arc<LongWaits>>,
 }
 
 impl Chain {
-    pub(super) fn new(settings: &ContainerSettings, beans: Arc<Beans>) -> Result<Self, BeanError> {
+    pub(super) fn new(
+        settings: &ContainerSettings,
+        is_batch: bool,
+        beans: Arc<Beans>,
+    ) -> Result<Self, BeanError> {
         let ContainerSettings { options, clock, destination, .. } = settings;
         let mut layers = settings.layers.clone();
         if settings.converter.schemas().is_some() {
@@ -40,6 +43,11 @@ impl Chain {
             && (!limit.shared || settings.controls.is_none())
         {
             layers.push(Arc::new(RateLimit::new(limit.per / limit.messages.max(1), clock.clone())));
+        }
+        let rate_limited = Arc::new(RateLimited::new(clock.clone()));
+        if is_batch || options.rate_limit.is_some() || options.shared_concurrency.is_some() {
+            // Any other listener starts a message as soon as it has taken it, so its pause is enough.
+            layers.push(Arc::clone(&rate_limited) as _);
         }
         layers.extend(beans.all::<ApplicationMiddleware>().map(|bean| Arc::clone(&bean.0)));
         for name in options.middleware.iter().flat_map(|names| &names.value) {
@@ -65,20 +73,20 @@ impl Chain {
             result => Some(result?),
         };
         let long_waits = LongWaits::of(settings, &beans).map(Arc::new);
-        Ok(Self { beans, layers, error_handler, brake: Brake::default(), long_waits })
+        Ok(Self { beans, layers, error_handler, rate_limited, long_waits })
     }
 
-    /// Returns the pause that the middleware or the brake requests, if any. If several layers request a pause, a
+    /// Returns the pause that the middleware or a rate-limited handler requests, if any. If several layers request a pause, a
     /// pause caused by a fault (such as an open circuit breaker) takes precedence over rate limiting.
     #[inline]
     pub(super) fn pause(&self, clock: &Clock) -> Option<Pause> {
-        if self.layers.is_empty() && !self.brake.is_engaged() { None } else { self.longest_pause(clock) }
+        if self.layers.is_empty() && !self.rate_limited.is_set() { None } else { self.longest_pause(clock) }
     }
 
     fn longest_pause(&self, clock: &Clock) -> Option<Pause> {
         let pauses = self.layers.iter().filter_map(|layer| catch_panic_sync(|| layer.pause()).ok()?);
         pauses
-            .chain(self.brake.pause())
+            .chain(self.rate_limited.pause())
             .filter(|pause| clock.steady() < pause.until)
             .max_by_key(|pause| (pause.fault.is_some(), pause.until))
     }

@@ -4,36 +4,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use corriere_core::provider::{Capability, ConsumerProblem};
+use corriere_core::provider::Capability;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::chain::Chain;
 use super::shared::Shared;
-use super::window::Window;
 use super::{
-    ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, drain, due_retries,
-    watchdog,
+    ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, attempt, drain,
+    due_retries, holds, watchdog,
 };
 use crate::listener::current::ContainerId;
 use crate::listener::{AckMode, Concurrency, ListenerDef, Shutdown};
 use crate::retry_table::RetryTable;
-
-const FULL_OF_RETRIES: &str = "messages that wait for a retry have filled the provider's window, so healthy ones wait \
-    behind them; repair what fails, or lower `redelivery.maximum_redeliveries` or its delays, or let those without a \
-    group wait in a data source (`store_retries`)";
-
-/// Adds to `problem` the group whose waiting retry has failed most often, if there is one.
-fn with_failing_group(problem: &str, shared: &Shared) -> String {
-    let retries = shared.recorder.retries().into_iter();
-    match retries.filter_map(|retry| Some((retry.attempt, retry.group?))).max() {
-        Some((attempt, group)) => {
-            format!("{problem}; the key or group `{group}` has failed most often (attempt {attempt})")
-        }
-        None => problem.to_owned(),
-    }
-}
 
 /// A handle to the container that runs one listener. Clones refer to the same container. Dropping the last
 /// handle starts a graceful stop in the background.
@@ -81,8 +65,8 @@ impl ListenerContainer {
             );
         }
         let beans = std::mem::take(&mut settings.beans);
-        let chain =
-            Chain::new(&settings, beans).map_err(|source| ContainerError::Bean { listener: id(), source })?;
+        let chain = Chain::new(&settings, listener.batch, beans)
+            .map_err(|source| ContainerError::Bean { listener: id(), source })?;
         let shared = Arc::new(Shared::new(listener, settings, chain, runtime));
         let container = Self { owner: Arc::new(Owner(shared)) };
         if container.shared().settings.options.auto_start {
@@ -137,6 +121,7 @@ impl ListenerContainer {
             concurrency = %settings.concurrency,
             prefetch = settings.prefetch,
             send_to = settings.send_to.as_ref().map(tracing::field::display),
+            retries = attempt::describe_schedule(settings, listener.saga.is_some()),
             "listener started"
         );
         if shared.state() == ContainerState::Paused {
@@ -146,6 +131,7 @@ impl ListenerContainer {
             );
         }
         shared.connection_failures.store(0, Ordering::Relaxed);
+        shared.chain().rate_limited.end();
         shared.runtime().spawn(watchdog::watch(Arc::clone(shared)));
         if let Some(waits) = shared.chain().long_waits.clone() {
             let task = shared.runtime().spawn(due_retries::feed(Arc::clone(shared), waits));
@@ -283,11 +269,16 @@ impl ListenerContainer {
         self.set_state("pause", ContainerState::Paused)
     }
 
-    /// Resumes receiving after a pause.
+    /// Resumes receiving after a pause, or after the handler has been [rate limited](crate::listener::ListenerError::rate_limited).
     ///
     /// # Errors
     /// Returns [`ContainerError::Stopped`] if the container is stopping or has stopped.
     pub fn resume(&self) -> Result<(), ContainerError> {
+        let shared = self.shared();
+        if shared.chain().rate_limited.end() {
+            // The workers wait for the end of the hold or for a change of the state.
+            shared.state.send_modify(|_| {});
+        }
         self.set_state("resume", ContainerState::Running)
     }
 
@@ -311,61 +302,12 @@ impl ListenerContainer {
     /// Returns a snapshot of the container's state and counters.
     #[must_use]
     pub fn status(&self) -> ContainerStatus {
-        let shared = self.shared();
-        let summary = shared.pool().summary();
-        let windows = shared.pool().windows();
-        let threshold = shared.settings.options.stall_threshold;
-        let is_stalled =
-            |window: &Window| window.activities().iter().any(|it| it.started_at.elapsed() >= threshold);
-        let stalled = windows.iter().filter(|(_, window)| is_stalled(window)).count();
-        let retries = shared.pool().blocking_retries(shared.settings.clock.now());
-        let held_up = match retries.iter().find(|retry| retry.since.elapsed() >= threshold) {
-            _ if shared.state() != ContainerState::Running => None,
-            Some(retry) => Some(retry.describe()),
-            None => windows
-                .iter()
-                .any(|(_, window)| window.is_full_of_retries())
-                .then(|| with_failing_group(FULL_OF_RETRIES, shared))
-                .or_else(|| shared.chain().long_waits.as_ref()?.problem()),
-        };
-        let problem = match shared.state() {
-            ContainerState::Running => windows
-                .iter()
-                .filter(|(worker, _)| !shared.pool().is_replaced(*worker))
-                .find_map(|(_, window)| window.problem()),
-            _ => None,
-        };
-        let (outage, stuck) = match problem {
-            Some(ConsumerProblem::Down(reason) | ConsumerProblem::Suspended(reason)) => {
-                (Some(reason.to_string()), None)
-            }
-            Some(ConsumerProblem::Degraded(reason)) => (None, Some(with_failing_group(&reason, shared))),
-            None => (None, None),
-        };
-        ContainerStatus {
-            held_up,
-            stuck: stuck.or_else(|| shared.losses.problem()),
-            state: shared.state(),
-            workers: summary.workers,
-            busy: summary.busy,
-            subscribed: summary.subscribed,
-            handled: shared.counters.handled.load(Ordering::Relaxed),
-            failed: shared.counters.failed.load(Ordering::Relaxed),
-            panicked: shared.counters.panicked.load(Ordering::Relaxed),
-            connection_error: shared.connection_error().or(outage),
-            stalled,
-            suspended: shared
-                .chain()
-                .pause(&shared.settings.clock)
-                .and_then(|pause| pause.fault)
-                .map(str::to_owned),
-        }
+        holds::status(self.shared())
     }
 
     /// Returns whether a worker receives nothing until a failed message returns.
     pub(crate) fn has_blocking_retry(&self) -> bool {
-        let now = self.settings().clock.now();
-        !self.shared().pool().blocking_retries(now).is_empty()
+        self.shared().pool().oldest_blocking_retry(&self.settings().clock).is_some()
     }
 
     /// Records that the messages which first failed `before` that time will not return.
@@ -390,13 +332,18 @@ impl ListenerContainer {
     fn set_state(&self, operation: &'static str, new: ContainerState) -> Result<(), ContainerError> {
         // Check and update atomically, so that a concurrent stop is not overwritten.
         let mut stopped = false;
-        self.shared().state.send_if_modified(|state| match state {
+        let has_changed = self.shared().state.send_if_modified(|state| match state {
             ContainerState::Stopping | ContainerState::Stopped => {
                 stopped = true;
                 false
             }
             ContainerState::Running | ContainerState::Paused => std::mem::replace(state, new) != new,
         });
+        match new {
+            _ if !has_changed => {}
+            ContainerState::Paused => tracing::info!(listener = self.listener().id, "listener paused"),
+            _ => tracing::info!(listener = self.listener().id, "listener resumed"),
+        }
         if stopped { self.check_not_stopped(operation) } else { Ok(()) }
     }
 

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use corriere_core::client::{LossWatch, Output};
-use corriere_core::provider::CauseKind;
 use corriere_core::{Delivery, Message};
 use tracing::{Instrument, Span};
 
@@ -23,7 +22,7 @@ use super::{ContainerState, reply, span};
 use crate::controls::{Controls, Permit};
 use crate::listener::{HANDLED_MESSAGE, Invocation, ListenerError, ListenerThread, Outcome, Shutdown};
 use crate::middleware::Next;
-use crate::settlement::{Arrival, Ending};
+use crate::settlement::{Arrival, Custody, Ending};
 
 const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -67,7 +66,7 @@ pub(super) fn admit(shared: &Shared, window: &Window, delivery: &Delivery, batch
         thread: admitted.thread.clone(),
         call: None,
         transaction: None,
-        cause: CauseKind::Failure,
+        failed_attempt: None,
     };
     window.add(job, arrival);
     admitted
@@ -182,13 +181,13 @@ async fn wait_for_limits(
     controls: &Controls,
     invocation: &Invocation,
 ) -> Result<Option<Permit>, ()> {
-    window.set_progress(HandlerProgress::Waiting);
+    let on_wait = |limit| window.set_progress(HandlerProgress::Waiting(limit));
     let (shutdown, mut state) = (invocation.shutdown(), shared.state.subscribe());
     let admission = tokio::select! {
         biased;
         _ = state.wait_for(|state| *state != ContainerState::Running) => Err(()),
         () = shutdown.requested() => Err(()),
-        permit = controls.admit(invocation.deliveries().len()) => Ok(permit),
+        permit = controls.admit(invocation.deliveries().len(), on_wait) => Ok(permit),
     };
     window.set_progress(HandlerProgress::Started);
     admission
@@ -204,7 +203,13 @@ fn finish(
     let session = &settler.window.session;
     let is_transacted = session.session().is_transacted();
     let call = |invocation, error, reply| {
-        Some(Box::new(Call { invocation, error, refusal: Refusal::default(), reply }))
+        Some(Box::new(Call {
+            invocation,
+            error,
+            refusal: Refusal::default(),
+            custody: Custody::Broker,
+            reply,
+        }))
     };
     let (output, reply) = match result {
         Ok(reply) => reply.unzip(),

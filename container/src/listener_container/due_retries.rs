@@ -69,7 +69,9 @@ impl Feeder {
     async fn start_calls(&mut self) -> Result<bool> {
         while self.calls.try_join_next().is_some() {}
         let Self { shared, waits, .. } = &*self;
-        let is_suspended = shared.chain().pause(&shared.settings.clock).is_some_and(|it| it.fault.is_some());
+        let chain = shared.chain();
+        let has_fault = chain.pause(&shared.settings.clock).is_some_and(|it| it.fault.is_some());
+        let is_suspended = has_fault || chain.rate_limited.is_active();
         if shared.state() != ContainerState::Running || is_suspended || shared.connector.failure().is_some() {
             // Another instance may be able to handle them.
             shared.offers.withdraw_stored();
@@ -191,16 +193,16 @@ impl Claim {
         let (settings, headers) = (&self.shared.settings, row.message.headers());
         let is_expired = headers.is_expired(settings.clock.now());
         let fate = if let Some(reason) = row.error.strip_prefix(GIVEN_UP) {
-            self.dead_letter(row, reason, row.failures).await
+            self.dead_letter(row, &Cause::failure(reason), row.failures).await
         } else if row.is_damaged {
-            self.dead_letter(row, "the stored message cannot be decoded", row.failures).await
+            self.dead_letter(row, &Cause::failure("the stored message cannot be decoded"), row.failures).await
         } else if is_expired && !headers.is_persistent() {
             DiscardReason::Expired.record(&settings.destination, 1);
             Fate::Finished
         } else if is_expired {
-            self.dead_letter(row, "expired while it waited for a retry", row.failures).await
+            self.dead_letter(row, &Cause::failure("expired while it waited for a retry"), row.failures).await
         } else if self.waits.policy.is_exhausted(row.failures) {
-            self.dead_letter(row, &row.error, row.failures).await
+            self.dead_letter(row, &Cause::failure(&*row.error), row.failures).await
         } else if row.crashes > 1 {
             // One lapse may be another message's fault. After a second, the delay's jitter separates the two.
             self.fate_of(row, Some(AckKind::Redelivered { delay: None, cause: Cause::failure(CRASHED) }))
@@ -241,19 +243,20 @@ impl Claim {
         match verdict {
             Some(AckKind::Standard | AckKind::Individual | AckKind::Durable) => Fate::Finished,
             Some(AckKind::Poison { cause }) => {
-                self.dead_letter(row, &cause.text, row.failures.saturating_add(1)).await
+                self.dead_letter(row, &cause, row.failures.saturating_add(1)).await
             }
             Some(AckKind::Redelivered { delay, cause }) => {
                 match self.waits.next_wait(&row.message, row.failures, delay, &cause) {
                     Ok(wait) => Fate::Waiting(wait),
-                    Err(failures) => self.dead_letter(row, &cause.text, failures).await,
+                    Err(failures) => self.dead_letter(row, &cause, failures).await,
                 }
             }
             Some(_) | None => Fate::Untried,
         }
     }
 
-    async fn dead_letter(&self, row: &StoredRetry, reason: &str, failures: u32) -> Fate {
+    async fn dead_letter(&self, row: &StoredRetry, cause: &Cause, failures: u32) -> Fate {
+        let reason = &*cause.text;
         let (listener, message_id) = (self.shared.listener.id, row.message.headers().jms_message_id());
         if let Err(error) = in_time(self.send_letter(row, reason, failures)).await {
             tracing::warn!(listener, message_id, %error, "cannot dead-letter a stored retry; retrying");
@@ -263,7 +266,9 @@ impl Claim {
                 error: format!("{GIVEN_UP}{reason}"),
             });
         }
-        tracing::warn!(listener, message_id, cause = reason, "moved a message to its dead-letter queue");
+        if !cause.is_logged {
+            tracing::warn!(listener, message_id, cause = reason, "moved a message to its dead-letter queue");
+        }
         Fate::Finished
     }
 

@@ -10,7 +10,7 @@ use corriere_templates::telemetry::SendObservation;
 use corriere_templates::{ConversionError, TemplateError, requests};
 
 use super::ContainerSettings;
-use crate::listener::{FailedDelivery, Invocation, ListenerError};
+use crate::listener::{FailedDelivery, Invocation, ListenerDef, ListenerError};
 use crate::middleware::{ErrorHandler, HandlerPanic};
 use crate::settlement::{Custody, Disposition, Failure};
 
@@ -105,7 +105,7 @@ impl Refusal {
     pub(super) async fn tell_caller(
         &self,
         settings: &ContainerSettings,
-        is_responder: bool,
+        listener: &ListenerDef,
         delivery: &Delivery,
     ) {
         let reason = self
@@ -122,7 +122,7 @@ impl Refusal {
         reply.headers_mut().correlation_id =
             headers.correlation_id.clone().or_else(|| headers.jms_message_id().map(Into::into));
         // Otherwise, a sender could make any listener write to a destination that the sender may not use.
-        if !is_responder && !destination.is_temporary() {
+        if !listener.replies && !destination.is_temporary() {
             return;
         }
         let options = settings.reply_options.clone().with_timeout(FAILURE_REPLY_TIMEOUT);
@@ -137,7 +137,7 @@ impl Refusal {
             session.close().await.and(sent).map_err(TemplateError::Client)
         };
         if let Err(error) = send.await {
-            tracing::warn!(%destination, %error, "cannot report the failure to the sender of the request");
+            tracing::warn!(listener = listener.id, %destination, %error, "cannot report the failure to the sender of the request");
         }
     }
 }

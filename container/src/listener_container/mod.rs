@@ -7,8 +7,8 @@
 //! The container acknowledges a message only after the handler has succeeded or has asked for the message to
 //! be discarded. Messages are acknowledged individually, even in `client` and `manual` mode.
 
+mod attempt;
 mod batcher;
-mod brake;
 mod chain;
 mod connection_source;
 mod connector;
@@ -18,6 +18,7 @@ mod drain;
 mod due_retries;
 mod error;
 mod failure;
+mod holds;
 #[doc(hidden)]
 pub mod inspection;
 mod lanes;
@@ -52,4 +53,5 @@ pub(crate) use retry::Retry;
 pub use settings::ContainerSettings;
 pub use status::{AbandonedInvocation, ContainerState, ContainerStatus, StopReport};
 
+pub use crate::hold::{Hold, HoldReason};
 pub use crate::settlement::DeliveryOutcome;

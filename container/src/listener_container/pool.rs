@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corriere_core::{Delivery, Timestamp};
+use corriere_core::provider::CauseKind;
+use corriere_core::{Clock, Delivery, Timestamp};
 use tokio::task::AbortHandle;
 
+use super::attempt::NextAttempt;
+use super::recorder::{DUE_RETRY_LIFETIME, shorten};
 use super::window::Window;
 use crate::listener::Concurrency;
 
@@ -42,33 +45,40 @@ pub(super) struct BlockingRetry {
     /// The time of the first failure.
     pub(super) since: Instant,
     /// The time at which the broker removes the message, which ends the wait.
-    pub(super) expiration: Option<Timestamp>,
+    expiration: Option<Timestamp>,
+    /// The steady time of the next attempt, or `None` if only the broker knows it.
+    pub(super) due_at: Option<Timestamp>,
+    pub(super) cause: CauseKind,
+    /// The error of the latest attempt.
+    pub(super) error: String,
 }
 
 impl BlockingRetry {
     /// Returns `None` if the message has no id.
-    pub(super) fn of(delivery: &Delivery) -> Option<Self> {
+    pub(super) fn of(delivery: &Delivery, next: NextAttempt, error: &str, clock: &Clock) -> Option<Self> {
         let headers = delivery.headers();
         Some(Self {
             message_id: headers.jms_message_id()?,
             since: Instant::now(),
             expiration: headers.expiration,
+            due_at: next.is_delay_known.then(|| clock.steady().saturating_add(next.delay)),
+            cause: next.cause,
+            error: shorten(error),
         })
-    }
-
-    pub(super) fn describe(&self) -> String {
-        format!(
-            "the retries of message {} have held up later messages for longer than `stall_threshold`; to let them \
-             pass, send messages with a group, raise `concurrency`, or set `redelivery.non_blocking = true` or \
-             `redelivery = \"patient\"`",
-            self.message_id
-        )
     }
 }
 
 impl Entry {
     fn is_handling(&self) -> bool {
         self.window.as_deref().is_some_and(Window::has_current)
+    }
+
+    /// Returns the retry that holds up this worker, unless it has expired or has gone to another consumer.
+    fn blocking_retry(&self, clock: &Clock) -> Option<&BlockingRetry> {
+        let retry = self.blocking_retry.as_ref()?;
+        let has_expired = retry.expiration.is_some_and(|expiration| expiration <= clock.now());
+        let is_overdue = retry.due_at.is_some_and(|due_at| clock.steady().since(due_at) > DUE_RETRY_LIFETIME);
+        if has_expired || (is_overdue && self.awaits_redelivery) { None } else { Some(retry) }
     }
 
     fn is_available(&self) -> bool {
@@ -192,15 +202,15 @@ impl Pool {
 
     /// Marks the worker as unavailable until it receives a message. `blocker` is the released message, if the worker
     /// receives no other in the meantime.
-    pub(super) fn await_redelivery(&mut self, id: u64, blocker: Option<BlockingRetry>) {
+    pub(super) fn await_redelivery(&mut self, id: u64, mut blocker: Option<BlockingRetry>) {
         let Some(worker) = self.workers.get_mut(&id) else { return };
         worker.awaits_redelivery = true;
-        let is_known = |new: &BlockingRetry| {
-            worker.blocking_retry.as_ref().is_some_and(|it| it.message_id == new.message_id)
-        };
-        if !blocker.as_ref().is_some_and(is_known) {
-            worker.blocking_retry = blocker;
+        if let (Some(new), Some(previous)) = (&mut blocker, &worker.blocking_retry)
+            && new.message_id == previous.message_id
+        {
+            new.since = previous.since;
         }
+        worker.blocking_retry = blocker;
     }
 
     /// Records that the worker has received a message, after it had released one.
@@ -234,10 +244,10 @@ impl Pool {
         delay.is_some_and(|(start, length)| start.elapsed() < length)
     }
 
-    /// Returns the messages that hold up a worker, except those that have expired by `now`.
-    pub(super) fn blocking_retries(&self, now: Timestamp) -> Vec<BlockingRetry> {
-        let retries = self.workers.values().filter_map(|worker| worker.blocking_retry.clone());
-        retries.filter(|retry| retry.expiration.is_none_or(|expiration| now < expiration)).collect()
+    /// Returns the message that has held up a worker for the longest time.
+    pub(super) fn oldest_blocking_retry(&self, clock: &Clock) -> Option<BlockingRetry> {
+        let retries = self.workers.values().filter_map(|worker| worker.blocking_retry(clock));
+        retries.min_by_key(|retry| retry.since).cloned()
     }
 
     pub(super) fn forget_blocking_retries(&mut self, before: Instant) {

@@ -19,7 +19,7 @@ const MAX_ERROR_BYTES: usize = 2_000;
 /// The number of latencies to aim for between two collections. Twice as many are kept if the rate rises.
 const SAMPLES: usize = 128;
 /// How long a retry stays listed after its due time. Another process may have received it.
-const DUE_RETRY_LIFETIME: Duration = Duration::from_secs(10);
+pub(super) const DUE_RETRY_LIFETIME: Duration = Duration::from_secs(10);
 /// How long a retry stays listed if only the broker knows its due time.
 const UNDATED_RETRY_LIFETIME: Duration = Duration::from_mins(15);
 
@@ -161,24 +161,18 @@ impl Recorder {
         }
     }
 
-    /// Records a failed call, after [`Self::on_retry`] if the message gets another attempt. Returns what becomes of the
-    /// message, which is a dead letter after its last attempt.
+    /// Records a failed call.
     pub(super) fn on_failed(
         &self,
         delivery: &Delivery,
         started_at: Instant,
-        mut outcome: DeliveryOutcome,
+        outcome: DeliveryOutcome,
         error: &str,
-    ) -> DeliveryOutcome {
-        let (headers, is_last_attempt) = (delivery.headers(), delivery.is_last_attempt());
+    ) {
         let mut failures = self.failures.lock();
-        let is_retried = headers.message_id.as_ref().is_some_and(|id| failures.retries.contains_key(id));
-        if outcome == DeliveryOutcome::Redelivered && is_last_attempt && !is_retried {
-            outcome = DeliveryOutcome::DeadLettered;
-        }
         failures.recent.push_back(RecentFailure {
             at: self.clock.now(),
-            message_id: headers.jms_message_id(),
+            message_id: delivery.headers().jms_message_id(),
             attempt: delivery.delivery_count(),
             outcome,
             error: shorten(error),
@@ -187,7 +181,6 @@ impl Recorder {
         if failures.recent.len() > MAX_FAILURES {
             failures.recent.pop_front();
         }
-        outcome
     }
 
     /// Returns the latest failures, newest first.
@@ -206,6 +199,6 @@ impl Recorder {
     }
 }
 
-fn shorten(error: &str) -> String {
+pub(super) fn shorten(error: &str) -> String {
     error[..error.floor_char_boundary(MAX_ERROR_BYTES)].to_owned()
 }

@@ -34,7 +34,10 @@ pub(super) fn prepare(
         DiscardReason::UnroutableReply.count(1);
         // Warn only once: this is a configuration problem, not specific to this request.
         if !shared.reply_warning_given.swap(true, Ordering::Relaxed) {
-            tracing::warn!("dropping reply: the request has no JMSReplyTo and the listener has no `send_to`");
+            tracing::warn!(
+                listener = shared.listener.id,
+                "dropping reply: the request has no JMSReplyTo and the listener has no `send_to`"
+            );
         }
         return Ok(None);
     };
@@ -60,7 +63,7 @@ pub(super) fn prepare(
     if is_answer && !is_addressable(session.session(), destination) {
         // The caller has chosen the address, so running the handler again would not help.
         DiscardReason::UnroutableReply.count(1);
-        tracing::warn!(%destination, "dropping reply: the broker cannot send to the request's JMSReplyTo");
+        tracing::warn!(listener = shared.listener.id, %destination, "dropping reply: the broker cannot send to the request's JMSReplyTo");
         return Ok(None);
     }
     if shared.settings.options.inherit_group && !is_answer {

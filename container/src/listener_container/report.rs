@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use corriere_core::panic::catch_panic_sync;
-use corriere_core::provider::{AckKind, Capability, CauseKind};
-use corriere_core::{Delivery, DiscardReason, Session};
+use corriere_core::provider::{Capability, CauseKind};
+use corriere_core::{DiscardReason, Session};
 #[cfg(feature = "metrics")]
 use corriere_templates::telemetry::metrics::SecondsSince;
 
@@ -14,6 +14,7 @@ use super::pool::BlockingRetry;
 use super::shared::{Counters, Shared};
 use super::window::{Call, Job, SentReply};
 use super::{DeliveryReport, span};
+use crate::display;
 use crate::settlement::{DeliveryOutcome, Failure, FailureReport, Report};
 
 /// Reports the outcome of one handler call.
@@ -37,16 +38,21 @@ pub(super) fn report(shared: &Shared, mut job: Job, report: &Report) {
         Report::Requeued(failure) => report_requeued(shared, &job, failure.as_deref()),
         Report::Failed(failure) => {
             span::record(&job.span, failure.outcome, Some(&failure.text), failure.panicked);
-            let fate =
-                shared.recorder.on_failed(&job.delivery, job.started_at, failure.outcome, &failure.text);
-            measure(shared, &job, fate);
+            let outcome = match (failure.outcome, &job.failed_attempt) {
+                (DeliveryOutcome::Redelivered, Some(attempt)) if attempt.next.is_none() => {
+                    DeliveryOutcome::DeadLettered
+                }
+                (outcome, _) => outcome,
+            };
+            shared.recorder.on_failed(&job.delivery, job.started_at, outcome, &failure.text);
+            measure(shared, &job, outcome);
             if failure.outcome == DeliveryOutcome::Discarded
                 && let Some(destination) = &job.delivery.headers().destination
             {
                 DiscardReason::Application.record(destination, 1);
             }
             if !failure.is_repetition {
-                log_failure(shared, &job.delivery, fate, &failure.text);
+                log_failure(shared, &job, outcome, &failure.text);
             }
             notify_each(shared, &job, failure.outcome, Some(failure));
         }
@@ -83,9 +89,13 @@ fn report_requeued(shared: &Shared, job: &Job, failure: Option<&Failure>) {
             let (size, error) = (job.deliveries().len(), &failure.text);
             tracing::warn!(listener, size, error, "batch failed; retrying in smaller batches");
         }
-        Some(_) => {
+        Some(failure) => {
             span::record(&job.span, outcome, None, false);
-            tracing::info!(listener, "the handler stopped early; its message will be redelivered");
+            tracing::info!(
+                listener,
+                reason = failure.text,
+                "the handler stopped early; its message will be redelivered"
+            );
         }
         None => span::record(&job.span, outcome, None, false),
     }
@@ -108,8 +118,53 @@ fn notify_each(shared: &Shared, job: &Job, outcome: DeliveryOutcome, failure: Op
     }
 }
 
-fn log_failure(shared: &Shared, delivery: &Delivery, fate: DeliveryOutcome, error: &str) {
-    let outcome = match fate {
+/// Writes the one line about a failed or postponed message, which says what happens next.
+fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str) {
+    let listener = shared.listener.id;
+    let message_id = job.delivery.headers().jms_message_id();
+    let trace_id = span::trace_id(&job.span, &job.delivery);
+    let attempt = job.failed_attempt.as_deref();
+    let next = match outcome {
+        DeliveryOutcome::Redelivered | DeliveryOutcome::Stored => attempt.and_then(|attempt| attempt.next),
+        _ => None,
+    };
+    let clock = &shared.settings.clock;
+    let retry_in = next.map(|next| display::duration(next.delay));
+    let retry_at = next.map(|next| display::time(clock.now().saturating_add(next.delay)));
+    let blocking = next.is_some_and(|next| next.blocks_worker).then_some(true);
+    let chain = shared.chain();
+    // An open circuit breaker postpones the messages that fail.
+    let has_fault = chain.pause(clock).is_some_and(|pause| pause.fault.is_some());
+    if next.is_some_and(|next| next.cause == CauseKind::Postponed) && !has_fault {
+        let reason = error;
+        match chain.rate_limited.hold(Duration::ZERO).and_then(|hold| hold.until).map(display::time) {
+            Some(held_until) => tracing::warn!(
+                listener,
+                message_id,
+                trace_id,
+                reason,
+                retry_in,
+                retry_at,
+                held_until,
+                "message postponed; the listener is rate limited"
+            ),
+            None => tracing::info!(
+                listener,
+                message_id,
+                trace_id,
+                reason,
+                retry_in,
+                retry_at,
+                blocking,
+                "message postponed"
+            ),
+        }
+        return;
+    }
+    let outcome = match outcome {
+        _ if next.is_some_and(|next| next.cause != CauseKind::Failure) => {
+            "returned without using up the attempt"
+        }
         DeliveryOutcome::Redelivered => "returned to the broker",
         DeliveryOutcome::Stored => "stored for another attempt",
         DeliveryOutcome::DeadLettered => "dead-lettered",
@@ -118,19 +173,30 @@ fn log_failure(shared: &Shared, delivery: &Delivery, fate: DeliveryOutcome, erro
         DeliveryOutcome::LeftToListener | DeliveryOutcome::Unsettled => "not settled",
     };
     tracing::warn!(
-        listener = shared.listener.id,
-        message_id = delivery.headers().jms_message_id(),
-        attempt = delivery.delivery_count(),
+        listener,
+        message_id,
+        trace_id,
+        attempt = attempt.map_or(job.delivery.delivery_count(), |attempt| attempt.number),
+        max_attempts = attempt.and_then(|attempt| attempt.limit),
         error,
         outcome,
+        retry_in,
+        retry_at,
+        blocking,
+        server_may_override = attempt.is_some_and(|attempt| attempt.may_server_override).then_some(true),
         "listener failed"
     );
 }
 
-/// Tells the pool that the worker has released `delivery`. The broker may send the worker nothing during the redelivery
-/// delay, so it cannot see a backlog build up.
-pub(super) fn await_redelivery(shared: &Arc<Shared>, worker: u64, delivery: &Delivery, cause: CauseKind) {
-    let blocker = if blocks_worker(shared, delivery, cause) { BlockingRetry::of(delivery) } else { None };
+/// Tells the pool that the worker has released the message of `job`. The broker may send the worker nothing during the
+/// redelivery delay, so it cannot see a backlog build up.
+pub(super) fn await_redelivery(shared: &Arc<Shared>, worker: u64, job: &Job, error: &str) {
+    let blocker = match job.failed_attempt.as_ref().and_then(|attempt| attempt.next) {
+        Some(next) if next.blocks_worker => {
+            BlockingRetry::of(&job.delivery, next, error, &shared.settings.clock)
+        }
+        _ => None,
+    };
     shared.pool().await_redelivery(worker, blocker);
     shared.grow();
 }
@@ -142,49 +208,6 @@ pub(super) fn redelivers_in_consumer(shared: &Shared, session: &Session) -> bool
     let keeps_delays = || shared.settings.factory.provider().is_ok_and(|it| it.keeps_redelivery_delays());
     !session.connection().capabilities().has(Capability::BrokerRedelivery)
         && !*shared.provider_keeps_delays.get_or_init(keeps_delays)
-}
-
-/// Tells the pool if the delay of a failed message runs in the worker's consumer.
-pub(super) fn note_local_delay(shared: &Shared, worker: u64, delivery: &Delivery, release: &AckKind) {
-    if !redelivers_in_consumer(shared, delivery.session()) {
-        return;
-    }
-    let delay = match release {
-        AckKind::Redelivered { delay: Some(delay), .. } => *delay,
-        AckKind::Redelivered { delay: None, .. } if !delivery.is_last_attempt() => {
-            delay_by_policy(shared, delivery)
-        }
-        _ => return,
-    };
-    shared.pool().start_local_delay(worker, delay);
-}
-
-/// Tells the recorder whether a failed message will be retried, and when.
-pub(super) fn note_retry(shared: &Shared, delivery: &Delivery, release: &AckKind, is_final: bool) {
-    let (delay, cause) = match release {
-        AckKind::Redelivered { delay, cause } if !is_final => (*delay, cause),
-        _ => return shared.recorder.forget_retry(delivery),
-    };
-    let overrides = shared.settings.redelivery();
-    // Our broker completes the listener's settings with a policy that the client does not know.
-    let is_known = overrides.initial_delay.is_some()
-        || !delivery.session().connection().capabilities().has(Capability::BrokerRedelivery);
-    let by_policy = is_known.then(|| delay_by_policy(shared, delivery));
-    shared.recorder.on_retry(delivery, &cause.text, delay.or(by_policy));
-}
-
-fn delay_by_policy(shared: &Shared, delivery: &Delivery) -> Duration {
-    let policy = shared.settings.redelivery_policy();
-    policy.for_message(delivery.group_id().is_some()).delay_after(delivery.delivery_count())
-}
-
-/// Returns whether the worker receives nothing else until `delivery`, which it has released, comes back.
-pub(super) fn blocks_worker(shared: &Shared, delivery: &Delivery, cause: CauseKind) -> bool {
-    let (policy, is_grouped) = (shared.settings.redelivery_policy(), delivery.group_id().is_some());
-    match cause {
-        CauseKind::Postponed => policy.blocks_consumer(cause, is_grouped),
-        _ => !delivery.is_last_attempt() && policy.blocks_consumer(CauseKind::Failure, is_grouped),
-    }
 }
 
 /// Records a delivery's outcome in the container's counters and reports it to the observer.

@@ -100,7 +100,6 @@ pub(super) async fn handle(
     let mut settler = Settler::new(shared, chain, worker, &session);
     // Whoever has made the offer keeps the message for its next attempt.
     settler.long_waits = None;
-    chain.brake.on_call(&shared.settings.clock);
     let handled = async {
         let mut admitted = dispatch::admit(shared, &settler.window, &delivery, &batch);
         admitted.is_dead_letter = is_dead_letter;

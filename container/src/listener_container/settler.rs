@@ -19,6 +19,7 @@ use futures_util::future::{Either, select, try_join_all};
 use parking_lot::MutexGuard;
 use tracing::{Instrument, Span};
 
+use super::attempt::FailedAttempt;
 use super::chain::Chain;
 use super::failure::{self, ReplyError};
 use super::long_waits::LongWaits;
@@ -28,7 +29,7 @@ use super::{ContainerState, report};
 use crate::listener::{BoxFuture, ListenerError};
 use crate::middleware::HandlerPanic;
 use crate::settlement::{
-    self, Action, DeliveryOutcome, Disposition, Ending, Failure, Release, Remedy, Report, Resolution, Run,
+    self, Action, Custody, DeliveryOutcome, Disposition, Ending, Release, Remedy, Report, Resolution, Run,
     Setup, Step, Transaction,
 };
 
@@ -65,7 +66,7 @@ impl<'a> Settler<'a> {
     /// Runs `work`, and takes the machine's steps whenever it is suspended.
     pub(super) async fn run_with<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
         let mut step = None;
-        poll_fn(|context| {
+        let running = poll_fn(|context| {
             self.window.poll_task(context.waker(), || {
                 // `work` can use up the task's budget, so the broker's responses come first.
                 if step.is_some() {
@@ -77,15 +78,15 @@ impl<'a> Settler<'a> {
                 }
                 poll
             })
-        })
-        .await
+        });
+        self.window.blocked_time.measure(running).await
     }
 
     /// Records that the handler has returned. Returns whether the worker should yield to the runtime.
     #[inline]
     pub(super) fn finish(&self, ending: Ending, call: Option<Box<Call>>, reply: Option<Output>) -> bool {
         if matches!(ending, Ending::Succeeded { .. }) {
-            self.chain.brake.release();
+            self.chain.rate_limited.on_success();
         }
         let mut machine = self.window.lock();
         if let Some(reply) = reply {
@@ -161,7 +162,7 @@ impl<'a> Settler<'a> {
             Report::Requeued(_) => self.has_requeued.store(true, Ordering::Relaxed),
             Report::Failed(failure) if failure.outcome == DeliveryOutcome::Redelivered => {
                 self.has_released.store(true, Ordering::Relaxed);
-                report::await_redelivery(self.shared, self.worker, &job.delivery, job.cause);
+                report::await_redelivery(self.shared, self.worker, &job, &failure.text);
             }
             Report::Handled(_) | Report::Failed(_) => {}
         }
@@ -304,43 +305,41 @@ impl<'a> Settler<'a> {
             Some((Rejected::Send | Rejected::Commit, error)) => error.into(),
             None => call.error.take().expect("a failed call has its error"),
         };
-        let (mut failure, refusal) = {
+        let (failure, refusal) = {
             let handler = self.chain.error_handler.as_deref();
             let resolve = pin!(failure::resolve(error, &mut call.invocation, is_batch, handler));
             let resolve = self.run_user_code(scope, resolve);
             if is_alone { resolve.await } else { self.session().handle_rejection(resolve).await }
         };
         call.refusal = refusal;
-        self.apply_brake(&delivery, &mut failure);
+        call.custody = failure.custody;
+        if let Disposition::RateLimited { delay } = failure.disposition {
+            self.chain.rate_limited.begin(delay, &failure.text);
+        }
         let is_suspended = self.shared.state() != ContainerState::Running;
         let resolution = Resolution { failure, is_settled: delivery.is_settled(), is_suspended };
         self.return_call(call).on_resolved(resolution);
     }
 
-    /// Tells the brake about a failure, and lets it stretch a postponement.
-    fn apply_brake(&self, delivery: &Delivery, failure: &mut Failure) {
-        let (brake, clock) = (&self.chain.brake, &self.shared.settings.clock);
-        let Some(delay) = failure.postponement() else { return brake.release() };
-        // In these cases, the listener does not go on to the next message anyway.
-        let is_held = delay.is_zero()
-            || report::blocks_worker(self.shared, delivery, CauseKind::Postponed)
-            || self.chain.pause(clock).is_some_and(|pause| pause.fault.is_some());
-        if !is_held {
-            let delay = brake.on_postponed(delivery.headers().jms_message_id(), delay, clock.steady());
-            failure.disposition = Disposition::Postpone { delay };
-        }
-    }
-
-    /// Records how the oldest message is about to be released.
-    fn note_release(&self, kind: &AckKind, is_final: bool) {
-        let note = |job: &mut Job| {
-            if let AckKind::Redelivered { cause, .. } = kind {
-                job.cause = cause.kind;
-            }
-            job.delivery.clone()
+    /// Records what becomes of the oldest message, which is about to be released with `ack`.
+    fn note_release(&self, ack: &AckKind) {
+        let custody = |job: &Job| job.call.as_ref().map_or(Custody::Broker, |call| call.custody);
+        let Some((delivery, custody)) = self.with_oldest(|job| (job.delivery.clone(), custody(job))) else {
+            return;
         };
-        let Some(delivery) = self.with_oldest(note) else { return };
-        report::note_retry(self.shared, &delivery, kind, is_final);
+        // This may ask the broker for its policy, which must not happen under the machine's lock.
+        let attempt = FailedAttempt::new(&self.shared.settings, &delivery, ack, custody);
+        match (ack, attempt.next) {
+            (AckKind::Redelivered { cause, .. }, Some(next)) => {
+                self.shared.recorder.on_retry(
+                    &delivery,
+                    &cause.text,
+                    next.is_delay_known.then_some(next.delay),
+                );
+            }
+            _ => self.shared.recorder.forget_retry(&delivery),
+        }
+        self.with_oldest(|job| job.failed_attempt = Some(Box::new(attempt)));
     }
 
     /// Returns those of `deliveries` that now wait in the data source, and need an ack instead of the `release`.
@@ -351,8 +350,11 @@ impl<'a> Settler<'a> {
             }
             _ => Vec::new(),
         };
-        if stored.len() < deliveries.len() {
-            report::note_local_delay(self.shared, self.worker, &deliveries[0], release);
+        if stored.len() < deliveries.len()
+            && report::redelivers_in_consumer(self.shared, self.session().session())
+            && let Some(next) = self.with_oldest(|job| job.failed_attempt.as_ref()?.next).flatten()
+        {
+            self.shared.pool().start_local_delay(self.worker, next.delay);
         }
         stored
     }
@@ -373,7 +375,10 @@ impl<'a> Settler<'a> {
             (job.delivery.clone(), job.span.clone(), refusal)
         };
         let Some((delivery, span, refusal)) = self.with_oldest(parts) else { return };
-        self.note_release(&kind, is_final);
+        self.note_release(&kind);
+        if let AckKind::Redelivered { cause, .. } | AckKind::Poison { cause } = &mut kind {
+            cause.is_logged = true;
+        }
         if !self.store(std::slice::from_ref(&delivery), &kind).await.is_empty() {
             kind = AckKind::Standard;
         }
@@ -381,11 +386,12 @@ impl<'a> Settler<'a> {
         match &result {
             Ok(()) if is_final => {
                 let Shared { settings, listener, .. } = &**self.shared;
-                refusal.tell_caller(settings, listener.replies, &delivery).instrument(span).await;
+                refusal.tell_caller(settings, listener, &delivery).instrument(span).await;
             }
             Ok(()) => {}
             Err(error) => span.in_scope(|| {
-                tracing::warn!(%error, "cannot report the failure to the broker; the message will be redelivered");
+                let listener = self.shared.listener.id;
+                tracing::warn!(listener, %error, "cannot report the failure to the broker; the message will be redelivered");
             }),
         }
         self.window.lock().on_released(result);
@@ -394,7 +400,7 @@ impl<'a> Settler<'a> {
     async fn recover(&self, cause: Cause, delay: Duration) {
         if cause.kind == CauseKind::Postponed {
             let kind = AckKind::Redelivered { delay: Some(delay), cause: cause.clone() };
-            self.note_release(&kind, false);
+            self.note_release(&kind);
             let batch = self.with_oldest(|job| job.deliveries().to_vec()).unwrap_or_default();
             for delivery in self.store(&batch, &kind).await {
                 if let Err(error) = self.session().release(delivery, AckKind::Standard, false).await {

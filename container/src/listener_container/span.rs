@@ -4,7 +4,7 @@
 use corriere_core::Delivery;
 #[cfg(feature = "opentelemetry")]
 use corriere_templates::telemetry::propagation;
-use corriere_templates::telemetry::{SPAN_TARGET, record_error, span_destination};
+use corriere_templates::telemetry::{self, SPAN_TARGET, record_error, span_destination};
 use tracing::field::{Empty, debug};
 use tracing::level_filters::LevelFilter;
 use tracing::{Span, info_span};
@@ -58,6 +58,17 @@ fn create(listener: &str, settings: &ContainerSettings, deliveries: &[Delivery])
         None => deliveries.iter().for_each(|delivery| propagation::add_link(&span, delivery)),
     }
     span
+}
+
+/// Returns the id of the trace in which `delivery` is handled under `span`, if there is one.
+#[cfg_attr(not(feature = "opentelemetry"), expect(unused_variables, reason = "this build exports no spans"))]
+pub(super) fn trace_id(span: &Span, delivery: &Delivery) -> Option<String> {
+    // A message without a trace context starts a trace of its own.
+    #[cfg(feature = "opentelemetry")]
+    if let Some(traceparent) = propagation::traceparent(span) {
+        return telemetry::trace_id_in(&traceparent).map(str::to_owned);
+    }
+    telemetry::trace_id_of(delivery).map(str::to_owned)
 }
 
 /// Records the result of a listener invocation on its tracing span. `failure` is the error text, if any.

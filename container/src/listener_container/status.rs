@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::DeliveryOutcome;
+use crate::hold::{Hold, HoldReason};
 
 /// The lifecycle state of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -42,14 +43,10 @@ pub struct ContainerStatus {
     pub connection_error: Option<String>,
     /// Number of handlers that have been running for longer than `stall_threshold`.
     pub stalled: usize,
-    /// A description of the fault, such as an open circuit breaker, that caused middleware to pause the
-    /// listener.
-    pub suspended: Option<String>,
-    /// A description of the message whose retries have held up later messages for longer than `stall_threshold`,
-    /// with the settings that would let them pass. Also set while so many messages wait for retries in this process that
-    /// the provider takes no others.
-    pub held_up: Option<String>,
-    /// Why the provider cannot finish some messages while the others flow, such as a dead letter that the broker refuses.
+    /// What keeps a running or paused listener from starting more messages, if anything does. Of several holds, this is one
+    /// that degrades the health.
+    pub hold: Option<Hold>,
+    /// Why some messages cannot be finished while the others flow, such as a dead letter that the broker refuses.
     pub stuck: Option<String>,
 }
 
@@ -61,12 +58,13 @@ impl ContainerStatus {
         let Self { stalled, workers, .. } = self;
         let stall =
             (*stalled > 0).then(|| format!("{stalled} of {workers} handlers exceeded `stall_threshold`"));
-        self.connection_error
-            .clone()
-            .or_else(|| self.stuck.clone())
-            .or(stall)
-            .or_else(|| self.suspended.clone())
-            .or_else(|| self.held_up.clone())
+        let fault = match &self.hold {
+            Some(hold) if hold.is_fault && hold.reason != HoldReason::Stalled => {
+                Some(hold.description.clone())
+            }
+            _ => None,
+        };
+        self.connection_error.clone().or_else(|| self.stuck.clone()).or(fault).or(stall)
     }
 }
 

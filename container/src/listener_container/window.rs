@@ -7,8 +7,10 @@ use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use corriere_core::client::{Access, LossWatch, Output, OwnedSession, RunTransaction, SessionOwner};
-use corriere_core::provider::{CauseKind, ConsumerProblem};
+use corriere_core::client::{
+    Access, BlockedTime, LossWatch, Output, OwnedSession, RunTransaction, SessionOwner,
+};
+use corriere_core::provider::ConsumerProblem;
 use corriere_core::{Delivery, JmsError, MessageId, Session};
 use corriere_templates::telemetry::SendObservation;
 use futures_util::task::AtomicWaker;
@@ -17,12 +19,16 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tracing::Span;
 
+use super::attempt::FailedAttempt;
 use super::failure::Refusal;
+use crate::hold::HoldReason;
 use crate::listener::{BoxFuture, Invocation, ListenerError, ListenerThread};
-use crate::settlement::{self, Arrival, Machine, Setup, Turn, Unsettled};
+use crate::settlement::{self, Arrival, Custody, Machine, Setup, Turn, Unsettled};
 
 /// How long a handler may block the worker's task while it waits for earlier messages, which that task must settle.
 const MAX_BLOCKED_WAIT: Duration = Duration::from_secs(5);
+/// How long a send must be unconfirmed until the status reports back pressure. Flow control does not tell the client.
+const BLOCKED_SEND_THRESHOLD: Duration = Duration::from_secs(1);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) type WorkerMachine = Machine<Job, Output>;
@@ -45,14 +51,14 @@ pub(super) struct Job {
     pub(super) call: Option<Box<Call>>,
     /// The open transaction of the run that begins with this message.
     pub(super) transaction: Option<Box<RunTransaction>>,
-    /// Why the message was released for redelivery, if it was.
-    pub(super) cause: CauseKind,
+    /// Set when the message is released after a failure.
+    pub(super) failed_attempt: Option<Box<FailedAttempt>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum HandlerProgress {
-    /// The handler waits for a shared limit, so it is neither running nor stalled.
-    Waiting,
+    /// The handler waits for this shared limit, so it is neither running nor stalled.
+    Waiting(HoldReason),
     Started,
     /// An operator has asked for its end.
     Cancelled,
@@ -67,6 +73,13 @@ impl Job {
     #[inline]
     pub(super) fn last_delivery(&self) -> &Delivery {
         self.deliveries().last().unwrap_or(&self.delivery)
+    }
+
+    fn awaited_limit(&self) -> Option<HoldReason> {
+        match self.progress {
+            HandlerProgress::Waiting(limit) => Some(limit),
+            HandlerProgress::Started | HandlerProgress::Cancelled => None,
+        }
     }
 }
 
@@ -84,6 +97,7 @@ pub(super) struct Call {
     /// The error of the handler or its participant, until it is resolved.
     pub(super) error: Option<ListenerError>,
     pub(super) refusal: Refusal,
+    pub(super) custody: Custody,
     pub(super) reply: Option<SentReply>,
 }
 
@@ -110,6 +124,8 @@ pub(super) struct Activity {
 /// Lock the machine before the session, and run no user code under its lock.
 pub(super) struct Window {
     pub(super) session: OwnedSession,
+    /// Measures the sends that the worker's handlers await.
+    pub(super) blocked_time: BlockedTime,
     machine: Mutex<WorkerMachine>,
     /// Notified when a step has ended.
     changed: Notify,
@@ -140,6 +156,7 @@ impl Window {
             Self {
                 machine: Mutex::new(Machine::new(setup(&session))),
                 session,
+                blocked_time: BlockedTime::default(),
                 changed: Notify::new(),
                 cancelled: Notify::new(),
                 has_current: AtomicBool::new(false),
@@ -233,7 +250,7 @@ impl Window {
         let Some(job) = machine.newest() else { return Ok(false) };
         let has_message =
             job.deliveries().iter().any(|it| it.headers().jms_message_id().as_deref() == Some(id));
-        if !is_running || !has_message || job.progress == HandlerProgress::Waiting {
+        if !is_running || !has_message || job.awaited_limit().is_some() {
             return Ok(false);
         }
         if job.thread.is_some() {
@@ -279,10 +296,21 @@ impl Window {
         // A provider can call the application's error handler under this lock, and that may ask for the status.
         self.machine
             .try_lock_for(STATUS_TIMEOUT)
-            .map(|machine| {
-                activities(machine.unsettled().filter(|it| it.message.progress != HandlerProgress::Waiting))
-            })
+            .map(|machine| activities(machine.unsettled().filter(|it| it.message.awaited_limit().is_none())))
             .unwrap_or_default()
+    }
+
+    /// Returns the shared limit for which the current message waits.
+    pub(super) fn awaited_limit(&self) -> Option<HoldReason> {
+        self.machine.try_lock_for(STATUS_TIMEOUT)?.newest()?.awaited_limit()
+    }
+
+    /// Returns whether the broker keeps an output, or a send that the handler awaits, waiting.
+    pub(super) fn has_blocked_send(&self) -> bool {
+        let now = self.session.session().connection().clock().monotonic();
+        let machine = self.machine.try_lock_for(STATUS_TIMEOUT);
+        machine.is_some_and(|machine| machine.has_blocked_output(BLOCKED_SEND_THRESHOLD, now))
+            || self.blocked_time.present_wait() >= BLOCKED_SEND_THRESHOLD
     }
 
     /// Returns whether the provider reports that messages which wait for a retry have filled its window.

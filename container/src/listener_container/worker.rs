@@ -354,7 +354,6 @@ impl ReceiveLoop<'_> {
     fn take(&self, delivery: Delivery) -> State {
         let delivery = delivery.with_pipelined_ack();
         self.worker.shared.connector.on_received();
-        self.chain.brake.on_call(&self.worker.shared.settings.clock);
         if self.batcher.is_some() {
             // A batch is always alone in the window.
             return State::Gathering(delivery);

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use super::layer::{Middleware, Next, Pause};
 use crate::config::CircuitBreakerSettings;
+use crate::hold::HoldReason;
 use crate::listener::{Disposition, Invocation, Outcome};
 
 /// Maximum redelivery delay for a message that fails while the circuit is half-open, as a multiple of
@@ -111,7 +112,11 @@ impl Middleware for CircuitBreaker {
 
     fn pause(&self) -> Option<Pause> {
         match *self.state.lock() {
-            State::Open { until, .. } => Some(Pause::until(until).with_fault("the circuit breaker is open")),
+            State::Open { until, .. } => Some(
+                Pause::until(until)
+                    .with_fault("the circuit breaker is open")
+                    .because_of(HoldReason::CircuitBreaker),
+            ),
             State::Closed { .. } => None,
         }
     }

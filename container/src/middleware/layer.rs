@@ -8,6 +8,7 @@ use corriere_core::panic::catch_panic;
 use corriere_core::{DiscardReason, Message, Timestamp};
 
 use crate::beans::Upcast;
+use crate::hold::HoldReason;
 use crate::listener::{Invocation, ListenerDef, Outcome};
 
 /// A layer around a listener's handler. All workers of a listener share one instance.
@@ -72,23 +73,28 @@ pub(crate) struct ApplicationMiddleware(pub(crate) Arc<dyn Middleware>);
 pub struct Pause {
     /// The end of the pause, in the [steady time](corriere_core::Clock::steady) of the application's clock.
     pub until: Timestamp,
-    /// A description of the fault that caused the pause, or `None` for normal throttling. If a fault is
-    /// given, the container shows the description in its status. A queue listener also releases its
-    /// prefetched messages so that other consumers can receive them.
+    /// A description of the fault that caused the pause, or `None` for normal throttling. A fault
+    /// degrades the listener's health. A queue listener then also releases its prefetched messages, so that
+    /// other consumers can receive them.
     pub fault: Option<&'static str>,
+    pub(crate) reason: HoldReason,
 }
 
 impl Pause {
     /// Creates a pause for normal throttling, which ends at `until`.
     #[must_use]
     pub fn until(until: Timestamp) -> Self {
-        Self { until, fault: None }
+        Self { until, fault: None, reason: HoldReason::Other }
     }
 
     /// Sets [`fault`](Self::fault).
     #[must_use]
     pub fn with_fault(self, fault: &'static str) -> Self {
         Self { fault: Some(fault), ..self }
+    }
+
+    pub(crate) fn because_of(self, reason: HoldReason) -> Self {
+        Self { reason, ..self }
     }
 }
 

@@ -11,6 +11,7 @@ mod idempotent;
 mod key_store;
 mod layer;
 mod rate_limit;
+mod rate_limited;
 mod timeout;
 
 /// Re-export of `#[async_trait]`. Put this attribute on every implementation of [`Middleware`],
@@ -25,5 +26,6 @@ pub use key_store::{KeyStore, MemoryKeyStore};
 pub(crate) use layer::ApplicationMiddleware;
 pub use layer::{HandlerPanic, Middleware, Next, Pause};
 pub(crate) use rate_limit::RateLimit;
+pub(crate) use rate_limited::RateLimited;
 pub use timeout::HandlerTimeout;
 pub(crate) use timeout::Timeout;

@@ -7,6 +7,7 @@ use corriere_core::{Clock, Timestamp};
 use parking_lot::Mutex;
 
 use super::layer::{Middleware, Next, Pause};
+use crate::hold::HoldReason;
 use crate::listener::{Invocation, Outcome};
 
 /// The maximum timer lateness that the rate limiter compensates for. Without this compensation, late timers
@@ -52,6 +53,7 @@ impl Middleware for RateLimit {
     }
 
     fn pause(&self) -> Option<Pause> {
-        Some(Pause::until(Timestamp(0).saturating_add(*self.next_slot.lock())))
+        let next_slot = Timestamp(0).saturating_add(*self.next_slot.lock());
+        Some(Pause::until(next_slot).because_of(HoldReason::RateLimit))
     }
 }

@@ -22,9 +22,10 @@ pub(crate) struct Timeout(pub(crate) Duration);
 #[async_trait]
 impl Middleware for Timeout {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
-        let (blocked, session) = (BlockedTime::default(), invocation.session().clone());
-        let waited_before = session.time_waited();
-        let mut handler = pin!(blocked.measure(next.run(invocation)));
+        let blocked = BlockedTime::current().unwrap_or_default();
+        let session = invocation.session().clone();
+        let waited_before = blocked.total() + session.time_waited();
+        let mut handler = pin!(next.run(invocation));
         let start = Instant::now();
         let Some(mut deadline) = start.checked_add(self.0) else { return handler.await };
         loop {
@@ -32,7 +33,7 @@ impl Middleware for Timeout {
                 return outcome;
             }
             // A message must not fail because its own send, or the output of an earlier message, is blocked.
-            let waited = blocked.total() + session.time_waited().saturating_sub(waited_before);
+            let waited = (blocked.total() + session.time_waited()).saturating_sub(waited_before);
             let used = start.elapsed().saturating_sub(waited);
             if used >= self.0 {
                 return Outcome::Failed(HandlerTimeout(self.0).into());

@@ -222,9 +222,11 @@ fn check_listener(status: &ContainerStatus, unavailable: HealthStatus) -> Compon
         (Running, Some(error), _) => ComponentHealth::new(unavailable, error),
         (_, _, Some(problem)) => ComponentHealth::new(HealthStatus::Degraded, problem),
         (Running, ..) if !has_subscribed => ComponentHealth::new(unavailable, "subscribing"),
-        (Running, ..) => ComponentHealth::UP,
-        // The application or an operator requested these states, so they are not faults.
-        (Paused, ..) => ComponentHealth::new(HealthStatus::Up, "paused"),
+        (Running | Paused, ..) => match &status.hold {
+            Some(hold) => ComponentHealth::new(HealthStatus::Up, hold.to_string()),
+            None => ComponentHealth::UP,
+        },
+        // The application or an operator has requested the stop, so it is not a fault.
         (Stopping | Stopped, ..) => ComponentHealth::new(HealthStatus::Up, "stopped"),
     }
 }

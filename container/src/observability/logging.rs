@@ -8,6 +8,7 @@ use std::cell::Cell;
 use std::io::IsTerminal;
 
 use corriere_core::text::EscapingWriter;
+use corriere_templates::telemetry::trace_id_of;
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::{DefaultGuard, NoSubscriber, set_default, set_global_default};
 use tracing::{Event, Subscriber};
@@ -134,7 +135,7 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
 }
 
 /// A log format that writes each event on one line. Span fields are omitted because they duplicate the
-/// event's fields. A handler's line gets the id of its message.
+/// event's fields. A handler's line gets the ids of its message and of its trace.
 struct SingleLineFormat;
 
 impl<S, N> FormatEvent<S, N> for SingleLineFormat
@@ -155,6 +156,12 @@ where
             && let Ok(Some(id)) = HANDLED_MESSAGE.try_with(|delivery| delivery.headers().jms_message_id())
         {
             write!(writer, " message_id={id:?}")?;
+        }
+        if event.metadata().fields().field("trace_id").is_none()
+            && let Ok(Some(id)) =
+                HANDLED_MESSAGE.try_with(|delivery| trace_id_of(delivery).map(str::to_owned))
+        {
+            write!(writer, " trace_id={id:?}")?;
         }
         writeln!(writer)
     }

@@ -120,11 +120,6 @@ impl Member {
             let Some(controls) = &container.settings().controls else { continue };
             let is_paused = paused.contains(&controls.key);
             if controls.is_paused.swap(is_paused, Ordering::SeqCst) != is_paused {
-                tracing::info!(
-                    listener = container.listener().id,
-                    is_paused,
-                    "following the service's pause"
-                );
                 // A stopped listener looks at the flag when it starts.
                 _ = if is_paused { container.pause() } else { container.resume() };
                 self.state_changed.notify_one();

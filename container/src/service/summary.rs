@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::listener_container::{ContainerState, ListenerContainer};
+use crate::listener_container::{ContainerState, Hold, ListenerContainer};
 
 const MAX_RUNNING_MESSAGES: usize = 100;
 const MAX_ERRORS: usize = 6;
@@ -40,6 +40,9 @@ pub struct ListenerSummary {
     pub state: ContainerState,
     /// Why it is not processing messages normally.
     pub problem: Option<String>,
+    /// What keeps it from starting more messages.
+    #[serde(default)]
+    pub hold: Option<Hold>,
     /// The number of workers.
     pub workers: usize,
     /// The number of workers that have a message.
@@ -121,6 +124,7 @@ impl Summarizer {
             destination: container.settings().destination.to_string(),
             state: status.state,
             problem: status.problem(),
+            hold: status.hold,
             workers: status.workers,
             busy: status.busy,
             handled: status.handled,

@@ -69,8 +69,8 @@ impl Provider for FaultProvider {
         self.endpoint.provider().map(|broker| broker.dead_letter_queues(source)).unwrap_or_default()
     }
 
-    fn redelivery_policy(&self, destination: &Destination) -> RedeliveryPolicy {
-        self.endpoint.provider().map(|broker| broker.redelivery_policy(destination)).unwrap_or_default()
+    fn redelivery_policy(&self, destination: &Destination) -> Option<RedeliveryPolicy> {
+        self.endpoint.provider().ok()?.redelivery_policy(destination)
     }
 
     async fn connect(

@@ -119,8 +119,10 @@ impl Probe {
     fn on_failure(&self, call: CallId, invocation: &mut Invocation, error: ListenerError) -> Outcome {
         let is_interrupted = self.run.fail_call(call, format!("failed: {error}"));
         // A handler that drops or dead-letters a message because of the fault has a bug to show.
-        let wants_retry =
-            matches!(error.disposition(), Disposition::Redeliver { .. } | Disposition::Postpone { .. });
+        let wants_retry = matches!(
+            error.disposition(),
+            Disposition::Redeliver { .. } | Disposition::Postpone { .. } | Disposition::RateLimited { .. }
+        );
         if is_interrupted && wants_retry && !invocation.delivery().is_settled() {
             return self.retry(invocation, error);
         }

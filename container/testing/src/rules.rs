@@ -143,7 +143,7 @@ impl Provider for RuledProvider {
         self.route.dead_letter_queues(source)
     }
 
-    fn redelivery_policy(&self, destination: &Destination) -> RedeliveryPolicy {
+    fn redelivery_policy(&self, destination: &Destination) -> Option<RedeliveryPolicy> {
         self.route.redelivery_policy(destination)
     }
 

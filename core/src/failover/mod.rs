@@ -73,8 +73,8 @@ impl Provider for FailoverProvider {
         self.providers().next().map(|provider| provider.dead_letter_queues(source)).unwrap_or_default()
     }
 
-    fn redelivery_policy(&self, destination: &Destination) -> RedeliveryPolicy {
-        self.providers().next().map(|provider| provider.redelivery_policy(destination)).unwrap_or_default()
+    fn redelivery_policy(&self, destination: &Destination) -> Option<RedeliveryPolicy> {
+        self.providers().next()?.redelivery_policy(destination)
     }
 
     fn restricts_property_names(&self) -> bool {

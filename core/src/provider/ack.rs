@@ -97,6 +97,9 @@ pub struct Cause {
     pub text: Arc<str>,
     /// The listener that failed, stored in the `dlqListener` property of a dead letter.
     pub listener: Option<Arc<str>>,
+    /// Whether this process has logged the failure and its consequence, so that a provider need not log the dead letter
+    /// again. It is never sent to a server.
+    pub is_logged: bool,
     /// The consumer's own dead-letter queue. Only a provider sets it, from the consumer's redelivery policy.
     #[doc(hidden)]
     pub dead_letter_queue: Option<Arc<Destination>>,
@@ -111,7 +114,13 @@ impl Cause {
     /// Creates a cause of kind [`CauseKind::Failure`].
     #[must_use]
     pub fn failure(text: impl Into<Arc<str>>) -> Self {
-        Self { kind: CauseKind::Failure, text: text.into(), listener: None, dead_letter_queue: None }
+        Self {
+            kind: CauseKind::Failure,
+            text: text.into(),
+            listener: None,
+            is_logged: false,
+            dead_letter_queue: None,
+        }
     }
 
     /// Creates the cause for the messages of a transaction that could not commit. They are flagged as redelivered,

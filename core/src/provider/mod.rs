@@ -112,9 +112,10 @@ pub trait Provider: Debug + Send + Sync {
         Vec::from_iter(source.default_dead_letter_queue())
     }
 
-    /// Returns the policy to which a consumer of `destination` applies its overrides, as far as the client can know it.
-    fn redelivery_policy(&self, _destination: &Destination) -> RedeliveryPolicy {
-        RedeliveryPolicy::default()
+    /// Returns the policy to which a consumer of `destination` applies its overrides, or `None` if the server may have one
+    /// that it does not tell its clients.
+    fn redelivery_policy(&self, _destination: &Destination) -> Option<RedeliveryPolicy> {
+        Some(RedeliveryPolicy::default())
     }
 
     /// Returns whether a template insists on property names that are JMS identifiers, as the broker's other clients do.

@@ -372,7 +372,9 @@ impl<L: Link> Task<L> {
         let Some((tag, cause)) = self.window.backlog.take_rejected(arrival) else { return Ok(()) };
         self.receiver.reject(tag, &mut self.window).await?;
         let destination = &self.config.subscription.destination;
-        tracing::warn!(%destination, cause = &*cause.text, "rejected a message to its dead-letter exchange");
+        if !cause.is_logged {
+            tracing::warn!(%destination, cause = &*cause.text, "rejected a message to its dead-letter exchange");
+        }
         self.window.dispatch(Instant::now());
         Ok(())
     }
@@ -557,13 +559,17 @@ impl<L: Link> Task<L> {
             }),
             Err(error) => confirmer.confirm(Err(error)),
         }
-        let (source, cause) = (source.clone(), cause.text.clone());
+        let source = source.clone();
+        let cause = cause.clone();
         let message_id = message.headers().jms_message_id();
         self.dead_letters.spawn(async move {
             if let Err(error) = receipt.await {
                 return DeadLetterOutcome::Failed(arrival, error);
             }
-            tracing::warn!(destination = %source, message_id, cause = &*cause, "moved a message to its dead-letter queue");
+            if !cause.is_logged {
+                let cause = &*cause.text;
+                tracing::warn!(destination = %source, message_id, cause, "moved a message to its dead-letter queue");
+            }
             DeadLetterOutcome::Done(arrival)
         });
     }

@@ -26,6 +26,19 @@ pub fn span_destination(destination: &Destination) -> &str {
     if destination.is_temporary() { TEMPORARY } else { destination.name() }
 }
 
+/// Returns the id of the trace in which `message` was sent, if it has a valid `traceparent` property.
+#[must_use]
+pub fn trace_id_of(message: &Message) -> Option<&str> {
+    trace_id_in(message.properties().get("traceparent")?.as_str()?)
+}
+
+/// Returns the trace id in a W3C `traceparent`, which has the form `VERSION-TRACE-PARENT-FLAGS`.
+#[must_use]
+pub fn trace_id_in(traceparent: &str) -> Option<&str> {
+    let id = traceparent.split('-').nth(1)?;
+    (id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit())).then_some(id)
+}
+
 /// The tracing span and metrics timer for one send. If the send is cancelled, the span ends without a result
 /// and no metric is recorded.
 #[derive(Debug)]

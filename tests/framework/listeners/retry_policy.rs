@@ -76,9 +76,9 @@ async fn expired_message_no_longer_holds_up_the_listener() {
     let container = fixture.start_with(plain::DEF, configure).await;
     let options = SendOptions::default().with_time_to_live(secs(60));
     fixture.session.send(&queue("in"), &json("down"), &options).await.unwrap();
-    wait_until("the status reports the wait", || container.status().held_up.is_some()).await;
+    wait_until("the status reports the wait", || container.status().problem().is_some()).await;
     fixture.clock.advance(secs(60));
-    assert_eq!(container.status().held_up, None);
+    assert_eq!(container.status().hold, None);
 }
 
 #[tokio::test]
@@ -115,45 +115,6 @@ fn job_cannot_choose_blocking_redelivery() {
     let error = check("listeners.sweep").unwrap_err();
     assert!(error.contains("never delays the next one"), "{error}");
     check("listener_containers.default").unwrap();
-}
-
-#[jms_listener(queue = "in")]
-async fn awaits_order(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
-    log.add(&text);
-    if log.all().iter().any(|it| it == "order") {
-        Ok(())
-    } else {
-        Err(ListenerError::postpone(secs(1), "not ready"))
-    }
-}
-
-#[tokio::test]
-async fn listener_that_postpones_everything_slows_down_and_still_reaches_untried_messages() {
-    for (concurrency, prefetch) in [("1", None), ("1", Some(0)), ("4-4", None)] {
-        let fixture = Fixture::new().await;
-        for text in ["update"; 30].into_iter().chain(["order"]) {
-            fixture.send("in", text).await;
-        }
-        let configure = |settings: &mut ContainerSettings| {
-            (settings.concurrency, settings.prefetch) = (concurrency.parse().unwrap(), prefetch);
-        };
-        let container = fixture.start_with(awaits_order::DEF, configure).await;
-        let has_order = || fixture.log.all().iter().any(|it| it == "order");
-        for seconds in 0.. {
-            wait_until("the listener rests", || {
-                has_order() || (!container.is_receiving() && container.status().busy == 0)
-            })
-            .await;
-            let calls = fixture.log.all().iter().take_while(|it| *it == "update").count();
-            assert!(calls <= 14 + seconds && seconds < 200, "{concurrency}: {calls} calls in {seconds} s");
-            if has_order() {
-                break;
-            }
-            fixture.clock.advance(secs(1));
-        }
-        fixture.clock.advance(secs(60));
-        fixture.wait_until_empty("in").await;
-    }
 }
 
 #[corriere::test]

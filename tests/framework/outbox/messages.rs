@@ -175,9 +175,9 @@ async fn single_worker_stops_waiting_for_a_changed_retry(url: &str) {
     // No message follows this one.
     template.to("hooks").convert_and_send("down last").await.unwrap();
     wait_for_counts(&messages, HOOKS, [0, 0, 1, 0]).await;
-    wait_until("the worker is held up", || status().held_up.is_some()).await;
+    wait_until("the worker is held up", || status().hold.is_some_and(|hold| hold.is_fault)).await;
     assert_eq!(messages.purge(HOOKS, State::Retrying).await, Ok(1));
-    wait_until("the worker is no longer held up", || status().held_up.is_none()).await;
+    wait_until("the worker is no longer held up", || status().hold.is_none()).await;
     app.stop().await;
 }
 

@@ -132,7 +132,7 @@ impl Machine {
             None
         };
         let message = Arc::new(message);
-        if failure.is_some() {
+        if failure.is_some_and(|cause| !cause.is_logged) {
             self.context.effects().dead_letters.push(Arc::clone(&message));
         }
         let mut routed = self.route(message, target, NO_CONNECTION);

@@ -1,7 +1,7 @@
 // The listeners and the instances of the service, and what each is doing.
 
 import {
-  action, allInstances, amount, blank, errorText, listenerLink, listenerState, messageId, outcomeBadge, relativeTime, reviewNote,
+  action, allInstances, amount, blank, errorText, holdLabel, listenerLink, listenerState, messageId, outcomeBadge, relativeTime, reviewNote,
   serviceScope, session, sparkline, stateBadge, sum, thisProcess,
 } from "../parts.js";
 import { runningTable } from "../running.js";
@@ -96,6 +96,12 @@ const BACKLOG = {
   format: number,
   series: [{ label: "Messages", tone: "accent", value: (it) => it.backlog }],
 };
+const HOLD_COLUMNS = [
+  column("Reason", holdLabel),
+  { ...column("Details", (it) => it.description, (it) => h("span.error-text.long", it.description)), style: "fill" },
+  column("Ends", (it) => it.until, (it) => relativeTime(it.until) ?? h("span.muted", "unknown")),
+  column("Instance", (it) => it.instance),
+];
 const RETRY_COLUMNS = [
   column("Next attempt", (it) => it.due_at, (it) => relativeTime(it.due_at) ?? h("span.muted.whole", "by the broker's policy")),
   { ...column("Error", (it) => it.error, (it) => errorText(it.error)), style: "fill" },
@@ -156,6 +162,7 @@ function totalCharts(signal) {
 export function listenerPage({ names: [id], signal }) {
   const [state, control, figures, running, settings] = [h("span"), h("span"), h("div.tiles"), runningTable(), h("div.padded")];
   const charts = chartPair(RATES, LATENCIES, signal);
+  const holds = liveTable("Held back", HOLD_COLUMNS, "Nothing holds the listener back.", null, PAGE_ROWS);
   const retries = liveTable("Waiting for a retry", RETRY_COLUMNS, "No message waits for a retry.", null, PAGE_ROWS);
   const errors = liveTable("Recent errors", ERROR_COLUMNS, "The handler has not failed.", null, PAGE_ROWS);
   const [totals, localNote] = [totalCharts(signal), h("p.muted", "The next two charts and the retries cover only this process.")];
@@ -164,6 +171,7 @@ export function listenerPage({ names: [id], signal }) {
     content: [
       heading([id, " ", state], link("← All listeners", "listeners"), serviceScope(), control),
       figures,
+      holds.element,
       totals.element,
       local,
       running.element,
@@ -175,6 +183,8 @@ export function listenerPage({ names: [id], signal }) {
       patch(state, stateBadge(listener));
       patch(control, pauseButton(listener));
       patch(figures, tiles(listener));
+      holds.element.hidden = listener.holds.length === 0;
+      holds.update(listener.holds);
       local.hidden = !listener.runs_here;
       totals.element.hidden = localNote.hidden = !listener.runs_elsewhere;
       totals.update(listener);

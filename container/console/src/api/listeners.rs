@@ -156,6 +156,7 @@ pub(super) fn summary(
         "runs_here": container.status().state != ContainerState::Stopped,
         "runs_elsewhere": fleet.runs_elsewhere(container),
         "problem": fleet.problem_of(container),
+        "holds": holds(service, fleet, container),
         "workers": totals.workers,
         "busy": totals.busy,
         "handled": totals.handled,
@@ -173,6 +174,21 @@ pub(super) fn summary(
         "dead_letters": counts.dead_letters_of(listener.id),
         "errors": errors(service, fleet, container).into_iter().take(LATEST_ERRORS).collect::<Vec<_>>(),
     })
+}
+
+/// Returns what holds the listener back in each instance where anything does.
+fn holds(service: &Service, fleet: &Fleet, container: &ListenerContainer) -> Vec<Value> {
+    let own = container.status().hold;
+    let others = fleet.others(container).into_iter().map(|(instance, listener)| (instance, &listener.hold));
+    let mut holds = Vec::new();
+    for (instance, hold) in [(service.instance.as_str(), &own)].into_iter().chain(others) {
+        if let Some(hold) = hold {
+            let mut described = json!(hold);
+            described["instance"] = json!(instance);
+            holds.push(described);
+        }
+    }
+    holds
 }
 
 /// Returns the `stored` number of retries if it says anything, and otherwise that of this process.

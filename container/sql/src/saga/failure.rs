@@ -50,7 +50,7 @@ impl FailedStep<'_> {
         let error = match tokio::time::timeout(LOCK_TIMEOUT, self.commit(&store, saga, &target)).await {
             Ok(Ok(custody)) => return custody,
             // A duplicate has succeeded since the rollback, or only the answer to the commit was lost.
-            Ok(Err(InboxError::Duplicate)) => return Custody::Stored,
+            Ok(Err(InboxError::Duplicate)) => return Custody::Duplicate,
             Ok(Err(error)) => error.to_string(),
             Err(elapsed) => elapsed.to_string(),
         };
@@ -61,7 +61,7 @@ impl FailedStep<'_> {
     /// Returns whether the message must wait through no fault of its own.
     fn is_postponed(&self) -> bool {
         match self.failure.disposition {
-            Disposition::Postpone { .. } => true,
+            Disposition::Postpone { .. } | Disposition::RateLimited { .. } => true,
             Disposition::Redeliver { .. } => self.failure.kind == CauseKind::Resource,
             _ => false,
         }
@@ -93,7 +93,7 @@ impl FailedStep<'_> {
         drop(inbox);
         let instance = &mut step.instance;
         if instance.place_of(message) == Place::Premature {
-            return Ok(Custody::Stored);
+            return Ok(Custody::Duplicate);
         }
         let custody = match self.listener.return_queue(message) {
             Some(queue) => self.apply(instance, target, &queue)?,
@@ -101,7 +101,7 @@ impl FailedStep<'_> {
         };
         let kind = if target.is_rejected { EventKind::Rejected } else { EventKind::Failed };
         instance.log(&target.method, kind, self.failure.text);
-        step.can_return = custody != Custody::Stored || instance.queued(message).is_some();
+        step.can_return = !custody.has_message() || instance.queued(message).is_some();
         Box::new(step).commit(Work { sends: Vec::new(), deliveries: &[] }).await?;
         count(saga, kind);
         Ok(custody)
@@ -117,11 +117,14 @@ impl FailedStep<'_> {
         let (kind, delay) = match self.failure.disposition {
             // The method has released the message itself.
             _ if self.invocation.delivery().is_settled() => return self.give_up(instance, target, queue),
-            Disposition::Postpone { delay } => (CauseKind::Postponed, Some(delay)),
+            Disposition::Postpone { delay } | Disposition::RateLimited { delay } => {
+                (CauseKind::Postponed, Some(delay))
+            }
             Disposition::Redeliver { delay } => (self.failure.kind, delay),
             _ => return self.give_up(instance, target, queue),
         };
         let mut attempts = Attempts::new(instance.queued(message).map_or(0, |queued| queued.failures));
+        let attempt = attempts.delivery_count();
         let outcome = attempts.record_failure(kind, delay, &self.listener.policy, instance.now().0);
         let Some(delay) = outcome.delay() else {
             self.give_up(instance, target, queue)?;
@@ -131,7 +134,7 @@ impl FailedStep<'_> {
         let queued = instance.enqueue(&target.route, message, queue, Some(due_at))?;
         queued.failures = attempts.failures();
         queued.can_be_first |= target.can_be_first;
-        Ok(Custody::Stored)
+        Ok(Custody::Stored { attempt, cause: kind, delay })
     }
 
     /// Lets the later messages continue. Keeps a copy for an operator's retry if a method should have taken the message.

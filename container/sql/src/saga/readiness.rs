@@ -2,7 +2,7 @@
 
 use corriere_container::application::ListenerRegistry;
 use corriere_container::beans::Bean;
-use corriere_container::listener_container::{ContainerState, ListenerContainer};
+use corriere_container::listener_container::{ContainerState, HoldReason, ListenerContainer};
 use corriere_core::Timestamp;
 
 use super::catch_up::SAMPLE_INTERVAL;
@@ -23,7 +23,8 @@ fn sample_inputs(store: &SagaStore, containers: &[ListenerContainer]) {
     for input in containers.iter().filter(|container| can_be_overtaken(container)) {
         let (status, catch_up) = (input.status(), store.catch_up(input.listener().id));
         let is_connected = status.subscribed > 0 && status.connection_error.is_none();
-        if status.state == ContainerState::Running && status.suspended.is_none() && is_connected {
+        let is_held = status.hold.is_some_and(|hold| hold.is_fault || hold.reason == HoldReason::RateLimited);
+        if status.state == ContainerState::Running && !is_held && is_connected {
             catch_up.sample(status.busy == 0 && input.is_receiving());
         } else if status.busy == 0 {
             // A busy worker may only have closed its consumer to hand its prefetch to the others.

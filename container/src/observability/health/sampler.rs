@@ -1,7 +1,7 @@
 //! Publishes the state of the listeners as metrics. The state is sampled
 //! periodically, so these metrics add no per-message overhead.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::Components;
 use crate::job::JobStatus;
-use crate::listener_container::{ContainerState, ContainerStatus, WeakContainerSet};
+use crate::listener_container::{ContainerState, ContainerStatus, Hold, HoldReason, WeakContainerSet};
 
 /// The name of a gauge, its description and the function that reads its value.
 type ListenerGauge = (&'static str, &'static str, fn(&ContainerStatus) -> usize);
@@ -40,6 +40,8 @@ const LISTENER_GAUGES: &[ListenerGauge] = &[
 pub(super) struct Sampler {
     /// The latest status of each listener, or `None` if the listener has been unregistered.
     listeners: Mutex<HashMap<&'static str, Option<ContainerStatus>>>,
+    /// The reasons for which each listener has ever been held back. Their series stay, with the value 0.
+    holds: Mutex<HashSet<(&'static str, HoldReason)>>,
     /// The latest lag of each subscription, or `None` if it has no consumer any more.
     lags: Mutex<HashMap<LagSeries, Option<f64>>>,
 }
@@ -99,6 +101,15 @@ impl Sampler {
                 gauge!(name, "listener" => id).set(status.as_ref().map_or(0, read) as f64);
             }
         }
+        let reason_of = |id| Some(listeners.get(id)?.as_ref()?.hold.as_ref()?.reason);
+        let mut holds = self.holds.lock();
+        holds.extend(listeners.keys().filter_map(|id| Some((*id, reason_of(*id)?))));
+        describe_gauge!("corriere_listener_held", "Whether the listener is held back for this reason.");
+        for &(id, reason) in &*holds {
+            let is_held = reason_of(id) == Some(reason);
+            gauge!("corriere_listener_held", "listener" => id, "reason" => reason.to_string())
+                .set(u8::from(is_held));
+        }
     }
 }
 
@@ -118,8 +129,11 @@ fn sample_job(job: &'static str, status: &JobStatus) {
 }
 
 fn is_receiving(status: &ContainerStatus) -> bool {
+    // A worker gives up its consumer while middleware pauses it because of a fault.
+    let is_suspension =
+        |hold: &Hold| hold.is_fault && matches!(hold.reason, HoldReason::CircuitBreaker | HoldReason::Other);
     status.state == ContainerState::Running
         && status.subscribed > 0
         && status.connection_error.is_none()
-        && status.suspended.is_none()
+        && !status.hold.as_ref().is_some_and(is_suspension)
 }

@@ -1,4 +1,5 @@
-//! Measures how long a handler's sends are blocked, so that back pressure does not count towards its timeout.
+//! Measures how long a handler's sends are blocked, so that back pressure shows in its listener's status, and does not
+//! count towards its timeout.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +32,18 @@ impl BlockedTime {
         CURRENT.scope(self.clone(), future)
     }
 
+    /// Returns the value that measures the calling future, if there is one.
+    #[must_use]
+    pub fn current() -> Option<Self> {
+        CURRENT.try_with(Self::clone).ok()
+    }
+
+    /// Returns how long the pending sends have gone without an answer, or zero if there are none.
+    #[must_use]
+    pub fn present_wait(&self) -> Duration {
+        self.0.lock().since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
     /// Returns the time so far, including a wait that has not ended.
     #[must_use]
     pub fn total(&self) -> Duration {
@@ -54,7 +67,7 @@ impl PendingSend {
     /// Returns `None` outside [`BlockedTime::measure`].
     #[inline]
     pub(super) fn begin() -> Option<Self> {
-        let time = CURRENT.try_with(BlockedTime::clone).ok()?;
+        let time = BlockedTime::current()?;
         {
             let mut waits = time.0.lock();
             waits.pending_sends += 1;

@@ -126,8 +126,23 @@ impl Delivery {
         self.message.headers().delivery_count
     }
 
-    /// Returns [`Dispatch::is_last_attempt`].
-    #[doc(hidden)]
+    /// Returns whether the message is dead-lettered if this attempt fails. A postponement and back pressure are no failures.
+    ///
+    /// Do not compare [`delivery_count`](Self::delivery_count) with the limit instead: it can include a delivery that did
+    /// not count, and only the broker may know the limit. A saga counts its own attempts, which this method does not see.
+    ///
+    /// ```
+    /// use corriere::prelude::*;
+    ///
+    /// #[jms_listener(queue = "invoices")]
+    /// fn save_invoice(invoice: String, delivery: Delivery) -> std::io::Result<()> {
+    ///     let saved = std::fs::write("invoices/latest.txt", &invoice);
+    ///     if saved.is_err() && delivery.is_last_attempt() {
+    ///         eprintln!("giving up on {invoice}");
+    ///     }
+    ///     saved
+    /// }
+    /// ```
     #[must_use]
     pub fn is_last_attempt(&self) -> bool {
         self.is_last_attempt

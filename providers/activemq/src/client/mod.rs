@@ -114,6 +114,11 @@ impl Provider for TcpProvider {
         [source.default_dead_letter_queue(), Destination::queue(SHARED_DLQ)].into_iter().flatten().collect()
     }
 
+    /// ActiveMQ leaves the policy to its clients, but Corriere's server has its own.
+    fn redelivery_policy(&self, _: &Destination) -> Option<corriere_core::RedeliveryPolicy> {
+        None
+    }
+
     /// Only the handshake tells Corriere's server from ActiveMQ, so this describes the one that can do less.
     fn profile(&self) -> Option<Profile> {
         Some(Profile {

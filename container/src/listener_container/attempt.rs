@@ -1,0 +1,123 @@
+//! Works out when a failed message is tried again, for the log and the status. The provider makes the actual decision.
+
+use std::time::Duration;
+
+use corriere_core::provider::{AckKind, Capability, CauseKind};
+use corriere_core::{Delivery, RedeliveryPolicy};
+
+use super::ContainerSettings;
+use crate::display;
+use crate::settlement::Custody;
+
+/// A failed or postponed call for one message.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FailedAttempt {
+    /// The number of this attempt, starting at 1.
+    pub(super) number: u32,
+    /// The number of attempts that the policy allows, or `None` if there is no limit.
+    pub(super) limit: Option<u32>,
+    /// `None` if the message gets no further attempt.
+    pub(super) next: Option<NextAttempt>,
+    /// Whether a Corriere server may apply another limit and other delays than these, which are the listener's or the default.
+    pub(super) may_server_override: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NextAttempt {
+    pub(super) cause: CauseKind,
+    /// The delay without jitter.
+    pub(super) delay: Duration,
+    /// Whether the delay is the handler's or the listener's own, or the client knows the broker's policy.
+    pub(super) is_delay_known: bool,
+    /// Whether the worker receives nothing else until the message comes back.
+    pub(super) blocks_worker: bool,
+}
+
+impl FailedAttempt {
+    /// Predicts what the provider, or the participant that has `custody`, does when `delivery` is released with `ack`.
+    pub(super) fn new(
+        settings: &ContainerSettings,
+        delivery: &Delivery,
+        ack: &AckKind,
+        custody: Custody,
+    ) -> Self {
+        let (policy, is_known) = policy_of(settings);
+        let may_server_override =
+            !is_known && delivery.session().connection().capabilities().has(Capability::BrokerRedelivery);
+        let limit = policy.maximum_redeliveries.map(|maximum| maximum.saturating_add(1));
+        let mut attempt = Self { number: delivery.delivery_count(), limit, next: None, may_server_override };
+        match (custody, ack) {
+            (Custody::Stored { attempt: number, cause, delay }, _) => {
+                let next = NextAttempt { cause, delay, is_delay_known: true, blocks_worker: false };
+                attempt = Self { number, limit, next: Some(next), may_server_override: false };
+            }
+            (Custody::Exhausted, _) => attempt.number = limit.unwrap_or(attempt.number),
+            (_, AckKind::Redelivered { cause, .. })
+                if cause.kind == CauseKind::Failure && delivery.is_last_attempt() => {}
+            (_, AckKind::Redelivered { delay, cause }) => {
+                let is_grouped = delivery.group_id().is_some();
+                let failures = if cause.kind == CauseKind::Failure { attempt.number } else { 1 };
+                attempt.next = Some(NextAttempt {
+                    cause: cause.kind,
+                    delay: delay.unwrap_or_else(|| policy.for_message(is_grouped).delay_after(failures)),
+                    is_delay_known: delay.is_some()
+                        || !may_server_override
+                        || settings.redelivery().initial_delay.is_some(),
+                    blocks_worker: policy.blocks_consumer(cause.kind, is_grouped),
+                });
+            }
+            _ => {}
+        }
+        attempt
+    }
+}
+
+/// Returns the listener's policy on top of its broker's, and whether the client knows the latter.
+fn policy_of(settings: &ContainerSettings) -> (RedeliveryPolicy, bool) {
+    let base = settings.factory.provider().ok().and_then(|it| it.redelivery_policy(&settings.destination));
+    let is_known = base.is_some();
+    (settings.redelivery().apply_to(&base.unwrap_or_default()), is_known)
+}
+
+/// Describes a listener's retries in a few words, such as `7 attempts, 1s to 4m 3s apart`.
+pub(super) fn describe_schedule(settings: &ContainerSettings, is_saga: bool) -> String {
+    let (policy, is_known) = policy_of(settings);
+    let mut text = match policy.maximum_redeliveries {
+        Some(0) => "1 attempt".to_owned(),
+        Some(maximum) => format!("{} attempts, ", u64::from(maximum) + 1),
+        None => "unlimited attempts, ".to_owned(),
+    };
+    if policy.maximum_redeliveries != Some(0) {
+        // A saga's failed message holds back only its instance, as if that were a group.
+        let delays = describe_delays(&policy.for_message(is_saga));
+        text += &delays;
+        if policy.blocks_consumer(CauseKind::Failure, is_saga) {
+            text += ", while later messages wait";
+        }
+        let group_delays = describe_delays(&policy.for_message(true));
+        let profile = settings.factory.provider().ok().and_then(|provider| provider.profile());
+        if group_delays != delays && profile.is_none_or(|it| it.capabilities.has(Capability::MessageGroups)) {
+            text += &format!("; in a group, {group_delays}");
+        }
+    }
+    if !is_known && !is_saga {
+        text += "; a Corriere server's policy applies where the listener sets none";
+    }
+    text
+}
+
+fn describe_delays(policy: &RedeliveryPolicy) -> String {
+    let first = display::duration(policy.delay_after(1));
+    let last = policy.delay_after(policy.maximum_redeliveries.unwrap_or(u32::MAX));
+    if last == Duration::MAX {
+        return format!("{first} and ever longer apart");
+    }
+    let last = display::duration(last);
+    if first == last {
+        format!("{first} apart")
+    } else if policy.backoff_multiplier.is_some() {
+        format!("{first} to {last} apart")
+    } else {
+        format!("first {first} and then {last} apart")
+    }
+}

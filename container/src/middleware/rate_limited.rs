@@ -1,0 +1,133 @@
+//! Holds back a listener whose handler has returned [`ListenerError::rate_limited`].
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use corriere_core::{Clock, Timestamp};
+use parking_lot::Mutex;
+
+use super::layer::{Middleware, Next, Pause};
+use crate::hold::{Hold, HoldReason};
+use crate::listener::{Invocation, ListenerError, Outcome};
+
+/// The longest hold. The delay often comes from another service, whose mistake must not stop the listener for hours.
+const MAX_HOLD: Duration = Duration::from_mins(5);
+/// The number of holds without a success between them that degrades the listener's health.
+const FAULT_THRESHOLD_HOLDS: u32 = 3;
+
+/// The hold that all workers of a listener share.
+#[derive(Debug)]
+pub(crate) struct RateLimited {
+    clock: Clock,
+    /// Whether `latest` has a value. Each message reads this flag instead of taking the lock.
+    is_set: AtomicBool,
+    latest: Mutex<Option<LatestHold>>,
+}
+
+#[derive(Debug, Default)]
+struct LatestHold {
+    /// The end, in steady time.
+    until: Timestamp,
+    /// The error of the handler.
+    reason: String,
+    holds_without_success: u32,
+}
+
+impl Default for RateLimited {
+    fn default() -> Self {
+        Self::new(Clock::system())
+    }
+}
+
+impl RateLimited {
+    pub(crate) fn new(clock: Clock) -> Self {
+        Self { clock, is_set: AtomicBool::new(false), latest: Mutex::default() }
+    }
+
+    /// Returns `false` if there is certainly no hold.
+    #[inline]
+    pub(crate) fn is_set(&self) -> bool {
+        self.is_set.load(Ordering::Relaxed)
+    }
+
+    /// Holds the listener back for `delay` from now, unless it is already held for longer.
+    pub(crate) fn begin(&self, delay: Duration, reason: &str) {
+        let now = self.clock.steady();
+        let mut latest = self.latest.lock();
+        let hold = latest.get_or_insert_default();
+        // The calls that were running when a hold began belong to that hold.
+        if hold.until <= now {
+            hold.holds_without_success = hold.holds_without_success.saturating_add(1);
+        }
+        hold.until = hold.until.max(now.saturating_add(delay.min(MAX_HOLD)));
+        reason.clone_into(&mut hold.reason);
+        self.is_set.store(true, Ordering::Relaxed);
+    }
+
+    /// Ends the hold. Returns whether there was one, whose workers the caller must then wake.
+    pub(crate) fn end(&self) -> bool {
+        let mut latest = self.latest.lock();
+        self.is_set.store(false, Ordering::Relaxed);
+        latest.take().is_some()
+    }
+
+    /// Records a successful call. One that was running when the hold began does not end it.
+    #[inline]
+    pub(crate) fn on_success(&self) {
+        if !self.is_set() {
+            return;
+        }
+        let mut latest = self.latest.lock();
+        match &mut *latest {
+            Some(hold) if self.clock.steady() < hold.until => hold.holds_without_success = 1,
+            _ => {
+                *latest = None;
+                self.is_set.store(false, Ordering::Relaxed);
+            }
+        }
+    }
+
+    pub(crate) fn is_active(&self) -> bool {
+        self.pause().is_some_and(|pause| self.clock.steady() < pause.until)
+    }
+
+    /// Describes the hold. Repeated holds stay a fault for `grace` after the latest one, so that the calls between them do
+    /// not make the health flap.
+    pub(crate) fn hold(&self, grace: Duration) -> Option<Hold> {
+        let moment = self.clock.moment();
+        let latest = self.latest.lock();
+        let LatestHold { until, reason, holds_without_success: holds } = latest.as_ref()?;
+        let hold = if *holds >= FAULT_THRESHOLD_HOLDS && moment.steady < until.saturating_add(grace) {
+            let description =
+                format!("the handler was rate limited {holds} times without a success: {reason}");
+            Hold::new(HoldReason::RateLimited, description).into_fault()
+        } else if moment.steady < *until {
+            Hold::new(HoldReason::RateLimited, format!("the handler is rate limited: {reason}"))
+        } else {
+            return None;
+        };
+        Some(hold.ending_at(*until, &self.clock))
+    }
+}
+
+/// As a layer, this returns the messages that a worker had taken before the hold began, and that have since waited for a
+/// limit or for the rest of their batch.
+#[async_trait]
+impl Middleware for RateLimited {
+    async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
+        if self.is_active() {
+            return Outcome::Failed(
+                ListenerError::redeliver("another call was rate limited").into_interruption(),
+            );
+        }
+        next.run(invocation).await
+    }
+
+    fn pause(&self) -> Option<Pause> {
+        if !self.is_set() {
+            return None;
+        }
+        Some(Pause::until(self.latest.lock().as_ref()?.until).because_of(HoldReason::RateLimited))
+    }
+}
