@@ -53,6 +53,14 @@ impl Drop for End<'_> {
     }
 }
 
+/// The workers of a listener, and the order that they keep.
+#[derive(Clone, Copy, PartialEq)]
+enum Workers {
+    OneInOrder,
+    OneWithoutOrder,
+    Two,
+}
+
 /// A listener behind a proxy, and a sender that bypasses it.
 struct Service {
     proxy: FaultProxy,
@@ -63,7 +71,7 @@ struct Service {
 
 impl Service {
     /// `form` is a URL in which `{}` stands for that of the proxy.
-    async fn start(peer: &Peer, form: &str, destination: Destination, concurrency: &str, ack: &str) -> Self {
+    async fn start(peer: &Peer, form: &str, destination: Destination, workers: Workers, ack: &str) -> Self {
         let address = peer.url().split(['/', '@', '?']).rfind(|part| part.contains(':')).unwrap();
         let port = address.rsplit(':').next().unwrap();
         let proxy = FaultProxy::start(&format!("tcp://127.0.0.1:{port}")).await;
@@ -74,11 +82,12 @@ impl Service {
             Arc::clone(&shared).handle(slow_calls, delivery, shutdown)
         };
         let factory = ConnectionFactory::from_url(&url).unwrap();
-        let settings = ContainerSettings {
-            concurrency: concurrency.parse().unwrap(),
+        let mut settings = ContainerSettings {
+            concurrency: if workers == Workers::Two { "2-2" } else { "1" }.parse().unwrap(),
             acknowledge: ack.parse().unwrap(),
             ..ContainerSettings::new(factory, destination, Arc::new(JsonConverter::new()))
         };
+        settings.options.redelivery.non_blocking = (workers == Workers::OneWithoutOrder).then_some(true);
         let container = ListenerContainer::start(ListenerDef::new("slow", handler), settings).unwrap();
         or_timeout(container.ready()).await;
         Self { proxy, container, template: JmsTemplate::builder(peer.factory("")).build().unwrap(), calls }
@@ -115,7 +124,7 @@ impl Service {
 }
 
 async fn listener_receives_while_the_handler_of_a_lost_message_finishes(peer: &Peer, form: &str) {
-    let service = Service::start(peer, form, peer.queue("plain"), "1", "auto").await;
+    let service = Service::start(peer, form, peer.queue("plain"), Workers::OneWithoutOrder, "auto").await;
     service.send(1, None).await;
     service.cut_during_call(1).await;
     service.send(0, None).await;
@@ -124,16 +133,26 @@ async fn listener_receives_while_the_handler_of_a_lost_message_finishes(peer: &P
 }
 
 async fn grouped_handler_is_cancelled_before_its_message_runs_again(peer: &Peer, form: &str) {
-    let service = Service::start(peer, form, peer.queue("grouped"), "2-2", "transacted").await;
+    let service = Service::start(peer, form, peer.queue("grouped"), Workers::Two, "transacted").await;
     service.send(1, Some("a")).await;
     service.cut_during_call(1).await;
     service.wait_for("quick", 1).await;
     service.assert_ends_with(&["began", "told", "cancelled", "quick"]).await;
 }
 
+async fn only_worker_is_cancelled_before_a_later_message_runs(peer: &Peer, form: &str) {
+    let service = Service::start(peer, form, peer.queue("ordered"), Workers::OneInOrder, "auto").await;
+    service.send(1, None).await;
+    service.send(0, None).await;
+    service.cut_during_call(1).await;
+    service.wait_for("quick", 2).await;
+    service.assert_ends_with(&["began", "told", "cancelled", "quick", "quick"]).await;
+}
+
 async fn run_scenarios(peer: Peer, form: &str) {
     tokio::join!(
         Box::pin(listener_receives_while_the_handler_of_a_lost_message_finishes(&peer, form)),
+        Box::pin(only_worker_is_cancelled_before_a_later_message_runs(&peer, form)),
         Box::pin(grouped_handler_is_cancelled_before_its_message_runs_again(&peer, form)),
     );
 }
@@ -162,7 +181,7 @@ async fn loss_ends_the_work_on_rabbitmq() {
 #[tokio::test]
 async fn repeated_losses_degrade_health_and_do_not_pile_up_handlers() {
     let peer = Peer::corriere().await;
-    let service = Service::start(&peer, "{}", peer.queue("repeated"), "1", "auto").await;
+    let service = Service::start(&peer, "{}", peer.queue("repeated"), Workers::OneWithoutOrder, "auto").await;
     service.send(3, None).await;
     service.cut_during_call(1).await;
     service.wait_for("began", 2).await;
@@ -179,7 +198,7 @@ async fn repeated_losses_degrade_health_and_do_not_pile_up_handlers() {
 async fn handler_is_left_alone_if_its_message_will_not_come_again() {
     let peer = Peer::corriere().await;
     for (destination, ack) in [(peer.topic("volatile"), "auto"), (peer.queue("acknowledged"), "individual")] {
-        let service = Service::start(&peer, "{}", destination, "1", ack).await;
+        let service = Service::start(&peer, "{}", destination, Workers::OneInOrder, ack).await;
         service.send(1, Some("a")).await;
         service.cut_during_call(1).await;
         wait_until("the worker is replaced", || service.container.status().workers == 2).await;

@@ -124,6 +124,7 @@ impl RunningCall<'_> {
         }
         deliveries.iter().any(|delivery| delivery.group_id().is_some())
             || self.shared.settings.destination.consumer_exclusive()
+            || self.shared.settings.keeps_queue_order()
             || self.permit.is_some()
             || self.chain.layers.iter().any(|layer| layer.excludes_others())
             || !self.shared.pool().may_replace()

@@ -177,6 +177,11 @@ impl ContainerSettings {
         self.concurrency.upper() == 1 || self.destination.consumer_exclusive()
     }
 
+    /// Returns whether the listener has been promised the order of all its messages, also through their retries.
+    pub(crate) fn keeps_queue_order(&self) -> bool {
+        self.is_sequential() && self.redelivery_policy().orders_ungrouped()
+    }
+
     /// Returns the redelivery settings of the listener and its URL, with the order that the listener promises.
     pub(crate) fn redelivery(&self) -> RedeliveryOverrides {
         let own = &self.options.redelivery;

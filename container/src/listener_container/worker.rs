@@ -525,12 +525,10 @@ impl Worker {
 
     /// Returns whether closing the consumer could break an order that the listener has been promised.
     fn would_reorder(&self, window: &Window) -> bool {
-        let settings = &self.shared.settings;
         if !report::redelivers_in_consumer(&self.shared, window.session.session()) {
             return false;
         }
-        self.has_groups(window)
-            || (settings.is_sequential() && settings.redelivery_policy().orders_ungrouped())
+        self.has_groups(window) || self.shared.settings.keeps_queue_order()
     }
 
     /// An operator's pause has no end, so only the order of a group is worth withholding messages for.
