@@ -2,47 +2,76 @@
 
 use std::time::Duration;
 
+use corriere_core::client::OwnedSession;
+use corriere_core::provider::Dispatch;
 use corriere_core::{Consumer, Delivery};
+use tokio::time::{Instant, timeout};
 
 use crate::config::ListenerOptions;
 
-/// Collects messages into batches for one worker.
+/// How long a batch with a redelivered message waits for each further one. A provider may hold back all others until that
+/// message is settled, for example because it suspects it of a crash.
+const REDELIVERY_LINGER: Duration = Duration::from_millis(50);
+
+/// Collects messages into batches for one worker, and isolates a bad message in a batch of one, where redelivery and
+/// dead-lettering apply as usual.
 ///
-/// The batch size is halved after a failed batch. Otherwise it is doubled, up to the configured size. A
-/// poison message is therefore eventually isolated in a batch of one, where normal redelivery and
-/// dead-lettering apply.
+/// A message that makes its batch fail is found by halving the batches. One that crashes the process is found by starting
+/// small: each start handles the messages before it in growing batches, until it is the first.
 pub(super) struct Batcher {
     size: usize,
     linger: Duration,
+    /// The most messages in the next batch. A failure halves it, and a success doubles it.
     limit: usize,
+    /// The most messages in a batch with a redelivered one. It starts at 1, and only the success of such a batch raises it.
+    redelivery_limit: usize,
 }
 
 impl Batcher {
     pub(super) fn new(options: &ListenerOptions) -> Self {
         let size = options.batch.size as usize;
-        Self { size, linger: options.batch.linger, limit: size }
+        Self { size, linger: options.batch.linger, limit: size, redelivery_limit: 1 }
     }
 
     /// Receives messages into `batch` until the batch is full or the linger time has elapsed. `batch` must
     /// already contain its first message. Cancel safe.
-    pub(super) async fn fill(&self, batch: &mut Vec<Delivery>, consumer: &Consumer) {
-        let receive = async {
-            // A redelivered message is likely to fail again or to crash the process, so it ends the batch.
-            while batch.len() < self.limit && batch.last().is_some_and(|last| last.delivery_count() == 1) {
-                // The worker's next receive reports a closed or failed consumer.
-                let Ok(Some(delivery)) = consumer.receive_unacked().await else { break };
-                batch.push(delivery.with_pipelined_ack());
-            }
-        };
+    pub(super) async fn fill(&self, batch: &mut Vec<Delivery>, session: &OwnedSession, consumer: &Consumer) {
+        let mut has_redelivered = batch[0].delivery_count() > 1;
+        // A crash counts against every redelivered message of its batch, and must not dead-letter an innocent one.
+        if has_redelivered && batch[0].is_last_attempt() {
+            return;
+        }
         // Use real time, so that a test does not need to advance its clock to receive a partial batch.
-        let _ = tokio::time::timeout(self.linger, receive).await;
+        let start = Instant::now();
+        while batch.len() < self.limit {
+            let takes_redelivered = batch.len() < self.redelivery_limit;
+            if has_redelivered && !takes_redelivered {
+                return;
+            }
+            let fits =
+                |next: &Dispatch| next.delivery_count == 1 || (takes_redelivered && !next.is_last_attempt);
+            let mut wait = self.linger.saturating_sub(start.elapsed());
+            if has_redelivered {
+                wait = wait.min(REDELIVERY_LINGER);
+            }
+            // The worker's next receive reports a closed or failed consumer.
+            let Ok(Some(delivery)) = timeout(wait, session.receive_if(consumer, &fits)).await else { return };
+            has_redelivered |= delivery.delivery_count() > 1;
+            batch.push(delivery.with_pipelined_ack());
+        }
     }
 
-    /// Adjusts the batch size limit after the handler has processed `length` messages. A failure sets the
-    /// limit to half of `length`. A success doubles the limit, up to the configured batch size.
-    pub(super) fn record(&mut self, length: usize, has_failed: bool) {
-        self.limit =
-            if has_failed { (length / 2).max(1) } else { self.size.min(self.limit.saturating_mul(2)) };
+    /// Records that the handler has succeeded for `length` messages.
+    pub(super) fn on_success(&mut self, length: usize, has_redelivered: bool) {
+        self.limit = self.size.min(self.limit.saturating_mul(2));
+        if has_redelivered {
+            self.redelivery_limit = self.redelivery_limit.max(length.saturating_mul(2));
+        }
+    }
+
+    /// Records that a batch of `length` messages has failed.
+    pub(super) fn on_failure(&mut self, length: usize) {
+        self.limit = (length / 2).max(1);
     }
 }
 
@@ -52,10 +81,10 @@ mod tests {
 
     #[test]
     fn batch_size_returns_to_the_maximum_when_batches_succeed_after_a_failure() {
-        let mut batcher = Batcher { size: 4, linger: Duration::ZERO, limit: 4 };
-        batcher.record(1, true);
-        batcher.record(1, false);
-        batcher.record(2, false);
+        let mut batcher = Batcher { size: 4, linger: Duration::ZERO, limit: 4, redelivery_limit: 1 };
+        batcher.on_failure(1);
+        batcher.on_success(1, false);
+        batcher.on_success(2, false);
         assert_eq!(batcher.limit, 4);
     }
 }

@@ -42,8 +42,8 @@ pub(super) struct Settler<'a> {
     clock: Clock,
     /// Whether the pool may take the worker to be waiting for a redelivery.
     has_released: AtomicBool,
-    /// Whether a message has gone back to the broker without an outcome.
-    has_requeued: AtomicBool,
+    /// Whether a call has failed, or its messages have gone back to the broker without an outcome.
+    has_failed: AtomicBool,
 }
 
 impl<'a> Settler<'a> {
@@ -59,7 +59,7 @@ impl<'a> Settler<'a> {
             clock: session.connection().clock().clone(),
             // The worker's previous session may have released one.
             has_released: AtomicBool::new(true),
-            has_requeued: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
         }
     }
 
@@ -123,9 +123,9 @@ impl<'a> Settler<'a> {
         self.has_released.load(Ordering::Relaxed) && self.has_released.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns whether a message has gone back to the broker without an outcome since the last call.
-    pub(super) fn take_requeued(&self) -> bool {
-        self.has_requeued.swap(false, Ordering::Relaxed)
+    /// Returns whether a call has failed since this method was last called. A postponement is no failure.
+    pub(super) fn take_failed(&self) -> bool {
+        self.has_failed.swap(false, Ordering::Relaxed)
     }
 
     #[inline]
@@ -159,9 +159,13 @@ impl<'a> Settler<'a> {
     #[inline]
     fn report(&self, job: Job, report: &Report) {
         match report {
-            Report::Requeued(_) => self.has_requeued.store(true, Ordering::Relaxed),
+            Report::Requeued(_) => self.has_failed.store(true, Ordering::Relaxed),
             Report::Failed(failure) if failure.outcome == DeliveryOutcome::Redelivered => {
                 self.has_released.store(true, Ordering::Relaxed);
+                let next = job.failed_attempt.as_ref().and_then(|attempt| attempt.next);
+                if next.is_some_and(|next| next.cause != CauseKind::Postponed) {
+                    self.has_failed.store(true, Ordering::Relaxed);
+                }
                 report::await_redelivery(self.shared, self.worker, &job, &failure.text);
             }
             Report::Handled(_) | Report::Failed(_) => {}

@@ -19,10 +19,9 @@ use super::pool::{Pool, Summary};
 use super::settler::Settler;
 use super::shared::Shared;
 use super::window::{Gathered, Window, WorkerMachine, deliveries_of};
-use super::{ContainerSettings, ContainerState, dispatch, drain, report, retry};
+use super::{ContainerState, dispatch, drain, report, retry};
 use crate::listener::{AckMode, Shutdown};
 use crate::middleware::Pause;
-use crate::settlement::interrupted;
 
 /// How long a backlog must persist before another worker is added. The delay avoids starting workers for
 /// short bursts, which usually end before a new worker is ready.
@@ -364,17 +363,12 @@ impl ReceiveLoop<'_> {
     async fn gather(&mut self, first: Delivery) -> State {
         let mut batch = vec![first.clone()];
         if let (Some(batcher), Some(open)) = (&*self.batcher, &self.consumer) {
+            // A pause or a stop ends the wait, and the handler gets the messages that have arrived.
             tokio::select! {
-                () = batcher.fill(&mut batch, &open.consumer) => {}
+                biased;
+                () = batcher.fill(&mut batch, &self.window.session, &open.consumer) => {}
                 () = unseen_change(&mut self.container_state) => {}
             }
-        }
-        // A non-durable subscription ends with the listener, so nobody else would handle its messages.
-        let ContainerSettings { destination, subscription, .. } = &self.worker.shared.settings;
-        if self.worker.shared.is_stopping() && (!destination.is_topic() || subscription.is_durable()) {
-            // This fails only if the session or its connection has ended, which has returned the messages.
-            _ = self.window.session.recover(interrupted()).await;
-            return State::Reviewing;
         }
         State::Handling(first, (batch.len() > 1).then(|| Arc::new(batch)))
     }
@@ -438,7 +432,11 @@ impl ReceiveLoop<'_> {
             && self.session.is_transacted();
         let is_unusable = is_in_use || self.window.is_broken();
         if let Some(batcher) = self.batcher {
-            batcher.record(admitted.count, self.settler.take_requeued() || is_unusable);
+            if self.settler.take_failed() || is_unusable {
+                batcher.on_failure(admitted.count);
+            } else {
+                batcher.on_success(admitted.count, admitted.is_redelivered);
+            }
         }
         if is_unusable {
             return State::Leaving(Next::NewSession);
@@ -794,6 +792,7 @@ mod tests {
 
     use super::*;
     use crate::listener::ListenerDef;
+    use crate::listener_container::ContainerSettings;
 
     fn shared() -> Arc<Shared> {
         let listener = ListenerDef::new("listener", async || {});

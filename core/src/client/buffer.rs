@@ -332,6 +332,11 @@ impl Buffer {
         state.is_full_of_retries && state.close_reason.is_none()
     }
 
+    /// Returns whether there is a next delivery, and `accepts` refuses it.
+    pub(super) fn next_is_refused_by(&self, accepts: impl Fn(&Dispatch) -> bool) -> bool {
+        self.state.lock().queue.front().is_some_and(|next| !accepts(next))
+    }
+
     pub(super) fn has_group(&self) -> bool {
         self.state.lock().queue.iter().any(|dispatch| dispatch.message.group_id().is_some())
     }

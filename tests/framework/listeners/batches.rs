@@ -1,8 +1,11 @@
 //! Tests batch listeners.
 
+use corriere::core::{AcknowledgeMode, Release};
 use corriere::prelude::*;
+use corriere_container::listener_container::ContainerSettings;
+use corriere_core::provider::Cause;
 
-use crate::listeners::support::{Log, json, queue, text_of, wait_until};
+use crate::listeners::support::{Fixture, Log, json, queue, text_of, wait_until};
 
 #[jms_listener(queue = "in", auto_start = false, batch(size = 20, linger = "10ms"))]
 async fn bulk(
@@ -87,4 +90,78 @@ async fn idempotent_consumer_removes_duplicates_from_a_batch(app: TestApp) {
     app.application().listener_registry().start("bulk").await.unwrap();
     app.settled(bulk::DEF).await.acked().times(6);
     assert_eq!(app.bean_by_type::<Bean<Log>>().all(), ["a b", "c"]);
+}
+
+/// Logs the length of each batch that succeeds. It fails while the gate has a permit.
+#[jms_listener(queue = "in")]
+async fn sized(batch: Batch<String>, log: Bean<Log>) -> Result<(), ListenerError> {
+    if log.gate.available_permits() > 0 {
+        return Err(ListenerError::redeliver("the database is down"));
+    }
+    log.add(batch.len().to_string());
+    Ok(())
+}
+
+fn sizes(fixture: &Fixture) -> Vec<usize> {
+    fixture.log.all().iter().map(|size| size.parse().unwrap()).collect()
+}
+
+/// Lets each message of the queue fail as often as `failures` says, in the order of the queue.
+async fn send_failed_messages(fixture: &Fixture, failures: &[u32]) {
+    for count in failures {
+        fixture.send("in", &count.to_string()).await;
+    }
+    let session = fixture.session.connection().create_session(AcknowledgeMode::Individual).await.unwrap();
+    let consumer = session.create_consumer(&queue("in")).await.unwrap();
+    let mut finished = Vec::new();
+    while finished.len() < failures.len() {
+        let delivery = consumer.receive().await.unwrap().unwrap();
+        if delivery.delivery_count() < text_of(&delivery).parse().unwrap() {
+            let release = Release::Redeliver { delay: Some(secs(0)), cause: Cause::failure("failed") };
+            delivery.release(release).await.unwrap();
+        } else {
+            finished.push(delivery);
+        }
+    }
+    // This is the last failure of each.
+    session.close().await.unwrap();
+    fixture.clock.advance(secs(60));
+}
+
+#[tokio::test]
+async fn redelivered_messages_start_in_small_batches_and_a_last_attempt_runs_alone() {
+    for (failures, expected) in
+        [(vec![1; 63], vec![1, 2, 4, 8, 16, 20, 12]), (vec![1, 1, 1, 1, 1, 6, 1, 1], vec![1, 2, 2, 1, 2])]
+    {
+        let fixture = Fixture::new().await;
+        send_failed_messages(&fixture, &failures).await;
+        let configure = |settings: &mut ContainerSettings| {
+            settings.options.batch.size = 20;
+            // Redelivered messages must not wait for this.
+            settings.options.batch.linger = secs(3_600);
+        };
+        let _container = fixture.start_with(sized::DEF, configure).await;
+        fixture.wait_until_empty("in").await;
+        assert_eq!(sizes(&fixture), expected);
+    }
+}
+
+#[tokio::test]
+async fn batches_fill_again_soon_after_an_outage() {
+    let fixture = Fixture::new().await;
+    fixture.log.gate.add_permits(1);
+    for _ in 0..300 {
+        fixture.send("in", "x").await;
+    }
+    let _container =
+        fixture.start_with(sized::DEF, |settings| settings.concurrency = "2-2".parse().unwrap()).await;
+    fixture.reports.wait_for(300).await;
+    fixture.clock.advance(secs(1));
+    fixture.reports.wait_for(600).await;
+
+    fixture.log.pass_gate().await;
+    fixture.clock.advance(secs(3));
+    fixture.wait_until_empty("in").await;
+    assert_eq!(sizes(&fixture).iter().sum::<usize>(), 300);
+    assert!(sizes(&fixture).len() <= 30, "{:?}", sizes(&fixture));
 }

@@ -119,27 +119,31 @@ async fn interrupted_batch_costs_none_of_its_messages_an_attempt() {
     }
 }
 
+#[jms_listener(queue = "a")]
+async fn counts_batch(texts: Batch<String>, log: Bean<Log>) {
+    log.add(texts.len().to_string());
+}
+
 #[tokio::test]
-async fn stop_returns_an_incomplete_batch_without_calling_the_handler() {
+async fn stop_hands_an_incomplete_batch_to_the_handler() {
     for mode in [AckMode::Auto, AckMode::Transacted] {
         let fixture = Fixture::new().await;
         let texts = ["one", "two"];
         for text in texts {
             fixture.send("a", text).await;
         }
-        fixture.log.gate.add_permits(1);
         let configure = |settings: &mut ContainerSettings| {
             allow_no_retry(settings);
             settings.acknowledge = mode;
             (settings.options.batch.size, settings.options.batch.linger) = (3, secs(3600));
         };
-        let container = fixture.start_with(batch::DEF, configure).await;
+        let container = fixture.start_with(counts_batch::DEF, configure).await;
         fixture.wait_until(&queue("a"), |stats| stats.in_flight == 2).await;
         // On this runtime's only thread, the worker takes its prefetched messages first.
         tokio::task::yield_now().await;
         assert!(with_timeout("the stop", container.stop()).await.is_clean());
-        assert_eq!(fixture.log.all(), [""; 0], "{mode:?}");
-        assert_eq!(fixture.drain_texts("a").await, texts.map(|text| (text.to_owned(), 2)), "{mode:?}");
+        assert_eq!(fixture.log.all(), ["2"], "{mode:?}");
+        assert_eq!(fixture.counts("a").pending, 0, "{mode:?}");
     }
 }
 

@@ -6,7 +6,7 @@ use corriere::listener_container::{Hold, HoldReason, ListenerContainer};
 use corriere::prelude::*;
 use corriere_tests::log_capture::LogCapture;
 
-use crate::listeners::support::{Log, queue, wait_until, with_timeout};
+use crate::listeners::support::{Log, wait_until, with_timeout};
 
 #[jms_listener(queue = "in")]
 async fn held(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
@@ -72,27 +72,33 @@ async fn limit_is_logged() {
 }
 
 #[jms_listener(queue = "in", send_to = "out")]
-async fn returns_output(_: String) -> String {
-    "x".repeat(40_000)
+async fn returns_output(text: String) -> String {
+    text
 }
 
 #[jms_listener(queue = "in")]
-async fn sends_output(_: String, session: Session) -> Result<(), ListenerError> {
-    let message = Message::from_text("x".repeat(40_000));
-    session.send(&queue("out"), &message, &Default::default()).await?;
-    Ok(())
+async fn sends_output(text: String, template: Bean<JmsTemplate>) -> Result<(), TemplateError> {
+    template.to("out").convert_and_send(&text).await.map(drop)
 }
 
 #[tokio::test]
 async fn full_destination_is_reported_as_back_pressure() {
     for listener in [returns_output::DEF, sends_output::DEF] {
-        let app = TestApp::new().config("broker.policies.out = { queue = 'out', memory_limit = '100KB' }");
-        let app = app.listeners([listener]).start().await;
-        let container = app.application().listener_registry().all().remove(0);
-        for _ in 0..10 {
-            app.send("in", "text").await;
+        for full_policy in ["block", "fail"] {
+            let config = format!(
+                "broker.send_timeout = '1000h'
+                broker.policies.out = {{ queue = 'out', max_messages = 1, full_policy = '{full_policy}' }}"
+            );
+            let app = TestApp::new().config(&config).listeners([listener.clone()]).start().await;
+            let container = app.application().listener_registry().all().remove(0);
+            for _ in 0..10 {
+                app.send("in", "text").await;
+            }
+            wait_until(&format!("`{}` reports the policy `{full_policy}`", listener.id), || {
+                app.advance(Duration::from_millis(10));
+                container.status().hold.is_some_and(|hold| hold.reason == HoldReason::BackPressure)
+            })
+            .await;
         }
-        let hold = wait_for_hold(&container, HoldReason::BackPressure).await;
-        assert!(hold.description.contains("full"), "{hold}");
     }
 }

@@ -169,12 +169,15 @@ async fn batch_that_was_lingering_does_not_start_during_a_hold() {
 
 #[corriere::test]
 async fn error_handler_can_turn_an_error_into_a_hold(app: TestApp) {
-    let failing = ListenerDef::new("failing", async || Err::<(), _>("429")).queue("in");
     let classify = |_: &ListenerError, _: &Invocation| Disposition::RateLimited { delay: secs(30) };
-    let app =
-        app.listeners([failing]).customize(move |builder| builder.error_handler(classify)).start().await;
-    app.send("in", "text").await;
+    let app = app
+        .listeners([calls_service::DEF])
+        .bean(Log::default())
+        .customize(move |builder| builder.error_handler(classify))
+        .start()
+        .await;
+    app.send("in", "limit many").await;
     app.idle().await;
-    let hold = app.application().listener_registry().get("failing").unwrap().status().hold.unwrap();
+    let hold = app.application().listener_registry().get("calls_service").unwrap().status().hold.unwrap();
     assert_eq!(hold.reason, HoldReason::RateLimited);
 }

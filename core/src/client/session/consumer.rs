@@ -11,7 +11,7 @@ use futures_core::Stream;
 use tokio::runtime::Handle;
 
 use super::listener::{self, ListenerFailure};
-use super::receiver::{Receiver, Wait};
+use super::receiver::{DispatchFilter, Receiver, Wait};
 use super::{AcknowledgeMode, Delivery, Session, confirm_all};
 use crate::client::buffer::{Buffer, CloseReason};
 use crate::client::confirm_close;
@@ -307,6 +307,11 @@ impl Consumer {
         matches!(self.session.mode(), AcknowledgeMode::Auto | AcknowledgeMode::DupsOk)
     }
 
+    /// See [`OwnedSession::receive_if`](super::OwnedSession::receive_if).
+    pub(super) async fn receive_if(&self, accepts: &DispatchFilter<'_>) -> Option<Delivery> {
+        self.receiver.next(self.session.inner(), false, Wait::Forever, Some(accepts)).await.ok()?
+    }
+
     async fn next(
         &self,
         operation: &'static str,
@@ -321,7 +326,7 @@ impl Consumer {
             });
         }
         self.check_open(operation)?;
-        match self.receiver.next(self.session.inner(), auto_ack, wait).await {
+        match self.receiver.next(self.session.inner(), auto_ack, wait, None).await {
             Ok(delivery) => Ok(delivery),
             Err(CloseReason::Closed) => Ok(None),
             Err(CloseReason::Failed(error)) => Err(error.into()),

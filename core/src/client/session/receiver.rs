@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::{Delivery, Session, SessionInner};
 use crate::client::buffer::{Buffer, CloseReason};
 use crate::id::SubscriptionId;
-use crate::provider::Command;
+use crate::provider::{Command, Dispatch};
 use crate::time::Timestamp;
 
 /// The receiving half of a consumer. Does not keep the session alive.
@@ -35,6 +35,9 @@ impl Wait {
     }
 }
 
+/// Decides whether the application wants a message now.
+pub(super) type DispatchFilter<'a> = dyn Fn(&Dispatch) -> bool + Sync + 'a;
+
 /// The result of polling the prefetch buffer.
 pub(super) struct Next {
     pub(super) delivery: Option<Delivery>,
@@ -51,11 +54,13 @@ impl Receiver {
         self.pull.is_some()
     }
 
+    /// Receives a message. If `accepts` refuses the next one, the wait ends and that message stays in the buffer.
     pub(super) async fn next(
         &self,
         session: &Arc<SessionInner>,
         auto_ack: bool,
         wait: Wait,
+        accepts: Option<&DispatchFilter<'_>>,
     ) -> Result<Option<Delivery>, CloseReason> {
         let _pull = self.pull.as_deref().map(|pull| PullGuard::begin(session, self.subscription, pull));
         let clock = session.connection().clock();
@@ -68,6 +73,9 @@ impl Receiver {
             // `notify_one` leaves a permit, and the receiver that uses the permit wakes the next in `Buffer::pop`.
             let changed = self.buffer.changed().notified();
             tokio::pin!(changed);
+            if accepts.is_some_and(|accepts| self.buffer.next_is_refused_by(accepts)) {
+                return Ok(None);
+            }
             if let Some(delivery) = self.try_next(session, auto_ack)?.delivery {
                 return Ok(Some(delivery));
             }

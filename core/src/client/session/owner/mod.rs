@@ -20,7 +20,7 @@ use crate::destination::Destination;
 use crate::error::JmsError;
 use crate::id::{MessageId, SubscriptionId, TransactionId};
 use crate::message::Message;
-use crate::provider::{AckKind, Cause, Command, ConsumerProblem, ProviderError, Receipt};
+use crate::provider::{AckKind, Cause, Command, ConsumerProblem, Dispatch, ProviderError, Receipt};
 
 /// The owner of a session's unsettled messages.
 pub trait SessionOwner: Send + Sync {
@@ -158,6 +158,16 @@ impl OwnedSession {
     #[must_use]
     pub fn is_full_of_retries(&self) -> bool {
         self.inner().state.lock().subscriptions.values().any(|tracker| tracker.buffer.is_full_of_retries())
+    }
+
+    /// Waits for the next message of `consumer`, and receives it without an ack if `accepts` agrees. Returns `None` if it does
+    /// not, or if the consumer has closed or failed. Cancel safe.
+    pub async fn receive_if(
+        &self,
+        consumer: &super::Consumer,
+        accepts: &(dyn Fn(&Dispatch) -> bool + Sync),
+    ) -> Option<Delivery> {
+        consumer.receive_if(accepts).await
     }
 
     /// Returns whether a prefetched message belongs to a group.
