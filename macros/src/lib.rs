@@ -34,7 +34,7 @@ use proc_macro::TokenStream;
 /// | `inherit_group` | Whether a returned message gets its input's message group or Kafka key, unless it has its own or answers a request. Default: `true`. |
 /// | `batch(size, linger)` | The maximum batch size and the time to wait for a batch to fill, for a handler with a `Batch<T>` argument. Default: 100 messages and `"50ms"`. |
 /// | `timeout`, `stall_threshold` | The time after which a handler is cancelled (default: never) or reported as stalled (default: `"60s"`). |
-/// | `redelivery(maximum_redeliveries, initial_delay, …)` | How often and when a failed message is retried, on any broker. Default: six times, one second apart. |
+/// | `redelivery(maximum_redeliveries, initial_delay, …)` | How often and when a failed message is retried, on any broker. Default: six times, one second apart if later messages wait for it, as with one worker, and otherwise after 1, 3, 9, 27, 81 and 243 seconds. |
 /// | `dead_letter_queue` | The queue for the messages that the listener gives up on. Default: the broker's, such as `DLQ.orders`. |
 /// | `use_dead_letter_exchange` | On RabbitMQ, rejects those messages to the queue's dead-letter exchange instead. Default: `false`. |
 /// | `owns_dead_letter_queue` | On RabbitMQ, says that nobody else's letters are in the dead-letter queue. Default: judged by its name. |

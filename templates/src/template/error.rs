@@ -41,7 +41,7 @@ pub enum TemplateError {
     /// A send middleware rejected the message.
     #[error(transparent)]
     Middleware(#[from] SendMiddlewareError),
-    /// No reply arrived in time. The responder may still process the request.
+    /// No reply arrived in time. The responder may still carry out the request, at any later time unless it has a time to live.
     #[error("no reply from {destination} within {timeout:?} (`reply_timeout`){}", if *.was_accepted { "" } else { ": the broker has not accepted the request" })]
     #[non_exhaustive]
     ReplyTimeout {

@@ -3,6 +3,7 @@
 mod evolution;
 mod outage_example;
 mod public_api;
+mod tenants_example;
 mod testing_example;
 
 use std::fs;
@@ -85,6 +86,12 @@ fn code_blocks_in_the_testing_guide_are_identical_to_the_example_files() {
         snippets("docs/guide/testing.md", "rust"),
         [include_str!("testing_example.rs"), include_str!("outage_example.rs")]
     );
+}
+
+#[test]
+fn recipe_for_tenants_is_identical_to_the_tested_copy() {
+    let snippets = snippets("docs/guide/ordering.md", "rust");
+    assert!(snippets.iter().any(|snippet| snippet == include_str!("tenants_example.rs")));
 }
 
 /// Like the testing chapter, the tutorial has tests that rustdoc does not run. `tests/providers/tutorial` runs a
