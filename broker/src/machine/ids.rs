@@ -66,7 +66,7 @@ pub(crate) enum Target {
 ///
 /// The key is packed into a `u64` to keep the indexes small. The top four bits hold the priority band (9
 /// minus the priority). The remaining bits hold the sequence number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Position(u64);
 
 impl Position {

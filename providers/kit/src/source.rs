@@ -301,7 +301,20 @@ impl<L: Link> Task<L> {
             }
             self.deliver();
         }
+        if matches!(command, Command::GrantCredit { .. }) {
+            return self.grant_credit(command).await;
+        }
         self.window.apply(command, Instant::now());
+        Ok(())
+    }
+
+    async fn grant_credit(&mut self, command: Command) -> Result<(), ProviderError> {
+        // The receiver may push messages below, and the earlier commands must have taken effect by then.
+        self.settle().await?;
+        self.window.apply(command, Instant::now());
+        if self.window.must_look_ahead() {
+            self.receiver.drain(&mut self.window).await?;
+        }
         Ok(())
     }
 

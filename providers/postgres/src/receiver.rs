@@ -66,6 +66,8 @@ pub(crate) struct PostgresReceiver {
     is_rotation_due: bool,
     /// The group that has had the latest turn.
     rotation: i64,
+    /// Whether the next claim of an odd number of messages favours the retries that are due.
+    is_retry_next: bool,
     /// Whether a claim may find a message.
     has_more: bool,
     /// The end of the queue's next delay.
@@ -145,6 +147,7 @@ impl PostgresReceiver {
             lookahead: 0,
             is_rotation_due: false,
             rotation: i64::MIN,
+            is_retry_next: false,
             has_more: true,
             next_due: None,
             largest_room: 0,
@@ -292,7 +295,7 @@ impl PostgresReceiver {
         let statement = database
             .statement(
                 "CALL corriere.queue_exchange($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, \
-                 $11, $12, $13, $14, $15, $16, $17, $18)",
+                 $11, $12, $13, $14, $15, $16, $17, $18, $19)",
             )
             .bind(&self.watch.queue)
             .bind(self.consumer)
@@ -313,7 +316,8 @@ impl PostgresReceiver {
             .bind(self.lookahead)
             .bind(rotates.then_some(self.rotation))
             .bind(self.floor_id.min(self.watch.take_lowest_id()))
-            .bind(self.has_groups);
+            .bind(self.has_groups)
+            .bind(self.is_retry_next);
         let (rows, ()) = tokio::try_join!(
             database.fetch_within(timeout, &statement),
             self.delete(deleted_aside, timeout)
@@ -322,6 +326,7 @@ impl PostgresReceiver {
 
         self.floor_id = row.try_get::<Option<i64>, _>("floor_id")?.unwrap_or(i64::MAX).min(final_id + 1);
         self.has_groups = row.try_get("has_groups")?;
+        self.is_retry_next = row.try_get("is_retry_next")?;
         self.has_more = row.try_get("has_more")?;
         if demand.messages > 0 {
             let parked: i32 = row.try_get("parked")?;

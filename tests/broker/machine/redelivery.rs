@@ -578,6 +578,48 @@ fn only_consumer_inherits_the_wait_for_a_requeued_failure() {
     assert_eq!(delivery_counts(&harness.received(consumer)), [(1, 3), (2, 1)]);
 }
 
+/// Handles `count` messages one after the other, and returns their sequence numbers. Postpones those up to `last_poll`.
+fn take_turns(harness: &mut Harness, consumer: Consumer, last_poll: u64, count: usize) -> Vec<u64> {
+    let mut handled = Vec::new();
+    let mut prefetched = Vec::new();
+    for _ in 0..count {
+        prefetched.extend(harness.received(consumer));
+        let sequence = sequences(&prefetched)[0];
+        let number = prefetched.remove(0).number;
+        handled.push(sequence);
+        if sequence <= last_poll {
+            let cause = Cause::failure("not now").with_kind(CauseKind::Postponed);
+            harness.ack(consumer, number, number, AckKind::Redelivered { delay: Some(SECOND), cause });
+            prefetched.clear();
+        } else {
+            harness.ack(consumer, number, number, AckKind::Standard);
+        }
+    }
+    handled
+}
+
+#[test]
+fn due_postponed_messages_alternate_with_the_others_whatever_an_idle_consumer_selects() {
+    for prefetch in [1, 2, 10] {
+        let mut harness = Harness::new();
+        let connection = harness.connect();
+        let orders = queue("orders");
+        harness.custom_consumer(connection, &orders, window(1), |it| {
+            it.selector = Some("region = 'nowhere'".parse().unwrap());
+        });
+        let consumer = harness.consumer_with(connection, &orders, window(prefetch), Some(non_blocking()));
+        for sequence in 1..=3 {
+            harness.send(connection, message(&orders, sequence));
+        }
+        assert_eq!(take_turns(&mut harness, consumer, 3, 3), [1, 2, 3]);
+        harness.advance(SECOND);
+        for sequence in 4..=7 {
+            harness.send(connection, message(&orders, sequence));
+        }
+        assert_eq!(take_turns(&mut harness, consumer, 3, 7), [1, 4, 2, 5, 3, 6, 7], "prefetch {prefetch}");
+    }
+}
+
 #[test]
 fn exclusive_listener_that_takes_over_waits_for_the_delay_of_its_predecessor() {
     for kind in [CauseKind::Failure, CauseKind::Postponed] {

@@ -130,6 +130,7 @@ impl Model {
             }
             if self.is_dlq(&self.entries[index].queue_key) {
                 self.entries[index].is_postponed = false;
+                self.entries[index].takes_turns = false;
                 let delay = policy.delay_after(1).max(Duration::from_secs(60));
                 let not_before = Some(self.now.saturating_add(delay));
                 let requeue =
@@ -152,6 +153,7 @@ impl Model {
             let entry = &mut self.entries[index];
             released.push((entry.queue_key.clone(), entry.position));
             entry.is_postponed = cause.kind == CauseKind::Postponed;
+            entry.takes_turns = entry.is_postponed && !blocks;
             // The first conversion failure is recorded but neither counted nor delayed. A resource failure is
             // never counted and uses the initial redelivery delay.
             let (is_counted, failures) = match cause.kind {

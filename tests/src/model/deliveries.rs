@@ -62,12 +62,17 @@ impl Model {
         if !self.has_credit(subscription) {
             violation!("{name} exceeds the credit of {subscription:?}");
         }
-        let Some(mut index) = self.next_for(subscription) else {
+        // The model leaves open when a postponed message has its turn. Until then, the others pass it.
+        let has_turn = |entry: &Entry| {
+            !entry.takes_turns || entry.reserved_for.is_some() || entry.id() == id_of(&dispatch.message)
+        };
+        let Some(mut index) = self.next_matching(subscription, has_turn) else {
             violation!("{name} was dispatched although no message is ready");
         };
         if self.entries[index].id() != id_of(&dispatch.message)
-            && let Some(next) =
-                self.next_matching(subscription, |entry| !self.just_admitted.contains(&entry.instance))
+            && let Some(next) = self.next_matching(subscription, |entry| {
+                has_turn(entry) && !self.just_admitted.contains(&entry.instance)
+            })
         {
             index = next;
         }

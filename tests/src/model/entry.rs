@@ -97,6 +97,8 @@ pub struct Entry {
     pub backoff_until: Option<Timestamp>,
     /// Whether the latest release was a postponement. A restart forgets that.
     pub is_postponed: bool,
+    /// Whether that postponement has let other messages pass, which may then also pass the message once it is due.
+    pub takes_turns: bool,
     /// The subscription that the message is reserved for during blocking redelivery. No other subscription
     /// may receive the message.
     pub reserved_for: Option<SubscriptionKey>,

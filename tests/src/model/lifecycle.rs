@@ -52,6 +52,7 @@ impl Model {
             not_before: None,
             backoff_until: None,
             is_postponed: false,
+            takes_turns: false,
             reserved_for: None,
             holder: None,
             dead_letter,

@@ -103,6 +103,7 @@ impl Model {
             not_before: self.store.delayed_until(recovered.stored),
             backoff_until: None,
             is_postponed: false,
+            takes_turns: false,
             reserved_for: None,
             holder: None,
             dead_letter: None,

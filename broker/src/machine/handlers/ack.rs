@@ -85,7 +85,9 @@ impl Machine {
                 consumer.begin_redelivery();
                 let is_open = !consumer.is_closed();
                 let mut unreserved = Vec::new();
+                let mut first = None;
                 self.settle_each(key, range, |machine, at| {
+                    first.get_or_insert((at, machine.destinations.entry(at).is_some_and(Entry::takes_turns)));
                     let policy = &machine.redelivery_policy(key, at);
                     let reserve_for = (is_open && machine.blocks_consumer(at, policy, cause)).then_some(key);
                     if reserve_for.is_none() {
@@ -95,6 +97,11 @@ impl Machine {
                 });
                 self.recall_prefetched(key);
                 self.unreserve_followers(key, &unreserved);
+                if let Some((at, had_turn)) = first
+                    && let Some(queue) = self.destinations.queue_mut(at.queue)
+                {
+                    queue.resume_turns(key, at.position, had_turn);
+                }
             }
             AckKind::Expired => self.settle_each(key, range, |machine, at| {
                 machine.clear_attempt(key, at);

@@ -207,7 +207,7 @@ impl Machine {
         if let Some(consumer) = backlog.reserved_for(at.position) {
             self.schedule_consumer(consumer);
         } else if backlog.get(at.position).is_some_and(|entry| entry.state() == EntryState::Delayed) {
-            backlog.set_state(at.position, EntryState::Ready);
+            backlog.make_available(at.position, self.context.now());
             self.schedule_queue(at.queue);
         }
     }

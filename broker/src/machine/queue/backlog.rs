@@ -27,6 +27,9 @@ use crate::machine::sequence_map::SequenceMap;
 /// The maximum number of delayed messages that a consumer inherits, which bounds the work of opening it.
 const MAX_ABANDONED: usize = 1_024;
 
+/// The place of a postponed message among those that wait for their turn: its due time and its position.
+pub(super) type Turn = (Timestamp, Position);
+
 /// A cursor for browsing a queue. It returns only the messages that were in the queue when the cursor was
 /// created and have not been removed since.
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +78,10 @@ pub(crate) struct Backlog {
     /// Messages awaiting redelivery, either after a delay or to a specific consumer. Ordered by the time at
     /// which redelivery is due.
     scheduled: BTreeSet<(Timestamp, Position)>,
+    /// The postponed messages that are due. They stay delayed, and hold back their groups, until the dispatcher gives them a turn.
+    turns: BTreeSet<Turn>,
+    /// The first of the `turns` that have been added since the last dispatch. A lane may already have moved past it.
+    first_new_turn: Option<Turn>,
     /// The scheduled jobs that are due, ordered by delivery time.
     due_jobs: BTreeSet<(Timestamp, Position)>,
     /// The key index of a last-value queue, or of a queue that has received a replace key. Such a queue never unloads its entries.
@@ -281,7 +288,25 @@ impl Backlog {
     /// Returns `true` if the dispatcher must re-examine messages that it has already scanned, because a
     /// message was requeued or a message group changed.
     pub(crate) fn needs_rescan(&self) -> bool {
-        !self.groups.rewinds.is_empty() || !self.requeued.is_empty()
+        !self.groups.rewinds.is_empty() || !self.requeued.is_empty() || self.first_new_turn.is_some()
+    }
+
+    /// Returns the first postponed message at or after `from` that waits for its turn.
+    pub(super) fn next_turn(&self, from: Turn) -> Option<Turn> {
+        self.turns.range(from..).next().copied()
+    }
+
+    #[inline]
+    pub(crate) fn has_turns(&self) -> bool {
+        !self.turns.is_empty()
+    }
+
+    fn awaits_turn(&self, position: Position, entry: &Entry) -> bool {
+        self.turns.contains(&(entry.not_before, position))
+    }
+
+    pub(super) fn take_first_new_turn(&mut self) -> Option<Turn> {
+        self.first_new_turn.take()
     }
 
     /// Returns and clears the positions that the dispatcher must examine again. The first list holds ranges
@@ -430,6 +455,7 @@ impl Backlog {
         self.ready.clear();
         self.reserved.clear();
         self.scheduled.clear();
+        self.turns.clear();
         self.due_jobs.clear();
         self.dead_letter_causes.clear();
         if let Some(evictable) = &mut self.evictable {
@@ -491,6 +517,7 @@ impl Backlog {
             size: entry.message.size(),
             is_persistent: entry.message.is_persistent(),
             was_ready: entry.state == EntryState::Ready,
+            takes_turns: entry.takes_turns(),
         };
         entry.is_recovered = false;
         entry.is_body_released = false;
@@ -540,6 +567,7 @@ impl Backlog {
             EntryState::Ready => _ = self.ready.remove(position),
             EntryState::Delayed | EntryState::Reserved => {
                 self.scheduled.remove(&(not_before, position));
+                self.turns.remove(&(not_before, position));
                 self.reserved.remove(&position);
             }
             EntryState::Due => _ = self.due_jobs.remove(&(not_before, position)),
@@ -570,8 +598,7 @@ impl Backlog {
         positions.sort_unstable();
         positions.dedup();
         positions.retain(|position| {
-            self.get(*position)
-                .is_some_and(|it| it.state() == EntryState::Delayed && !it.is_parked() && it.group.is_none())
+            self.get(*position).is_some_and(|it| self.can_be_inherited(*position, it) && it.group.is_none())
         });
         positions
     }
@@ -580,14 +607,33 @@ impl Backlog {
     pub(crate) fn unreserved_delays(&self) -> impl Iterator<Item = (Position, &Entry)> {
         let positions = self.scheduled.iter().take(MAX_ABANDONED).map(|(_, position)| *position);
         let entries = positions.filter_map(|position| Some((position, self.get(position)?)));
-        entries.filter(|(_, entry)| entry.state == EntryState::Delayed && !entry.is_parked())
+        entries.filter(|(position, entry)| self.can_be_inherited(*position, entry))
+    }
+
+    fn can_be_inherited(&self, position: Position, entry: &Entry) -> bool {
+        entry.state == EntryState::Delayed && !entry.is_parked() && !self.awaits_turn(position, entry)
     }
 
     /// Makes a message available to any consumer. If the message has a redelivery delay, it becomes ready
-    /// only when the delay ends. Returns `true` if the message is ready immediately.
+    /// only when the delay ends. Returns `true` if the message is due.
     pub(crate) fn make_available(&mut self, position: Position, now: Timestamp) -> bool {
-        let Some(is_due) = self.get(position).expected().map(|it| it.is_due(now)) else { return false };
-        self.set_state(position, if is_due { EntryState::Ready } else { EntryState::Delayed });
+        let Some(entry) = self.get(position).expected() else { return false };
+        let is_due = entry.is_due(now);
+        if !entry.takes_turns() {
+            self.set_state(position, if is_due { EntryState::Ready } else { EntryState::Delayed });
+            return is_due;
+        }
+        let turn = (entry.not_before, position);
+        let group = entry.group;
+        self.set_state(position, EntryState::Delayed);
+        // Whichever consumer is free gives the message its turn, so that consumer must be able to take it.
+        if let Some(group) = group {
+            self.groups.revoke(group);
+        }
+        if is_due {
+            self.turns.insert(turn);
+            self.first_new_turn = Some(self.first_new_turn.map_or(turn, |first| first.min(turn)));
+        }
         is_due
     }
 

@@ -9,6 +9,9 @@
 //! lane with a copy of the cursor, and the shared lane skips the message. The private cursor marks where the
 //! consumer must resume, so no list of skipped messages is needed. The consumer rejoins the shared lane after
 //! catching up.
+//!
+//! A postponed message keeps its position, so many of them would starve all later messages. Those that are due therefore
+//! become ready one at a time, the longest due first: after each other message of a lane, and when the lane has no other.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -16,8 +19,9 @@ use std::mem::{replace, take};
 
 use corriere_core::Selector;
 
-use super::backlog::Backlog;
+use super::backlog::{Backlog, Turn};
 use super::cursor::Cursor;
+use super::entry::EntryState;
 use super::groups::{Access, GroupKey, LaneMask};
 use crate::machine::budget::{VISIT_COST, WorkBudget};
 use crate::machine::errors::Expected;
@@ -70,6 +74,38 @@ struct Lane {
     skipped_in_row: usize,
     /// Messages skipped since the cursor was last at the end of the queue.
     skipped_in_scan: usize,
+    /// Whether a postponed message is next, if one is due.
+    is_postponed_next: bool,
+    /// Where the search for a postponed message resumes. The selector has rejected those before it.
+    next_turn: Turn,
+}
+
+impl Lane {
+    /// Makes the postponed message ready that has been due the longest and matches the selector. Returns `false` if
+    /// there is none, or if the budget is spent.
+    fn give_turn(&mut self, backlog: &mut Backlog, work: &mut WorkBudget) -> bool {
+        while let Some((due, position)) = backlog.next_turn(self.next_turn) {
+            if work.is_spent() {
+                return false;
+            }
+            work.charge(VISIT_COST);
+            self.next_turn = (due, position.successor());
+            // A message that is paged out must become ready to be paged in.
+            if let Some(selector) = &self.selector
+                && let Some(entry) = backlog.get(position).expected()
+                && let Some(body) = entry.body()
+            {
+                work.charge(selector.cost(body.header_size()));
+                if !entry.matches(Some(selector), body) {
+                    continue;
+                }
+            }
+            backlog.set_state(position, EntryState::Ready);
+            self.is_postponed_next = false;
+            return true;
+        }
+        false
+    }
 }
 
 /// The action that the dispatcher takes for the next message at a `Lane`'s cursor.
@@ -269,6 +305,15 @@ impl Dispatcher {
         self.update(key, |member| member.rank.last_dispatch = count);
     }
 
+    /// Sets whether the lane of the consumer `key` continues with a postponed message.
+    pub(super) fn set_postponed_next(&mut self, key: ConsumerKey, is_postponed_next: bool) {
+        if let Some(member) = self.members.get(&key).expected()
+            && let Some(lane) = find_lane_mut(&mut self.lanes, member.lane).expected()
+        {
+            lane.is_postponed_next = is_postponed_next;
+        }
+    }
+
     /// Returns the first in-memory message that can be dispatched now, and the highest-ranked consumer that
     /// can receive it.
     pub(super) fn select(
@@ -277,8 +322,8 @@ impl Dispatcher {
         max_skips: usize,
         work: &mut WorkBudget,
     ) -> Option<(Position, ConsumerKey)> {
-        let first_ready = backlog.first_ready();
         loop {
+            let first_ready = backlog.first_ready();
             if backlog.needs_rescan() {
                 self.rescan(backlog);
             }
@@ -313,7 +358,11 @@ impl Dispatcher {
     #[cold]
     fn rescan(&mut self, backlog: &mut Backlog) {
         let (rewinds, requeued) = backlog.take_rescan();
+        let first_new_turn = backlog.take_first_new_turn();
         for lane in &mut self.lanes {
+            if let Some(turn) = first_new_turn {
+                lane.next_turn = lane.next_turn.min(turn);
+            }
             let Lane { cursor, mask, .. } = &mut **lane;
             rewinds.iter().filter(|it| it.lanes & *mask != 0).for_each(|it| cursor.rewind(it.from));
             requeued.iter().for_each(|position| cursor.revisit(*position, backlog));
@@ -344,7 +393,15 @@ impl Dispatcher {
         while !work.is_spent() {
             work.charge(VISIT_COST);
             let lane = &mut self.lanes[index];
-            let Some(position) = lane.cursor.head(backlog, first_ready) else {
+            let head = lane.cursor.head(backlog, first_ready);
+            if backlog.has_turns()
+                && (lane.is_postponed_next || head.is_none())
+                && lane.give_turn(backlog, work)
+            {
+                *is_stale = true;
+                return None;
+            }
+            let Some(position) = head else {
                 (lane.skipped_in_row, lane.skipped_in_scan) = (0, 0);
                 let key = lane.private_to?;
                 self.update(key, |member| member.lane = member.shared_lane);

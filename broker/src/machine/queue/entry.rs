@@ -25,7 +25,7 @@ const MIN_UNDELIVERABLE_DELAY: Duration = Duration::from_secs(60);
 pub(crate) enum EntryState {
     /// Available to any consumer.
     Ready,
-    /// Available to any consumer after its redelivery delay.
+    /// Available to any consumer after its redelivery delay. A postponed message then still waits for its turn.
     Delayed,
     /// Held for redelivery to the same consumer, possibly after a delay.
     Reserved,
@@ -55,12 +55,10 @@ impl<'a> Failure<'a> {
     }
 
     fn delay_kind(&self, is_grouped: bool) -> DelayKind {
+        let blocks = self.policy.blocks_consumer(self.cause.kind, is_grouped);
         match self.cause.kind {
-            CauseKind::Resource | CauseKind::Overtaken
-                if self.policy.blocks_consumer(self.cause.kind, is_grouped) =>
-            {
-                DelayKind::Backoff
-            }
+            CauseKind::Resource | CauseKind::Overtaken if blocks => DelayKind::Backoff,
+            CauseKind::Postponed if blocks => DelayKind::BlockingPostponement,
             CauseKind::Postponed => DelayKind::Postponement,
             _ => DelayKind::Retry,
         }
@@ -71,7 +69,9 @@ impl<'a> Failure<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DelayKind {
     Retry,
+    /// Other messages pass this one, and take turns with it once it is due.
     Postponement,
+    BlockingPostponement,
     /// The delay slows down the consumer of a healthy message. It ends with that consumer, and is not stored.
     Backoff,
 }
@@ -86,6 +86,7 @@ pub(crate) struct Outgoing {
     pub(crate) is_persistent: bool,
     /// Whether any consumer could have received the message.
     pub(super) was_ready: bool,
+    pub(super) takes_turns: bool,
 }
 
 #[derive(Debug)]
@@ -301,10 +302,17 @@ impl Entry {
         self.delay_kind == DelayKind::Backoff
     }
 
+    /// Returns whether the message was postponed, and has let other messages pass.
+    pub(crate) fn takes_turns(&self) -> bool {
+        self.delay_kind == DelayKind::Postponement
+    }
+
     /// Returns whether a consumer with `policy` would be waiting for this delayed message if it had released it. After a
     /// restart, only a message that has never failed is known to be postponed.
     pub(crate) fn would_block(&self, policy: &RedeliveryPolicy) -> bool {
-        let is_postponed = self.delay_kind == DelayKind::Postponement || self.failed_deliveries == 0;
+        let is_postponed =
+            matches!(self.delay_kind, DelayKind::Postponement | DelayKind::BlockingPostponement)
+                || self.failed_deliveries == 0;
         let cause = if is_postponed { CauseKind::Postponed } else { CauseKind::Failure };
         policy.blocks_consumer(cause, self.is_grouped())
     }

@@ -28,6 +28,7 @@ pub(crate) use arrivals::AgeProbe;
 use arrivals::Arrivals;
 pub(crate) use backlog::Backlog;
 pub use backlog::BrowseCursor;
+use backlog::Turn;
 pub use browsed::BrowsedMessage;
 pub(crate) use dispatcher::Dispatcher;
 pub(crate) use entry::{Entry, EntryState, Failure, Outgoing};
@@ -553,7 +554,18 @@ impl Queue {
         if outgoing.was_ready {
             self.dispatcher.rotate(consumer);
         }
+        if self.backlog.has_turns() {
+            self.dispatcher.set_postponed_next(consumer, !outgoing.takes_turns);
+        }
         Some(outgoing)
+    }
+
+    /// Continues the turns from the message at `position`, which `consumer` has released. Its prefetched messages have been
+    /// recalled, so their turns do not count. `had_turn` says that the message was a postponed one.
+    pub(crate) fn resume_turns(&mut self, consumer: ConsumerKey, position: Position, had_turn: bool) {
+        let is_other_due =
+            self.backlog.next_turn(Turn::default()).is_some_and(|(_, first)| first != position);
+        self.dispatcher.set_postponed_next(consumer, is_other_due && !had_turn);
     }
 
     /// Removes a message and increments the counter for `reason`.

@@ -82,6 +82,12 @@ impl Pull {
 
     pub(super) fn use_credit(&mut self) {
         self.credit = self.credit.saturating_sub(1);
+        self.found_nothing = false;
+    }
+
+    /// Returns whether the broker has answered the latest pull without a message.
+    pub(super) fn has_found_nothing(&self) -> bool {
+        !self.awaits_response && (self.is_outstanding || self.found_nothing)
     }
 
     pub(super) fn on_message(&mut self) {

@@ -2,6 +2,7 @@
 
 mod failures;
 mod optional;
+mod postponements;
 mod queues;
 mod topics;
 
@@ -49,6 +50,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(failures::consumer_can_name_its_dead_letter_queue),
     scenario!(failures::only_the_committed_attempt_takes_effect),
     scenario!(failures::close_rolls_back_a_transaction_larger_than_the_prefetch),
+    scenario!(postponements::due_and_untried_messages_take_turns),
+    scenario!(postponements::groups_take_turns_and_keep_their_order, Some(Feature::MessageGroups)),
+    scenario!(postponements::another_message_follows_a_postponed_one),
     scenario!(topics::each_subscriber_receives_what_is_sent_after_it_subscribed, Some(Feature::Topics)),
     scenario!(
         topics::durable_subscription_keeps_messages_until_it_is_deleted,

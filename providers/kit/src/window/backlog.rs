@@ -24,6 +24,10 @@ pub(crate) struct Entry<T> {
     pub(super) arrival: u64,
     pub(super) bytes: usize,
     pub(super) is_revoked: bool,
+    /// Whether the message was postponed, and has let other messages pass.
+    pub(super) takes_turns: bool,
+    /// The end of its latest delay.
+    due: Option<Instant>,
     /// Whether an attempt to send its dead letter has failed.
     is_stuck: bool,
     place: Place,
@@ -51,8 +55,11 @@ impl<T> Entry<T> {
 enum Place {
     Outside,
     Ready,
-    Consumer(SubscriptionId),
-    /// Awaiting redelivery, or being dead-lettered.
+    Consumer {
+        owner: SubscriptionId,
+        has_turn: bool,
+    },
+    /// Awaiting redelivery or its turn, or being dead-lettered.
     Failed,
 }
 
@@ -95,6 +102,10 @@ pub(crate) struct Backlog<T> {
     pub(super) ready: BTreeMap<u64, Entry<T>>,
     /// The messages that await redelivery, by due time and arrival.
     delayed: BTreeMap<(Instant, u64), Entry<T>>,
+    /// The postponed messages that are due, by due time and arrival. They hold back their keys until they get a turn.
+    turns: BTreeMap<(Instant, u64), Entry<T>>,
+    /// The number of postponed messages that the consumers have.
+    pub(super) dispatched_turns: usize,
     /// The messages whose dead letters have not been confirmed, by arrival.
     rejected: HashMap<u64, (Entry<T>, Cause)>,
     waiting_bytes: usize,
@@ -115,6 +126,8 @@ impl<T> Backlog<T> {
             arrivals: 0,
             ready: BTreeMap::new(),
             delayed: BTreeMap::new(),
+            turns: BTreeMap::new(),
+            dispatched_turns: 0,
             rejected: HashMap::new(),
             waiting_bytes: 0,
             keys: HashMap::default(),
@@ -133,6 +146,8 @@ impl<T> Backlog<T> {
             arrival: self.arrivals,
             bytes: incoming.message.size(),
             is_revoked: false,
+            takes_turns: false,
+            due: None,
             is_stuck: false,
             place: Place::Outside,
             incoming,
@@ -150,6 +165,12 @@ impl<T> Backlog<T> {
         if matches!(place, Place::Ready | Place::Failed) {
             self.waiting_bytes += bytes;
         }
+        if matches!(previous, Place::Consumer { has_turn: true, .. }) {
+            self.dispatched_turns -= 1;
+        }
+        if matches!(place, Place::Consumer { has_turn: true, .. }) {
+            self.dispatched_turns += 1;
+        }
         if let Some(key) = entry.incoming.key {
             self.update_key(key, previous, place);
         }
@@ -159,12 +180,12 @@ impl<T> Backlog<T> {
     fn update_key(&mut self, key: u64, previous: Place, place: Place) {
         let state = self.keys.entry(key).or_default();
         match previous {
-            Place::Consumer(_) => state.dispatched -= 1,
+            Place::Consumer { .. } => state.dispatched -= 1,
             Place::Failed => state.failed -= 1,
             Place::Outside | Place::Ready => {}
         }
         match place {
-            Place::Consumer(owner) => {
+            Place::Consumer { owner, .. } => {
                 state.owner = Some(owner);
                 state.dispatched += 1;
             }
@@ -177,7 +198,37 @@ impl<T> Backlog<T> {
     }
 
     pub(super) fn hand_to(&mut self, entry: Entry<T>, consumer: SubscriptionId) -> Option<Entry<T>> {
-        self.relocate(entry, Place::Consumer(consumer))
+        let has_turn = entry.takes_turns;
+        self.relocate(entry, Place::Consumer { owner: consumer, has_turn })
+    }
+
+    /// Makes a message ready, or lets it wait for its turn if it was postponed.
+    pub(super) fn make_available(&mut self, entry: Entry<T>) {
+        match entry.due {
+            Some(due) if entry.takes_turns => {
+                if let Some(entry) = self.relocate(entry, Place::Failed) {
+                    self.turns.insert((due, entry.arrival), entry);
+                }
+            }
+            _ => self.make_ready(entry),
+        }
+    }
+
+    /// Returns the arrival number of the postponed message that has been due the longest.
+    pub(super) fn next_turn(&self) -> Option<u64> {
+        self.turns.first_key_value().map(|((_, arrival), _)| *arrival)
+    }
+
+    /// Makes the message of [`Self::next_turn`] ready. Returns `false` if there is none.
+    pub(super) fn give_turn(&mut self) -> bool {
+        let Some((_, entry)) = self.turns.pop_first() else { return false };
+        self.make_ready(entry);
+        true
+    }
+
+    /// Returns the ready messages that any consumer can take.
+    pub(super) fn unrestricted(&self) -> impl Iterator<Item = &Entry<T>> {
+        self.ready.values().filter(|entry| entry.incoming.key.is_none_or(|key| !self.keys.contains_key(&key)))
     }
 
     pub(super) fn make_ready(&mut self, entry: Entry<T>) {
@@ -186,7 +237,8 @@ impl<T> Backlog<T> {
         }
     }
 
-    pub(super) fn delay(&mut self, entry: Entry<T>, due: Instant) {
+    pub(super) fn delay(&mut self, mut entry: Entry<T>, due: Instant) {
+        entry.due = Some(due);
         if let Some(entry) = self.relocate(entry, Place::Failed) {
             self.delayed.insert((due, entry.arrival), entry);
         }
@@ -210,7 +262,7 @@ impl<T> Backlog<T> {
         self.relocate(entry, Place::Outside).map(|entry| entry.incoming.tag)
     }
 
-    /// Makes the messages ready whose redelivery is due.
+    /// Makes the messages available whose redelivery is due.
     pub(super) fn end_delays(&mut self, now: Instant) {
         while let Some((&(due, arrival), _)) = self.delayed.first_key_value()
             && due <= now
@@ -222,7 +274,7 @@ impl<T> Backlog<T> {
     pub(super) fn end_delay(&mut self, due: Instant, arrival: u64) {
         if let Some(mut entry) = self.delayed.remove(&(due, arrival)) {
             entry.incoming.retry_at = None;
-            self.make_ready(entry);
+            self.make_available(entry);
         }
     }
 
@@ -305,8 +357,10 @@ impl<T> Backlog<T> {
         let mut entries = Vec::new();
         let ready = self.ready.extract_if(.., |_, entry| matches(&entry.incoming));
         entries.extend(ready.map(|(_, entry)| entry));
-        let delayed = self.delayed.extract_if(.., |_, entry| matches(&entry.incoming));
-        entries.extend(delayed.map(|(_, entry)| entry));
+        for waiting in [&mut self.turns, &mut self.delayed] {
+            let extracted = waiting.extract_if(.., |_, entry| matches(&entry.incoming));
+            entries.extend(extracted.map(|(_, entry)| entry));
+        }
         entries
     }
 
@@ -371,11 +425,12 @@ impl<T> Backlog<T> {
     }
 
     pub(super) fn entries(&self) -> impl Iterator<Item = &Entry<T>> {
-        self.ready.values().chain(self.delayed.values()).chain(self.rejected.values().map(|(entry, _)| entry))
+        let rejected = self.rejected.values().map(|(entry, _)| entry);
+        self.ready.values().chain(self.turns.values()).chain(self.delayed.values()).chain(rejected)
     }
 
     pub(super) fn waiting(&self) -> usize {
-        self.ready.len() + self.delayed.len() + self.rejected.len()
+        self.ready.len() + self.turns.len() + self.delayed.len() + self.rejected.len()
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -393,7 +448,7 @@ impl<T> Backlog<T> {
     /// Returns `true` if there are ready messages, and all arrived after the delayed ones.
     pub(super) fn has_spare(&self) -> bool {
         let Some((first_ready, _)) = self.ready.first_key_value() else { return false };
-        self.delayed.keys().all(|(_, arrival)| arrival < first_ready)
+        self.delayed.keys().chain(self.turns.keys()).all(|(_, arrival)| arrival < first_ready)
     }
 
     /// Returns `true` if there are acks to send, or dead letters that are not confirmed.

@@ -1,4 +1,7 @@
 //! Distributes the messages of a window among local consumers and applies their redelivery policies.
+//!
+//! A postponed message keeps its arrival number, so many of them would starve all later messages. Those that are due
+//! therefore become ready one at a time, the longest due first: after each other message, and when there is no other.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::{replace, take};
@@ -162,7 +165,7 @@ impl<T> Consumer<T> {
         self.granted += self.prefetched.len();
         self.prefetched_bytes = 0;
         for (_, entry) in self.prefetched.drain(..) {
-            backlog.make_ready(entry);
+            backlog.make_available(entry);
         }
     }
 }
@@ -312,6 +315,8 @@ impl<T> Window<T> {
             }
             AckKind::Redelivered { delay, cause } => {
                 for mut entry in entries {
+                    // The prefetched messages have been recalled, so their turns do not count.
+                    self.is_postponed_next = !entry.takes_turns && self.backlog.next_turn().is_some();
                     let outcome = record_failure(&mut entry, cause.kind, &consumer.policy);
                     let Some(default_delay) = outcome.delay() else {
                         self.backlog.reject(entry, consumer.policy.attribute(cause));
@@ -332,7 +337,9 @@ impl<T> Window<T> {
                     } else {
                         !has_key && matches!(outcome, FailureOutcome::Counted(_))
                     };
-                    if consumer.policy.blocks_consumer(cause.kind, has_key) {
+                    let blocks = consumer.policy.blocks_consumer(cause.kind, has_key);
+                    entry.takes_turns = cause.kind == CauseKind::Postponed && !blocks;
+                    if blocks {
                         consumer.blocked_until = consumer.blocked_until.max(Some(due));
                         if is_throttle {
                             consumer.throttled.push((due, entry.arrival));
@@ -360,6 +367,10 @@ impl<T> Window<T> {
             }
         }
         self.assign_ready();
+        // Without an active consumer, only ready messages return to the broker.
+        if !self.consumers.values().any(|consumer| consumer.is_active) {
+            while self.backlog.give_turn() {}
+        }
         self.report_overflow();
     }
 
@@ -395,16 +406,25 @@ impl<T> Window<T> {
     }
 
     pub(super) fn assign_ready(&mut self) {
-        // An assignment only uses up credit, so a key that has been skipped cannot become available in this pass.
+        // An assignment only uses up credit, so only a turn can make a key available that has been skipped.
         let mut start = 0;
         self.is_held_up = false;
         while self.has_credit() {
+            if take(&mut self.is_postponed_next) && self.backlog.give_turn() {
+                start = 0;
+            }
             let next = self
                 .backlog
                 .ready
                 .range(start..)
                 .find_map(|(arrival, entry)| Some((*arrival, self.consumer_for(entry.incoming.key)?)));
-            let Some((arrival, subscription)) = next else { break };
+            let Some((arrival, subscription)) = next else {
+                if !self.backlog.give_turn() {
+                    break;
+                }
+                start = 0;
+                continue;
+            };
             if self.must_wait_to_run_alone(subscription, &self.backlog.ready[&arrival]) {
                 self.is_held_up = true;
                 break;
@@ -474,6 +494,7 @@ impl<T> Window<T> {
         let Some(entry) = self.backlog.hand_to(entry, subscription) else { return };
         consumer.granted = consumer.granted.saturating_sub(1);
         consumer.last_number += 1;
+        self.is_postponed_next = !entry.takes_turns && self.backlog.next_turn().is_some();
         if consumer.suspects(&entry) {
             self.suspect = Some((subscription, consumer.last_number));
         }
@@ -495,15 +516,15 @@ impl<T> Window<T> {
 
     /// Removes all consumers and messages, and returns the messages in order of arrival.
     pub(crate) fn take_all(&mut self) -> Vec<Incoming<T>> {
-        for entry in self.backlog.extract(|_| true) {
-            self.backlog.make_ready(entry);
-        }
         for mut consumer in take(&mut self.consumers).into_values() {
             consumer.recall(&mut self.backlog);
             for mut entry in consumer.delivered.into_values() {
                 entry.incoming.is_redelivered = true;
                 self.backlog.make_ready(entry);
             }
+        }
+        for entry in self.backlog.extract(|_| true) {
+            self.backlog.make_ready(entry);
         }
         self.backlog.take_ready()
     }

@@ -104,6 +104,8 @@ pub struct Window<T> {
     consumers: BTreeMap<SubscriptionId, Consumer<T>>,
     /// Whether the oldest ready message must run alone, and waits for earlier ones. No message may pass it.
     is_held_up: bool,
+    /// Whether a postponed message is next, if one is due.
+    is_postponed_next: bool,
     /// The end of the delay for which a listener waits to keep its order. It outlasts the listener's consumer.
     ordered_retry_at: Option<Instant>,
     /// Whether a message has been dead-lettered for its requeues. It explains those of the messages behind it.
@@ -139,6 +141,7 @@ impl<T> Window<T> {
             skipped_sender: no_local.then(|| connection.clone()),
             consumers: BTreeMap::new(),
             is_held_up: false,
+            is_postponed_next: false,
             ordered_retry_at: None,
             has_removed_suspect: false,
             suspect: None,
@@ -183,8 +186,27 @@ impl<T> Window<T> {
         if self.is_held_up || self.backlog.is_full() {
             0
         } else {
-            self.consumers.values().map(Consumer::room).sum()
+            self.consumers.values().map(Consumer::room).sum::<usize>() + self.lookahead()
         }
+    }
+
+    /// Returns how many messages are missing to take turns with the postponed ones that the consumers have prefetched.
+    /// Those could otherwise use up all credit for ever.
+    fn lookahead(&self) -> usize {
+        let turns = self.backlog.dispatched_turns;
+        if turns == 0 || self.prefetch() == 0 {
+            return 0;
+        }
+        turns - self.backlog.unrestricted().take(turns).count()
+    }
+
+    /// Returns whether a postponed message would take the credit of a consumer without a prefetch, although it is the
+    /// turn of a message that the broker may have.
+    pub(crate) fn must_look_ahead(&self) -> bool {
+        self.backlog.next_turn().is_some()
+            && !self.is_postponed_next
+            && self.backlog.ready.values().all(|entry| self.consumer_for(entry.incoming.key).is_none())
+            && self.has_demand()
     }
 
     /// Returns how many more messages with one key a consumer can take at best.
@@ -198,10 +220,14 @@ impl<T> Window<T> {
         self.backlog.keys.keys().copied().filter(|key| self.consumer_for(Some(*key)).is_none())
     }
 
-    /// Returns `true` if a message with `key` would go to a consumer at once.
+    /// Returns `true` if a message with `key` would go to a consumer at once, or at the next turn.
     #[must_use]
     pub fn has_demand_for(&self, key: u64) -> bool {
-        !self.is_held_up && self.consumer_for(Some(key)).is_some()
+        if self.is_held_up {
+            return false;
+        }
+        self.consumer_for(Some(key)).is_some()
+            || (!self.backlog.keys.contains_key(&key) && self.lookahead() > 0)
     }
 
     /// Returns `true` if a message with `key` awaits its redelivery or is being dead-lettered.
@@ -213,7 +239,7 @@ impl<T> Window<T> {
     /// Takes back the messages that wait for their key, if they have filled the window and keep other keys from idle
     /// consumers. The receiver must push them again, in their order and before any later message with the same key.
     pub fn take_followers(&mut self) -> Vec<Incoming<T>> {
-        if !self.backlog.is_full() || !self.backlog.has_ready() || self.is_held_up || !self.has_credit() {
+        if !self.backlog.is_full() || !self.backlog.has_ready() || self.is_held_up || !self.wants_more() {
             return Vec::new();
         }
         self.backlog.take_followers(self.consumers.values().flat_map(Consumer::entries))
@@ -239,7 +265,7 @@ impl<T> Window<T> {
     /// Returns `true` if [`Self::room`] is not 0.
     #[must_use]
     pub fn has_demand(&self) -> bool {
-        !self.is_held_up && !self.backlog.is_full() && self.has_credit()
+        !self.is_held_up && !self.backlog.is_full() && self.wants_more()
     }
 
     /// Returns the sum of the consumers' prefetch windows, for a broker that needs a fixed limit. It is 0 if they
@@ -256,9 +282,11 @@ impl<T> Window<T> {
     }
 
     /// Returns `true` if a message is with a consumer or waits for one, rather than for a retry or its dead letter.
+    /// A postponed message does not count, because it may keep coming back.
     #[must_use]
     pub fn has_runnable_messages(&self) -> bool {
-        self.backlog.has_ready() || self.consumers.values().any(|consumer| consumer.unsettled() > 0)
+        let dispatched: usize = self.consumers.values().map(Consumer::unsettled).sum();
+        self.backlog.has_ready() || dispatched > self.backlog.dispatched_turns
     }
 
     /// Returns `true` if a running or paused listener [keeps the messages](crate::Receiver::keeps_messages).
@@ -336,6 +364,10 @@ impl<T> Window<T> {
 
     pub(crate) fn has_received(&self) -> bool {
         self.backlog.arrivals > 0
+    }
+
+    fn wants_more(&self) -> bool {
+        self.has_credit() || self.lookahead() > 0
     }
 
     fn has_credit(&self) -> bool {

@@ -43,25 +43,44 @@ BEGIN
     RETURN v_count;
 END $$;
 
--- Ends the delays of a queue that are over. Returns the lowest id that has become ready, the number of replaced
--- messages, and the time until the next delay ends.
-CREATE OR REPLACE FUNCTION corriere.queue_end_delays(p_queue text, OUT lowest bigint, OUT replaced bigint, OUT next_ms bigint)
-LANGUAGE plpgsql AS $$
+-- Returns the time until the next delay of a queue ends. It is not positive while a retry waits for its turn.
+CREATE OR REPLACE FUNCTION corriere.queue_next_delay_ms(p_queue text) RETURNS bigint LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN corriere.queue_ms_until(least(
+        (SELECT due_at FROM corriere.queue_messages WHERE queue = p_queue AND state = 'scheduled' ORDER BY due_at LIMIT 1),
+        (SELECT due_at FROM corriere.queue_messages WHERE queue = p_queue AND state = 'retrying' ORDER BY due_at LIMIT 1)
+    ));
+END $$;
+
+-- Makes the scheduled messages of a queue ready that are due, and the `p_retries` retries that have been due the longest.
+-- Returns the lowest id that has become ready, the number of replaced messages, the time until the next delay ends, and
+-- whether retries have been left waiting for their turn.
+CREATE OR REPLACE FUNCTION corriere.queue_end_delays(
+    p_queue text, p_retries integer, OUT lowest bigint, OUT replaced bigint, OUT next_ms bigint, OUT has_due_retries boolean
+) LANGUAGE plpgsql AS $$
 DECLARE
     v_now timestamptz := clock_timestamp();
     v_message record;
+    v_retries bigint[];
 BEGIN
     replaced := 0;
+    has_due_retries := false;
+    next_ms := corriere.queue_next_delay_ms(p_queue);
+    IF next_ms IS NULL OR next_ms > 0 THEN
+        RETURN;
+    END IF;
+    v_retries := ARRAY (
+        SELECT id FROM corriere.queue_messages WHERE queue = p_queue AND state = 'retrying' AND due_at <= v_now
+        ORDER BY due_at, id LIMIT p_retries + 1 FOR UPDATE SKIP LOCKED
+    );
+    has_due_retries := cardinality(v_retries) > p_retries;
+    v_retries := v_retries[:p_retries];
+    UPDATE corriere.queue_messages SET state = 'ready', due_at = NULL WHERE id = ANY (v_retries);
+    lowest := (SELECT min(id) FROM unnest(v_retries) AS id);
     FOR v_message IN
-        SELECT id, state, replace_key FROM corriere.queue_messages
-        WHERE queue = p_queue AND state IN ('scheduled', 'retrying') AND due_at <= v_now
+        SELECT id, replace_key FROM corriere.queue_messages WHERE queue = p_queue AND state = 'scheduled' AND due_at <= v_now
         ORDER BY due_at, id LIMIT 1000 FOR UPDATE SKIP LOCKED
     LOOP
-        IF v_message.state = 'retrying' THEN
-            UPDATE corriere.queue_messages SET state = 'ready', due_at = NULL WHERE id = v_message.id;
-            lowest := least(lowest, v_message.id);
-            CONTINUE;
-        END IF;
         IF v_message.replace_key IS NOT NULL THEN
             replaced := replaced + cardinality(corriere.queue_drop_replaced(ARRAY[v_message.id]));
         END IF;
@@ -69,6 +88,5 @@ BEGIN
         SET id = DEFAULT, state = 'ready', enqueued_at = due_at, due_at = NULL, scheduled_for = NULL, job_id = NULL
         WHERE id = v_message.id;
     END LOOP;
-    SELECT corriere.queue_ms_until(due_at) INTO next_ms FROM corriere.queue_messages
-    WHERE queue = p_queue AND state IN ('scheduled', 'retrying') ORDER BY due_at LIMIT 1;
+    next_ms := corriere.queue_next_delay_ms(p_queue);
 END $$;

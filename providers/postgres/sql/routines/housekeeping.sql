@@ -8,10 +8,7 @@ BEGIN
     has_lapsed_clients := EXISTS (SELECT FROM corriere.queue_clients WHERE has_ended OR renewed_at + lease < now());
     SELECT
         array_agg((SELECT min(first_id) FROM corriere.queue_heads(name, 0))),
-        array_agg((
-            SELECT corriere.queue_ms_until(due_at) FROM corriere.queue_messages
-            WHERE queue = name AND state IN ('scheduled', 'retrying') ORDER BY due_at LIMIT 1
-        ))
+        array_agg(corriere.queue_next_delay_ms(name))
     INTO first_ids, delays_ms FROM unnest(p_queues) AS name;
 END $$;
 
@@ -24,7 +21,7 @@ BEGIN
     PERFORM corriere.queue_lock('topics', true);
     FOR v_message IN
         SELECT * FROM corriere.queue_messages
-        WHERE queue = 'topics' AND state IN ('scheduled', 'retrying') AND due_at <= now()
+        WHERE queue = 'topics' AND state = 'scheduled' AND due_at <= now()
         ORDER BY due_at, id LIMIT 1000 FOR UPDATE SKIP LOCKED
     LOOP
         DELETE FROM corriere.queue_messages WHERE id = v_message.id;

@@ -74,7 +74,7 @@ CREATE TYPE corriere.queue_state AS ENUM (
     'ready',
     'parked',    -- A claim has found it behind another message of its group, and no claim reads it again.
     'claimed',
-    'retrying'   -- Failed. It keeps its id, and holds back its group until it is due.
+    'retrying'   -- Failed. It keeps its id, and holds back its group until it is due and has its turn.
 );
 
 -- Ids must increase across sessions, so none are cached.
@@ -127,7 +127,8 @@ CREATE INDEX queue_messages_parked ON corriere.queue_messages (queue) WHERE stat
 -- A claim changes `consumer`. If it changed no column of this index, each full page would be searched for old versions.
 CREATE INDEX queue_messages_held ON corriere.queue_messages (queue, group_key, consumer)
     WHERE state IN ('claimed', 'retrying');
-CREATE INDEX queue_messages_due ON corriere.queue_messages (queue, due_at, id) WHERE state IN ('scheduled', 'retrying');
+CREATE INDEX queue_messages_due ON corriere.queue_messages (queue, state, due_at, id)
+    WHERE state IN ('scheduled', 'retrying');
 CREATE INDEX queue_messages_replaceable ON corriere.queue_messages (replace_key) WHERE replace_key IS NOT NULL;
 CREATE INDEX queue_messages_job ON corriere.queue_messages USING hash (job_id) WHERE job_id IS NOT NULL;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::attempts::{Attempts, FailureOutcome};
-use corriere_core::provider::Cause;
+use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::{Message, RedeliveryPolicy};
 use tokio::time::Instant;
 
@@ -25,6 +25,8 @@ pub(super) struct UnackedMessage {
     pub(super) not_before: Option<Instant>,
     /// Whether all later messages wait until `not_before`.
     pub(super) blocks_consumer: bool,
+    /// When the message is or was due, if it has been postponed and lets other messages pass.
+    pub(super) postponed_until: Option<Instant>,
     /// The delivery number that was assigned when the message was last delivered.
     pub(super) number: u64,
     pub(super) was_delivered: bool,
@@ -46,6 +48,7 @@ impl UnackedMessage {
             is_last_attempt,
             not_before: None,
             blocks_consumer: false,
+            postponed_until: None,
             number: 0,
             was_delivered: false,
             is_spared: false,
@@ -72,6 +75,8 @@ impl UnackedMessage {
         };
         self.is_spared = self.earlier_failures > 0 && self.attempts.failures() == self.earlier_failures;
         self.blocks_consumer = policy.blocks_consumer(cause.kind, is_grouped);
+        let takes_turns = cause.kind == CauseKind::Postponed && !self.blocks_consumer;
+        self.postponed_until = takes_turns.then_some(self.not_before.unwrap_or(now));
         outcome
     }
 }

@@ -7,6 +7,9 @@
 //! Each message has an arrival number and a delivery number. The arrival number is assigned when the message
 //! arrives from the broker and never changes. A new delivery number is assigned each time the client delivers
 //! or redelivers the message.
+//!
+//! A postponed message keeps its arrival number, so many of them would starve all later messages. Those that are due
+//! therefore become ready one at a time, the longest due first: after each other message, and when there is no other.
 
 mod entry;
 mod retries;
@@ -50,6 +53,8 @@ pub(super) struct Subscription {
     /// The arrival numbers of the buffered messages that are ready for delivery.
     ready: BTreeSet<u64>,
     retries: Retries,
+    /// Whether a postponed message is next, if one is due.
+    is_postponed_next: bool,
     /// The arrival numbers of the messages for which the client has yet to send a dead letter.
     rejected: Vec<u64>,
     /// Maps the delivery number of each unsettled delivery to its arrival number.
@@ -153,6 +158,7 @@ impl Subscription {
             arrivals: 0,
             ready: BTreeSet::new(),
             retries: Retries::default(),
+            is_postponed_next: false,
             rejected: Vec::new(),
             numbers: NumberMap::default(),
             last_number: 0,
@@ -210,6 +216,7 @@ impl Subscription {
         let entry = self.unacked.get_mut(arrival)?;
         entry.number = self.last_number;
         entry.not_before = None;
+        self.is_postponed_next = entry.postponed_until.is_none() && self.retries.has_turns();
         self.numbers.insert(entry.number, arrival);
         let is_last_attempt = match &self.redelivery {
             Redelivery::Client(policy) => policy.is_exhausted(entry.attempts.failures().saturating_add(1)),
@@ -233,7 +240,13 @@ impl Subscription {
     /// Removes the oldest message that may be delivered, and moves those that it passes to `retries`.
     fn take_ready(&mut self, now: impl Fn() -> Instant) -> Option<u64> {
         self.retries.end_delays(&now, &mut self.ready);
+        if std::mem::take(&mut self.is_postponed_next) {
+            self.retries.give_turn(&mut self.ready);
+        }
         loop {
+            if self.ready.is_empty() && !self.must_pull_first() {
+                self.retries.give_turn(&mut self.ready);
+            }
             let arrival = *self.ready.first()?;
             let entry = self.unacked.get(arrival)?;
             let delayed_until = entry.not_before.filter(|due| *due > now());
@@ -243,10 +256,27 @@ impl Subscription {
             self.ready.pop_first();
             if let Some(due) = delayed_until {
                 let group = if self.is_listener() { entry.message.group_id() } else { None };
-                self.retries.delay(arrival, &entry.message, group, due);
+                self.retries.delay(arrival, entry, group, due);
             } else if !self.retries.hold_back(arrival, &entry.message) {
                 return Some(arrival);
             }
+        }
+    }
+
+    /// Returns whether the broker may have a message that only a pull would bring.
+    fn must_pull_first(&self) -> bool {
+        matches!(&self.flow, Flow::Pull(pull) if !pull.has_found_nothing()) && !self.is_blocked()
+    }
+
+    /// Makes a released or recalled message ready. A postponed one waits for its delay and its turn instead.
+    fn requeue(&mut self, arrival: u64) {
+        let Some(entry) = self.unacked.get(arrival) else { return };
+        match entry.postponed_until {
+            Some(due) => {
+                let group = if self.is_listener() { entry.message.group_id() } else { None };
+                self.retries.delay(arrival, entry, group, due);
+            }
+            None => _ = self.ready.insert(arrival),
         }
     }
 
@@ -455,14 +485,21 @@ impl Subscription {
         let unseen = self.remove_numbers(self.delivered_up_to + 1, u64::MAX);
         let mut released = ReleaseOutcome::default();
         if !self.is_closed {
-            self.ready.extend(unseen);
+            for arrival in unseen {
+                self.requeue(arrival);
+            }
         }
+        // The recalled messages have not had their turns.
+        self.retries.end_delays(|| now, &mut self.ready);
+        let first = failed.first().and_then(|arrival| self.unacked.get(*arrival));
+        self.is_postponed_next =
+            first.is_some_and(|entry| entry.postponed_until.is_none()) && self.retries.has_turns();
         let Redelivery::Client(policy) = &self.redelivery else {
             released.returned = self.release_to_broker(&failed);
             return released;
         };
         let (mut retained, mut exhausted) = (Vec::new(), Vec::new());
-        for arrival in failed {
+        for &arrival in &failed {
             let Some(entry) = self.unacked.get_mut(arrival) else { continue };
             match entry.fail(policy, delay, cause, now) {
                 FailureOutcome::Exhausted => exhausted.push(arrival),
@@ -470,8 +507,10 @@ impl Subscription {
                 FailureOutcome::NotCounted(_) => {}
             }
             released.due.extend(entry.not_before);
-            if !self.is_closed {
-                self.ready.insert(arrival);
+        }
+        if !self.is_closed {
+            for arrival in failed {
+                self.requeue(arrival);
             }
         }
         for arrival in &exhausted {

@@ -6,11 +6,15 @@ use corriere_core::Message;
 use corriere_core::attempts::{MAX_WAITING_BYTES, MIN_WAITING_MESSAGE_BYTES};
 use tokio::time::Instant;
 
+use super::entry::UnackedMessage;
+
 /// The waiting messages of one consumer, which are known by their arrival numbers.
 #[derive(Debug, Default)]
 pub(super) struct Retries {
     /// The failed messages, by due time and arrival.
     delayed: BTreeMap<(Instant, u64), Delayed>,
+    /// The postponed messages that are due, by due time and arrival. They hold back their groups until they get a turn.
+    turns: BTreeMap<(Instant, u64), Delayed>,
     groups: HashMap<String, Group>,
     count: usize,
     bytes: usize,
@@ -21,6 +25,7 @@ struct Delayed {
     /// The group that the message holds back.
     group: Option<String>,
     bytes: usize,
+    takes_turns: bool,
 }
 
 #[derive(Debug, Default)]
@@ -42,16 +47,22 @@ impl Retries {
 
     /// Returns the message that is due first.
     pub(super) fn first(&self) -> Option<u64> {
-        self.delayed.first_key_value().map(|((_, arrival), _)| *arrival)
+        self.turns.first_key_value().or(self.delayed.first_key_value()).map(|((_, arrival), _)| *arrival)
+    }
+
+    /// Returns whether a postponed message waits for its turn.
+    pub(super) fn has_turns(&self) -> bool {
+        !self.turns.is_empty()
     }
 
     /// Keeps a message until `due`, and holds back `group` meanwhile.
-    pub(super) fn delay(&mut self, arrival: u64, message: &Message, group: Option<&str>, due: Instant) {
+    pub(super) fn delay(&mut self, arrival: u64, entry: &UnackedMessage, group: Option<&str>, due: Instant) {
         if let Some(group) = group {
             self.groups.entry(group.to_owned()).or_default().delayed += 1;
         }
-        let bytes = charge(message);
-        self.delayed.insert((due, arrival), Delayed { group: group.map(str::to_owned), bytes });
+        let bytes = charge(&entry.message);
+        let takes_turns = entry.postponed_until.is_some();
+        self.delayed.insert((due, arrival), Delayed { group: group.map(str::to_owned), bytes, takes_turns });
         self.count += 1;
         self.bytes += bytes;
     }
@@ -70,18 +81,33 @@ impl Retries {
         true
     }
 
-    /// Moves the messages whose wait is over to `ready`.
+    /// Moves the messages whose delay is over to `ready`, or lets them wait for their turn.
     pub(super) fn end_delays(&mut self, now: impl Fn() -> Instant, ready: &mut BTreeSet<u64>) {
         while let Some(first) = self.delayed.first_entry()
             && first.key().0 <= now()
         {
-            let ((_, arrival), Delayed { group, bytes }) = first.remove_entry();
-            ready.insert(arrival);
-            self.count -= 1;
-            self.bytes -= bytes;
-            if let Some(id) = group {
-                self.end_hold(&id, ready);
+            let ((due, arrival), delayed) = first.remove_entry();
+            if delayed.takes_turns {
+                self.turns.insert((due, arrival), delayed);
+            } else {
+                self.end_wait(arrival, delayed, ready);
             }
+        }
+    }
+
+    /// Moves the postponed message that has been due the longest to `ready`. Returns `false` if none is due.
+    pub(super) fn give_turn(&mut self, ready: &mut BTreeSet<u64>) -> bool {
+        let Some(((_, arrival), delayed)) = self.turns.pop_first() else { return false };
+        self.end_wait(arrival, delayed, ready);
+        true
+    }
+
+    fn end_wait(&mut self, arrival: u64, delayed: Delayed, ready: &mut BTreeSet<u64>) {
+        ready.insert(arrival);
+        self.count -= 1;
+        self.bytes -= delayed.bytes;
+        if let Some(id) = delayed.group {
+            self.end_hold(&id, ready);
         }
     }
 
