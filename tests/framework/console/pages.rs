@@ -109,6 +109,7 @@ async fn listener_shows_its_work_its_errors_its_retries_and_its_backlog() {
     wait_until("both are in the queue", || listener()["backlog"]["count"] == 2).await;
     client.ok("POST listeners/ship/pause", "");
     assert_eq!(client.get("listeners")[0]["state"], "paused");
+    assert_eq!(listener()["holds"][0]["reason"], "paused");
     client.ok("POST listeners/ship/resume", "");
     app.bean_by_type::<Bean<Semaphore>>().unwrap().add_permits(1);
     wait_until("the call is measured", || listener()["p50_ms"].is_f64()).await;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use corriere::broker::Broker;
 use corriere::dead_letters::Edit;
-use corriere::listener_container::ContainerState;
+use corriere::listener_container::{ContainerState, HoldReason};
 use corriere::prelude::*;
 use corriere_tests::broker_helpers::wait_for_stats;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
@@ -204,7 +204,11 @@ async fn message_that_waits_for_a_limit_survives_a_pause_and_a_stop_without_an_a
     let busy = || app.listener_registry().get("work").unwrap().status().busy;
     service.run(&app, 1, 0).await;
     send(&app, 0).await;
-    wait_until("the message waits", || busy() == 1).await;
+    let hold = || app.listener_registry().get("work").unwrap().status().hold;
+    wait_until("the message waits", || {
+        busy() == 1 && hold().is_some_and(|it| it.reason == HoldReason::RateLimit)
+    })
+    .await;
     app.service().pause("work").await.unwrap();
     wait_until("the message is back in its queue", || busy() == 0).await;
     app.service().resume("work").await.unwrap();

@@ -129,7 +129,9 @@ async fn retries_and_dead_letters_are_shown_after_a_restart(database: &Database)
     messages.delete(HOOKS, State::Retrying, &a.id).await.unwrap();
     messages.run_now(HOOKS, State::Retrying, &b.id).await.unwrap();
     wait_for_counts(&messages, HOOKS, [0, 0, 1, 0]).await;
+    app.service().pause("hooks").await.unwrap();
     for sample in [
+        r#"corriere_listener_held{listener="hooks",reason="paused"} 1"#,
         r#"corriere_processed_messages_total{listener="hooks",outcome="dead_lettered"} 1"#,
         r#"corriere_queue_messages{destination="queue://hooks",subscription="",state="retrying"} 1"#,
         r#"corriere_queue_messages{destination="queue://DLQ.hooks",subscription="",state="dead"} 1"#,

@@ -8,6 +8,7 @@ use corriere::middleware::{Middleware, Next, async_trait};
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
+use corriere_tests::log_capture::LogCapture;
 use tokio::sync::Notify;
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -77,6 +78,29 @@ async fn instance_continues_after_middleware_has_dropped_its_stored_message(app:
     app.idle().await;
     buy(&app, "ada").await;
     assert_eq!(app.saga_state("ada").await, Some(Diary(vec![2])));
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Doomed;
+
+#[corriere::saga(header = "owner")]
+impl Doomed {
+    #[start(queue = "doomed")]
+    async fn begun() -> Result<Self, ListenerError> {
+        Err(ListenerError::redeliver("no luck"))
+    }
+}
+
+/// The broker sees each retry of a saga as a new message, so its delivery count is always 1.
+#[tokio::test]
+async fn log_has_the_attempts_that_the_instance_has_counted() {
+    let (log, _guard) = LogCapture::capture();
+    let app = TestApp::new().listeners(Doomed::DEFS).start().await;
+    app.template().to("doomed").property("owner", "ada").convert_and_send(&0).await.unwrap();
+    app.idle().await.advance(secs(1));
+    app.idle().await;
+    let lines = log.lines_containing(&["listener failed", "max_attempts=7"]);
+    assert!(lines[1].contains("attempt=2") && lines[1].contains("retry_in="), "{lines:?}");
 }
 
 #[derive(Default)]
