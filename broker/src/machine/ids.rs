@@ -71,6 +71,7 @@ pub(crate) struct Position(u64);
 
 impl Position {
     pub(crate) const MIN: Self = Self(0);
+    pub(crate) const MAX: Self = Self(u64::MAX);
     pub(crate) const BANDS: usize = 10;
     const SEQUENCE_BITS: u32 = 60;
     const SEQUENCE_MASK: u64 = (1 << Self::SEQUENCE_BITS) - 1;

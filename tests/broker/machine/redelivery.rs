@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use corriere_core::message::GROUP_ID;
 use corriere_core::provider::{AcceptorCommand, AckKind, Cause, CauseKind, Command, Credit};
 use corriere_core::redelivery::RetryScope;
 use corriere_core::{Destination, RedeliveryOverrides, RedeliveryPolicy};
@@ -618,6 +619,30 @@ fn due_postponed_messages_alternate_with_the_others_whatever_an_idle_consumer_se
         }
         assert_eq!(take_turns(&mut harness, consumer, 3, 7), [1, 4, 2, 5, 3, 6, 7], "prefetch {prefetch}");
     }
+}
+
+#[test]
+fn group_follows_its_postponed_messages_in_order_once_they_are_settled() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    let orders = queue("orders");
+    let consumer = harness.consumer_with(connection, &orders, window(10), Some(non_blocking()));
+    for sequence in 1..=4 {
+        let mut message = message(&orders, sequence);
+        message.set_property(GROUP_ID, "tenant").unwrap();
+        harness.send(connection, message);
+    }
+    assert_eq!(sequences(&harness.received(consumer)), [1, 2, 3, 4]);
+    let cause = Cause::failure("not now").with_kind(CauseKind::Postponed);
+    harness.ack(consumer, 1, 2, AckKind::Redelivered { delay: Some(SECOND), cause });
+    harness.advance(SECOND);
+    assert_eq!(sequences(&harness.received(consumer)), [1, 2]);
+    harness.ack(consumer, 5, 5, failed());
+    assert!(harness.received(consumer).is_empty(), "a postponed message has passed the failed one");
+    harness.advance(SECOND);
+    assert_eq!(sequences(&harness.received(consumer)), [1, 2]);
+    harness.ack(consumer, 7, 8, AckKind::Standard);
+    assert_eq!(sequences(&harness.received(consumer)), [3, 4]);
 }
 
 #[test]

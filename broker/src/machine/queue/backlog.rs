@@ -268,7 +268,7 @@ impl Backlog {
     /// Returns whether the message at `position` belongs to a group that is assigned or awaits a redelivery.
     pub(crate) fn is_held_by_group(&self, position: Position) -> bool {
         let group = self.get(position).and_then(|entry| entry.group);
-        group.is_some_and(|group| self.groups.access(group) != Access::Any)
+        group.is_some_and(|group| self.groups.access(group, position) != Access::Any)
     }
 
     pub(crate) fn first_ready(&self) -> Option<Position> {
@@ -432,6 +432,9 @@ impl Backlog {
         if let Some(hold) = entry.group_hold() {
             self.groups.remove_hold(hold);
         }
+        if let Some(group) = entry.group {
+            self.groups.end_postponement(group, position);
+        }
         self.paged_out -= u64::from(entry.is_paged_out());
         if take(&mut entry.is_loading) {
             self.loading -= 1;
@@ -536,6 +539,11 @@ impl Backlog {
     pub(crate) fn set_state(&mut self, position: Position, state: EntryState) {
         let Some(entry) = self.entries.get_mut(position).expected() else { return };
         let (previous, not_before) = (replace_state(entry, state, &mut self.groups), entry.not_before);
+        if let Some(group) = entry.group
+            && !(entry.takes_turns() && entry.is_waiting())
+        {
+            self.groups.end_postponement(group, position);
+        }
         self.reindex(position, previous, state, not_before);
     }
 
@@ -626,9 +634,8 @@ impl Backlog {
         let turn = (entry.not_before, position);
         let group = entry.group;
         self.set_state(position, EntryState::Delayed);
-        // Whichever consumer is free gives the message its turn, so that consumer must be able to take it.
         if let Some(group) = group {
-            self.groups.revoke(group);
+            self.groups.postpone(group, position);
         }
         if is_due {
             self.turns.insert(turn);

@@ -416,6 +416,8 @@ impl Dispatcher {
                     return Some((position, rank));
                 }
                 Action::Skip(..) if lane.skipped_in_pass * lanes_in_use >= max_skips => {
+                    // A long search must not keep the postponed messages waiting.
+                    lane.is_postponed_next = true;
                     self.has_yielded = true;
                     return None;
                 }
@@ -472,7 +474,7 @@ impl Dispatcher {
         // A lane does not have to return to a message that its selector rejects when the group is released.
         let skip_group =
             |is_match: Option<bool>| Action::Skip(if is_match == Some(false) { None } else { entry.group });
-        let action = match entry.group.map_or(Access::Any, |group| backlog.groups.access(group)) {
+        let action = match entry.group.map_or(Access::Any, |group| backlog.groups.access(group, position)) {
             Access::Any => Action::Dispatch(*lane.eligible.first()?),
             Access::Blocked => return Some(skip_group(matches(lane))),
             Access::Owner(key) => {

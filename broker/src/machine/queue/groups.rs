@@ -3,7 +3,11 @@
 //! A group can be reassigned only when all of its dispatched messages are settled. A group is blocked while
 //! any of its messages is awaiting redelivery. Together, these rules ensure that a group's messages are
 //! processed by one consumer at a time, in queue order.
+//!
+//! The messages behind a postponed one stay blocked until it is settled. It is likely to be postponed again, and the
+//! dispatcher would otherwise scan the queue for them after each of its turns.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corriere_core::collections::LookupMap;
@@ -46,6 +50,7 @@ pub(super) type LaneMask = u64;
 pub(super) struct Skipped {
     /// The lowest sequence number among the skipped messages.
     pub(super) from: u64,
+    first: Position,
     last: Position,
     /// The dispatch lanes (sets of consumers that share a cursor) that skipped the messages.
     pub(super) lanes: LaneMask,
@@ -85,6 +90,8 @@ pub(super) struct Groups {
     /// so an idle one is forgotten, and no message is flagged as the first.
     pub(super) is_unshared: bool,
     groups: LookupMap<GroupKey, Group>,
+    /// The postponed messages, from their release until they are settled or fail. Their groups are not removed meanwhile.
+    postponed: BTreeSet<(GroupKey, Position)>,
     dispatch_count: u64,
     /// The number of message groups that remained after the last eviction of idle groups. Determines when the
     /// next eviction runs.
@@ -94,12 +101,48 @@ pub(super) struct Groups {
 }
 
 impl Groups {
-    pub(super) fn access(&self, key: GroupKey) -> Access {
+    /// Returns who may receive the message at `position`.
+    pub(super) fn access(&self, key: GroupKey, position: Position) -> Access {
         match self.groups.get(&key) {
             None => Access::Any,
+            Some(_) if self.follows_postponed(key, position) => Access::Blocked,
             Some(Group { owner: Some(owner), delayed: 0, .. }) => Access::Owner(*owner),
+            Some(group) if group.is_idle() => Access::Any,
             Some(_) => Access::Blocked,
         }
+    }
+
+    fn postponed_in(&self, key: GroupKey) -> impl DoubleEndedIterator<Item = Position> {
+        let all = self.postponed.range((key, Position::MIN)..=(key, Position::MAX));
+        all.map(|(_, position)| *position)
+    }
+
+    #[inline]
+    fn follows_postponed(&self, key: GroupKey, position: Position) -> bool {
+        !self.postponed.is_empty()
+            && self.postponed_in(key).next().is_some_and(|first| first < position)
+            && !self.postponed.contains(&(key, position))
+    }
+
+    /// Records that the delayed message at `position` is postponed. Whichever consumer is free gives the message its turn,
+    /// so the group loses its owner.
+    pub(super) fn postpone(&mut self, key: GroupKey, position: Position) {
+        self.postponed.insert((key, position));
+        self.revoke(key);
+    }
+
+    /// Lets the messages continue that are behind the one at `position`, if that was postponed.
+    #[inline]
+    pub(super) fn end_postponement(&mut self, key: GroupKey, position: Position) {
+        if !self.postponed.remove(&(key, position)) {
+            return;
+        }
+        if let Some(group) = self.groups.get_mut(&key).expected()
+            && group.delayed == 0
+        {
+            self.rewinds.extend(group.skipped.take());
+        }
+        self.update(key, |_| {});
     }
 
     /// Records that the dispatcher skipped the message at `position`, because the message's group was blocked
@@ -107,8 +150,10 @@ impl Groups {
     pub(super) fn skip(&mut self, key: GroupKey, position: Position, lanes: LaneMask) {
         if let Some(group) = self.groups.get_mut(&key).expected() {
             let from = position.sequence();
-            let skipped = group.skipped.get_or_insert(Skipped { from, last: position, lanes });
+            let skipped =
+                group.skipped.get_or_insert(Skipped { from, first: position, last: position, lanes });
             skipped.from = skipped.from.min(from);
+            skipped.first = skipped.first.min(position);
             skipped.last = skipped.last.max(position);
             skipped.lanes |= lanes;
         }
@@ -196,9 +241,17 @@ impl Groups {
     /// last delayed message is no longer delayed, requests a cursor rewind so that the dispatcher revisits
     /// the group's skipped messages.
     fn update(&mut self, key: GroupKey, change: impl FnOnce(&mut Group)) {
+        let last_postponed =
+            if self.postponed.is_empty() { None } else { self.postponed_in(key).next_back() };
         let Some(group) = self.groups.get_mut(&key).expected() else { return };
         let was_delayed = group.delayed > 0;
         change(group);
+        if let Some(last) = last_postponed {
+            if group.delayed == 0 {
+                self.rewinds.extend(group.skipped.take_if(|skipped| skipped.first <= last));
+            }
+            return;
+        }
         let is_released =
             group.is_idle() && (self.is_unshared || group.owner.is_none() || group.closed_by.is_some());
         if is_released || (was_delayed && group.delayed == 0) {
