@@ -36,11 +36,12 @@ impl Claims {
         id: i64,
         consumer: i64,
         group: Option<i64>,
+        is_retry: bool,
         message: Option<MessageId>,
     ) -> Tag {
         let claim = Arc::new(Claim { id, consumer, is_deleted: AtomicBool::new(false) });
         self.0.lock().entry(message.clone()).or_default().push(Arc::clone(&claim));
-        Tag { claim, group, message, claims: Arc::clone(self) }
+        Tag { claim, group, is_retry, message, claims: Arc::clone(self) }
     }
 
     /// Returns the claim on a message. Returns `None` also if the connection has two copies, as two subscriptions can.
@@ -72,6 +73,8 @@ impl Claims {
 pub(crate) struct Tag {
     pub(crate) claim: Arc<Claim>,
     pub(crate) group: Option<i64>,
+    /// Whether the row was claimed during or after a redelivery delay.
+    pub(crate) is_retry: bool,
     message: Option<MessageId>,
     claims: Arc<Claims>,
 }

@@ -66,8 +66,8 @@ pub(crate) struct PostgresReceiver {
     is_rotation_due: bool,
     /// The group that has had the latest turn.
     rotation: i64,
-    /// Whether the next claim of an odd number of messages favours the retries that are due.
-    is_retry_next: bool,
+    /// Whether the next claim starts with the retries that are due. They take turns with the other messages.
+    is_retry_turn: bool,
     /// Whether a claim may find a message.
     has_more: bool,
     /// The end of the queue's next delay.
@@ -147,7 +147,7 @@ impl PostgresReceiver {
             lookahead: 0,
             is_rotation_due: false,
             rotation: i64::MIN,
-            is_retry_next: false,
+            is_retry_turn: false,
             has_more: true,
             next_due: None,
             largest_room: 0,
@@ -198,10 +198,14 @@ impl PostgresReceiver {
     async fn exchange_for(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         let demand = Demand::of(window);
         let per_group = demand.per_group;
+        let wants_messages = demand.messages > 0;
         self.largest_room = self.largest_room.max(window.room_for_key());
         self.refill_at = Instant::now() + REFILL_INTERVAL;
         let row = self.exchange(demand).await.map_err(|failure| self.client.error(failure))?;
         let groups = self.push_claimed(&row, window).map_err(|error| self.client.error(error))?;
+        if wants_messages {
+            self.pass_turn(&row, window).map_err(|error| self.client.error(error))?;
+        }
         let mut counts = HashMap::<i64, usize>::new();
         for group in groups.into_iter().flatten() {
             let count = counts.entry(group).or_default();
@@ -210,6 +214,24 @@ impl PostgresReceiver {
                 self.busy_groups.insert(group);
             }
         }
+        Ok(())
+    }
+
+    /// Gives the due retries their turn once a claim has taken another message, or has found none. A message behind a retry
+    /// of its group does not count, because it returns with that retry.
+    fn pass_turn(&mut self, row: &PgRow, window: &Window<Tag>) -> sqlx::Result<()> {
+        self.is_retry_turn = false;
+        if !row.try_get::<bool, _>("has_due_retries")? {
+            return Ok(());
+        }
+        let claimed: Vec<i64> = row.try_get::<Option<_>, _>("ids")?.unwrap_or_default();
+        let claimed: HashSet<i64> = claimed.into_iter().collect();
+        let retried: HashSet<i64> =
+            window.tags().filter(|tag| tag.is_retry).filter_map(|tag| tag.group).collect();
+        let is_other = |tag: &Tag| !tag.is_retry && tag.group.is_none_or(|group| !retried.contains(&group));
+        self.is_retry_turn =
+            !self.has_more || window.tags().any(|tag| claimed.contains(&tag.claim.id) && is_other(tag));
+        self.has_more = true;
         Ok(())
     }
 
@@ -314,10 +336,10 @@ impl PostgresReceiver {
             .bind(demand.messages as i32)
             .bind(demand.per_group.max(1) as i32)
             .bind(self.lookahead)
+            .bind(self.is_retry_turn)
             .bind(rotates.then_some(self.rotation))
             .bind(self.floor_id.min(self.watch.take_lowest_id()))
-            .bind(self.has_groups)
-            .bind(self.is_retry_next);
+            .bind(self.has_groups);
         let (rows, ()) = tokio::try_join!(
             database.fetch_within(timeout, &statement),
             self.delete(deleted_aside, timeout)
@@ -326,7 +348,6 @@ impl PostgresReceiver {
 
         self.floor_id = row.try_get::<Option<i64>, _>("floor_id")?.unwrap_or(i64::MAX).min(final_id + 1);
         self.has_groups = row.try_get("has_groups")?;
-        self.is_retry_next = row.try_get("is_retry_next")?;
         self.has_more = row.try_get("has_more")?;
         if demand.messages > 0 {
             let parked: i32 = row.try_get("parked")?;
@@ -372,7 +393,8 @@ impl PostgresReceiver {
             let is_damaged = decoded.is_none();
             let message = decoded.unwrap_or_else(|| Message::from_bytes(stored.body));
             let message_id = message.headers().message_id.clone();
-            let tag = self.client.claims.add(ids[index], self.consumer, groups[index], message_id);
+            let is_retry = delays[index].is_some();
+            let tag = self.client.claims.add(ids[index], self.consumer, groups[index], is_retry, message_id);
             let mut incoming = Incoming::new(tag, message);
             incoming.key = groups[index].map(i64::cast_unsigned);
             incoming.failures = failures[index].unsigned_abs();

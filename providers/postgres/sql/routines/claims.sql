@@ -337,8 +337,8 @@ END $$;
 -- `p_freed_groups` are the groups in which the consumer has settled a message, or for which it has room again. Ready
 -- messages below `floor_id` are not claimed. The result is the lowest id that may still be ready, or null.
 --
--- A retry keeps its id, so many of them would starve all later messages. They therefore get half of a claim, and with
--- `is_retry_next` also the odd message. Whatever the other messages leave unused goes to the next claim.
+-- A retry keeps its id, so many of them would starve all later messages. Those that are due therefore become ready only
+-- if it `p_is_retry_turn`. `has_due_retries` says that some still wait.
 CREATE OR REPLACE PROCEDURE corriere.queue_exchange(
     p_queue text, p_consumer bigint, p_epoch bigint,
     -- The arguments of `queue_settle`.
@@ -346,9 +346,10 @@ CREATE OR REPLACE PROCEDURE corriere.queue_exchange(
     p_errors bytea[],
     -- What the consumer wants, and what it keeps from one exchange to the next.
     p_freed_groups bigint[], p_busy_groups bigint[], p_limit integer, p_group_limit integer, p_lookahead integer,
-    INOUT rotation bigint, INOUT floor_id bigint, INOUT has_groups boolean, INOUT is_retry_next boolean,
+    p_is_retry_turn boolean, INOUT rotation bigint, INOUT floor_id bigint, INOUT has_groups boolean,
     -- The results.
-    INOUT has_more boolean DEFAULT true, INOUT next_delay_ms bigint DEFAULT NULL, INOUT replaced bigint DEFAULT NULL,
+    INOUT has_more boolean DEFAULT true, INOUT has_due_retries boolean DEFAULT false,
+    INOUT next_delay_ms bigint DEFAULT NULL, INOUT replaced bigint DEFAULT NULL,
     INOUT parked integer DEFAULT 0, INOUT ids bigint[] DEFAULT NULL, INOUT priorities smallint[] DEFAULT NULL,
     INOUT group_keys bigint[] DEFAULT NULL, INOUT failure_counts integer[] DEFAULT NULL,
     INOUT flag_sets smallint[] DEFAULT NULL, INOUT delays_ms bigint[] DEFAULT NULL,
@@ -365,7 +366,7 @@ BEGIN
             floor_id, corriere.queue_settle(p_consumer, p_consumed, p_ids, p_states, p_failures, p_flags, p_delays_ms, p_errors)
         );
     END IF;
-    v_delays := corriere.queue_end_delays(p_queue, CASE WHEN v_has_turn THEN (p_limit + is_retry_next::integer) / 2 ELSE 0 END);
+    v_delays := corriere.queue_end_delays(p_queue, CASE WHEN v_has_turn AND p_is_retry_turn THEN p_limit ELSE 0 END);
     floor_id := least(floor_id, v_delays.lowest);
     next_delay_ms := v_delays.next_ms;
     IF cardinality(p_freed_groups) > 0 THEN
@@ -383,8 +384,7 @@ BEGIN
         FROM corriere.queue_claim(
             p_queue, p_consumer, floor_id, p_limit, p_lookahead, p_busy_groups, p_group_limit, rotation, has_groups
         );
-        has_more := has_more OR v_delays.has_due_retries;
-        is_retry_next := v_delays.has_due_retries AND (is_retry_next <> (p_limit % 2 = 1));
+        has_due_retries := v_delays.has_due_retries;
     END IF;
     replaced := coalesce(replaced, 0) + v_delays.replaced;
     COMMIT;

@@ -75,7 +75,7 @@ BEGIN
     );
     has_due_retries := cardinality(v_retries) > p_retries;
     v_retries := v_retries[:p_retries];
-    UPDATE corriere.queue_messages SET state = 'ready', due_at = NULL WHERE id = ANY (v_retries);
+    UPDATE corriere.queue_messages SET state = 'ready' WHERE id = ANY (v_retries);
     lowest := (SELECT min(id) FROM unnest(v_retries) AS id);
     FOR v_message IN
         SELECT id, replace_key FROM corriere.queue_messages WHERE queue = p_queue AND state = 'scheduled' AND due_at <= v_now

@@ -86,7 +86,8 @@ CREATE TABLE corriere.queue_messages (
     group_key bigint,
     consumer bigint,
     enqueued_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    -- The end of a delay. A ready or claimed message has one if later messages must wait for its retry.
+    -- The end of a delay. A ready or claimed message has one if later messages must wait for its retry, and
+    -- keeps it when its retry has had its turn.
     due_at timestamptz,
     state corriere.queue_state NOT NULL,
     failures integer NOT NULL DEFAULT 0,
