@@ -244,7 +244,7 @@ impl Subscription {
             self.retries.give_turn(&mut self.ready);
         }
         loop {
-            if self.ready.is_empty() && !self.must_pull_first() {
+            if self.ready.is_empty() && self.has_spare_turn() {
                 self.retries.give_turn(&mut self.ready);
             }
             let arrival = *self.ready.first()?;
@@ -263,9 +263,15 @@ impl Subscription {
         }
     }
 
-    /// Returns whether the broker may have a message that only a pull would bring.
-    fn must_pull_first(&self) -> bool {
-        matches!(&self.flow, Flow::Pull(pull) if !pull.has_found_nothing()) && !self.is_blocked()
+    /// Returns whether a postponed message may run because no other one is ready.
+    fn has_spare_turn(&self) -> bool {
+        match &self.flow {
+            // The broker may have a message that only a pull would bring.
+            Flow::Pull(pull) => pull.has_found_nothing() || self.is_blocked(),
+            // The later messages of its group use up the broker's window while it is prefetched.
+            Flow::Window { prefetch, .. } => self.prefetched < *prefetch as usize,
+            Flow::Browser { .. } | Flow::BrokerManaged { .. } => true,
+        }
     }
 
     /// Makes a released or recalled message ready. A postponed one waits for its delay and its turn instead.
@@ -290,7 +296,7 @@ impl Subscription {
 
     /// Returns the number of messages that wait for a retry, and must not use up a listener's window.
     pub(super) fn waiting(&self) -> usize {
-        if self.is_listener() && !self.retries.is_full() { self.retries.count() } else { 0 }
+        if self.is_listener() && !self.retries.is_full() { self.retries.peak() } else { 0 }
     }
 
     /// Returns whether a listener's retries have used up their memory, if that has changed since the last call.
@@ -349,15 +355,15 @@ impl Subscription {
         let Flow::Window { prefetch, extension } = self.flow else { return None };
         let bound = extension.map_or(usize::MAX, |bound| usize::try_from(bound).unwrap_or(usize::MAX));
         let missing = (self.in_progress.min(bound) + self.waiting()).saturating_sub(self.extended);
+        self.retries.reset_peak();
         // Extend the window only by at least half the prefetch at a time, as ActiveMQ's client does.
         let is_due =
             missing > 0 && missing.saturating_mul(2) >= usize::try_from(prefetch).unwrap_or(usize::MAX);
         if !is_due {
             return None;
         }
-        let first_waiting =
-            || Some(self.unacked.get(self.retries.first().or(self.ready.first().copied())?)?.id.clone());
-        let last = self.last_in_progress().or_else(first_waiting)?;
+        let oldest = || self.unacked.iter().next().map(|(_, entry)| entry.id.clone());
+        let last = self.last_in_progress().or_else(oldest)?;
         self.extended += missing;
         Some((last, missing))
     }

@@ -17,6 +17,9 @@ pub(super) struct Retries {
     turns: BTreeMap<(Instant, u64), Delayed>,
     groups: HashMap<String, Group>,
     count: usize,
+    /// The highest `count` before a turn since [`Self::reset_peak`]. Messages that keep taking turns never wait all at once
+    /// for longer than that.
+    peak: usize,
     bytes: usize,
 }
 
@@ -41,13 +44,16 @@ impl Retries {
         self.count
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.bytes >= MAX_WAITING_BYTES
+    pub(super) fn peak(&self) -> usize {
+        self.peak.max(self.count)
     }
 
-    /// Returns the message that is due first.
-    pub(super) fn first(&self) -> Option<u64> {
-        self.turns.first_key_value().or(self.delayed.first_key_value()).map(|((_, arrival), _)| *arrival)
+    pub(super) fn reset_peak(&mut self) {
+        self.peak = 0;
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes >= MAX_WAITING_BYTES
     }
 
     /// Returns whether a postponed message waits for its turn.
@@ -98,6 +104,7 @@ impl Retries {
     /// Moves the postponed message that has been due the longest to `ready`. Returns `false` if none is due.
     pub(super) fn give_turn(&mut self, ready: &mut BTreeSet<u64>) -> bool {
         let Some(((_, arrival), delayed)) = self.turns.pop_first() else { return false };
+        self.peak = self.peak();
         self.end_wait(arrival, delayed, ready);
         true
     }
