@@ -344,6 +344,19 @@ async fn paused_worker_keeps_its_groups_on_activemq() {
     assert_eq!(*calls.lock().unwrap(), texts);
 }
 
+async fn group_continues_when_its_failed_message_expires(peer: &Peer) {
+    let queue = peer.queue("expiring");
+    let (container, calls) = start(peer, &queue, LONG_DELAY, |_| {});
+    or_timeout(container.ready()).await;
+    let mut message = Message::from_text("down");
+    message.set_property(GROUP_ID, "up").unwrap();
+    let options = SendOptions::default().with_time_to_live(Duration::from_secs(2));
+    or_timeout(peer.session(AcknowledgeMode::Auto).await.send(&queue, &message, &options)).await.unwrap();
+    send(peer, &queue, &["up".to_owned()], true).await;
+    wait_until("the group continues", || !starting_with(&calls, "up").is_empty()).await;
+    or_timeout(container.stop()).await;
+}
+
 async fn default_delay_grows_if_the_listener_continues(peer: &Peer) {
     let queue = peer.queue("outage");
     send(peer, &queue, &["mail".to_owned()], false).await;
@@ -442,6 +455,7 @@ over_each_peer! {
     messages_pass_a_postponed_one_unless_the_listener_insists_on_its_order,
     single_worker_keeps_its_order_if_it_restarts_or_pauses_during_a_retry,
     order_survives_workers_that_stop_one_after_the_other,
+    group_continues_when_its_failed_message_expires except RabbitMq "MessageGroups",
     default_delay_grows_if_the_listener_continues,
     groups_keep_their_order_while_the_prefetch_adapts_to_uneven_work except RabbitMq "MessageGroups",
 }

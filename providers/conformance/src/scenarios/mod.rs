@@ -70,6 +70,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(optional::repeated_duplicate_id_is_discarded, Some(Feature::DuplicateIds)),
     scenario!(optional::send_replaces_only_the_waiting_message_with_its_key, Some(Feature::ReplaceKeys)),
     scenario!(optional::expired_message_is_not_delivered, Some(Feature::Expiry)),
+    scenario!(optional::message_that_expires_during_its_delay_holds_back_nothing, Some(Feature::Expiry)),
     scenario!(optional::standby_takes_over_from_the_exclusive_consumer, Some(Feature::ExclusiveConsumers)),
     scenario!(optional::durable_acknowledgement_removes_only_its_message, Some(Feature::DurableAcks)),
     scenario!(optional::browser_does_not_consume, Some(Feature::Browsers)),

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use corriere_core::AcknowledgeMode::{Auto, Client};
+use corriere_core::AcknowledgeMode::{Auto, Client, Individual};
 use corriere_core::message::{DUPLICATE_ID, GROUP_ID, MapBody, REPLACE_KEY, StreamBody};
 use corriere_core::{Message, SendOptions, Value, Xid};
 use tokio::time::sleep;
 
 use crate::fixture::{
-    Fixture, Outcome, check, check_eq, expect, next, next_of, send, send_message, send_with, text,
+    Fixture, Outcome, check, check_eq, expect, next, next_of, redeliver, send, send_message, send_with, text,
 };
 
 pub(super) async fn selector_leaves_other_messages_in_the_queue(fixture: &Fixture) -> Outcome {
@@ -102,6 +102,22 @@ pub(super) async fn expired_message_is_not_delivered(fixture: &Fixture) -> Outco
     session.send(&queue, &Message::from_text("expired"), &options).await?;
     sleep(2 * TIME_TO_LIVE).await;
     fixture.expect_remaining(&queue, &[]).await
+}
+
+pub(super) async fn message_that_expires_during_its_delay_holds_back_nothing(fixture: &Fixture) -> Outcome {
+    let (queue, consumer) = fixture.consume(Individual, &["first"]).await?;
+    // A consumer can take seconds to receive its first message.
+    next(&consumer).await?.acknowledge().await?;
+    let options = SendOptions::default().with_time_to_live(Duration::from_secs(2));
+    consumer.session().send(&queue, &Message::from_text("expiring"), &options).await?;
+    send(consumer.session(), &queue, &["later"]).await?;
+    let mut delivery = next(&consumer).await?;
+    // On a slow machine, it may have expired already.
+    if text(&delivery) == "expiring" {
+        delivery.release(redeliver(Some(Duration::from_secs(600)))).await?;
+        delivery = next(&consumer).await?;
+    }
+    check_eq(text(&delivery), "later")
 }
 
 pub(super) async fn standby_takes_over_from_the_exclusive_consumer(fixture: &Fixture) -> Outcome {

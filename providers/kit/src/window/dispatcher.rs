@@ -27,6 +27,8 @@ const REQUEUE_MARGIN: u32 = 20;
 const SUSPECT_MARGIN: u32 = 10;
 /// The maximum redelivery delay, which keeps the due time from overflowing.
 const MAX_DELAY: Duration = Duration::from_secs(365 * 24 * 3_600);
+/// How long a delay outlasts its message, which would get another attempt if the timer were ahead of the wall clock.
+const EXPIRY_MARGIN: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct Consumer<T> {
@@ -322,7 +324,7 @@ impl<T> Window<T> {
                         self.backlog.reject(entry, consumer.policy.attribute(cause));
                         continue;
                     };
-                    let due = now + delay.unwrap_or(default_delay).min(MAX_DELAY);
+                    let due = now + delay.unwrap_or(default_delay).min(longest_delay(&entry));
                     let has_key = entry.incoming.key.is_some();
                     // Such a delay belongs to this process, and another one may take the message at once.
                     let is_throttle = matches!(cause.kind, CauseKind::Resource | CauseKind::Overtaken);
@@ -546,6 +548,12 @@ impl<T> Window<T> {
         let blocked = self.consumers.values().filter_map(|consumer| consumer.blocked_until);
         blocked.chain(self.backlog.next_redelivery()).chain(self.ordered_retry_at).min()
     }
+}
+
+/// A delay ends when its message expires, because an expired message must not hold back the others.
+fn longest_delay<T>(entry: &Entry<T>) -> Duration {
+    let Some(expiration) = entry.incoming.message.headers().expiration else { return MAX_DELAY };
+    (expiration.since(Clock::system().now()) + EXPIRY_MARGIN).min(MAX_DELAY)
 }
 
 fn record_failure<T>(entry: &mut Entry<T>, kind: CauseKind, policy: &RedeliveryPolicy) -> FailureOutcome {
