@@ -27,6 +27,7 @@ mod deployments;
 mod durable;
 mod durable_reconnect;
 mod failover;
+mod full_store;
 mod histories;
 mod long_waits;
 mod lost_messages;

@@ -11,7 +11,7 @@ use corriere_core::{
     Session,
 };
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
-use corriere_store::MemoryStore;
+use corriere_store::{MemoryStore, MessageStore};
 use corriere_tests::broker_helpers::assert_conserved;
 use corriere_tests::databases::Database;
 use corriere_tests::java::ActiveMq;
@@ -50,10 +50,13 @@ pub(crate) enum Kind {
 impl Peer {
     /// Starts an embedded broker that uses the system clock.
     pub(crate) fn vm() -> Self {
+        Self::vm_on(Arc::new(MemoryStore))
+    }
+
+    pub(crate) fn vm_on(store: Arc<dyn MessageStore>) -> Self {
         let test_id = next_test_id();
         let name = format!("remote-{test_id}");
-        let broker =
-            Broker::start(&name, BrokerConfig::default(), Arc::new(MemoryStore), Clock::system()).unwrap();
+        let broker = Broker::start(&name, BrokerConfig::default(), store, Clock::system()).unwrap();
         Self { broker: Some(broker), ..Self::new(Kind::Vm, format!("vm://{name}"), test_id) }
     }
 
@@ -65,10 +68,21 @@ impl Peer {
     /// Starts a Corriere broker with the given acceptor options.
     pub(crate) async fn corriere_with(options: &str) -> Self {
         let peer = Self::vm();
-        let broker = Arc::new(peer.broker.clone().unwrap());
+        peer.over_tcp(options).await
+    }
+
+    /// Gives an embedded broker an acceptor with the given options, and connects through that.
+    pub(crate) async fn over_tcp(&self, options: &str) -> Self {
+        let broker = Arc::new(self.broker.clone().unwrap());
         let url = format!("tcp://127.0.0.1:0?{options}");
         let acceptor = Acceptor::bind(&url, broker, AcceptorOptions::default()).await.unwrap();
-        Self { url: acceptor.url(), kind: Kind::Corriere, _acceptor: Some(acceptor), ..peer }
+        Self {
+            url: acceptor.url(),
+            kind: Kind::Corriere,
+            test_id: self.test_id,
+            broker: self.broker.clone(),
+            _acceptor: Some(acceptor),
+        }
     }
 
     /// Starts one broker and returns two peers for it. The first connects over `tcp:` with a 64 KiB frame

@@ -6,6 +6,7 @@ use std::panic::Location;
 
 use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
+use corriere_store::StoreError;
 use parking_lot::Mutex;
 
 /// Extension trait for asserting that a lookup succeeded. A failure indicates a bug in the state machine.
@@ -59,6 +60,10 @@ impl FailedLookups {
 
 pub(crate) fn not_found(kind: &str, id: impl Display) -> ProviderError {
     ProviderError::NotFound { resource: format!("{kind} {id}") }
+}
+
+pub(crate) fn store_failure(error: &StoreError) -> ProviderError {
+    ProviderError::Store { reason: error.to_string() }
 }
 
 pub(crate) fn already_exists(kind: &str, id: impl Display) -> ProviderError {

@@ -139,10 +139,7 @@ impl BrokerRuntime {
         }
         target.0 = Some(Arc::downgrade(&runtime));
         drop(target);
-        // Only a broker with users has a schedule guard.
-        if runtime.schedule_guard.is_some() {
-            runtime.store.report_reserve();
-        }
+        runtime.store.report_reserve();
         // This first step also expires messages whose expiration passed while the broker was down.
         runtime.post(Input::StartCleanup);
         Ok(runtime)

@@ -287,7 +287,8 @@ async fn copying_messages_does_not_exceed_the_store_limit() {
     let broker = env.restart(broker, Shutdown::Kill);
     assert_eq!((broker.counts(&q).pending, broker.counts(&target).pending), (45, copies));
     assert_eq!(or_timeout(broker.broker.queue("q").unwrap().purge(all)).await.unwrap().done, 45);
-    send_with_retry(&broker.session(Auto).await, &q, "later").await;
+    // The copies may still use the reserve, of which a sender gets only a small share.
+    send_text(&broker.session(Auto).await, &q, "later").await;
     assert_eq!(drain(&broker, &q).await, ["later"]);
     assert_eq!(or_timeout(broker.broker.queue("away").unwrap().purge(all)).await.unwrap().done, copies);
     broker.stop();

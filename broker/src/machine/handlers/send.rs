@@ -23,7 +23,7 @@ use crate::machine::accounts::Ticket;
 use crate::machine::admission::{Claim, DuplicateKey, Original, Persistence, SendRequest};
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
-use crate::machine::errors::{Expected, invalid_destination, not_found};
+use crate::machine::errors::{Expected, invalid_destination, not_found, store_failure};
 use crate::machine::ids::{ConnectionKey, QueueKey, RequestId, Target, TransactionKey, transaction_key};
 use crate::machine::state::Machine;
 
@@ -284,7 +284,7 @@ impl Machine {
             }
             Err(error) => {
                 self.cache.release_routed(routed);
-                Err(ProviderError::Store { reason: error.to_string() })
+                Err(store_failure(error))
             }
         };
         for resend in resends {

@@ -11,7 +11,7 @@ use crate::machine::accounts::Terms;
 use crate::machine::advisories::{self, EndpointKey};
 use crate::machine::budget::COPY_COST;
 use crate::machine::continuation::OnStored;
-use crate::machine::errors::{Expected, not_found};
+use crate::machine::errors::{Expected, not_found, store_failure};
 use crate::machine::ids::{BatchId, ConnectionKey, RequestId, transaction_key};
 use crate::machine::io::{Effects, Input};
 use crate::machine::queue::Queue;
@@ -423,7 +423,7 @@ impl Machine {
     /// it.
     fn on_stored(&mut self, batch: BatchId, outcome: &Result<(), StoreError>) {
         let Some(waiters) = self.writes.complete(batch) else { return };
-        let error = outcome.as_ref().err().map(|error| ProviderError::Store { reason: error.to_string() });
+        let error = outcome.as_ref().err().map(store_failure);
         // If a full store rejects a move or copy, the request does not fail. A dead letter is retried later,
         // and an admin request counts the message as rejected.
         let is_tolerated = matches!(outcome, Err(StoreError::Full { .. }))
@@ -461,8 +461,8 @@ impl Machine {
                     }
                 }
                 OnStored::TransactedSend { transaction, .. } | OnStored::TransactedAck { transaction } => {
-                    if let Some(error) = &error {
-                        self.fail_transaction(&transaction, error);
+                    if let Err(error) = outcome {
+                        self.fail_unstored_transaction(&transaction, error);
                     }
                 }
                 OnStored::Subscribe { consumer, queue, request } => {
@@ -490,7 +490,7 @@ impl Machine {
                     self.clients.confirm_after_dispatch(consumer, request);
                 }
                 OnStored::Decision { transaction, decision, request } => {
-                    self.on_decision_stored(&transaction, decision, request, error.as_ref());
+                    self.on_decision_stored(&transaction, decision, request, outcome);
                 }
             }
         }

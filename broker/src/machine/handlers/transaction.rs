@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Confirmation, Event, ProviderError, RollbackReason};
 use corriere_core::{DiscardReason, TransactionId, Xid};
-use corriere_store::{EnqueueReason, RemoveReason};
+use corriere_store::{EnqueueReason, RemoveReason, StoreError};
 
 use crate::machine::admission::BlockedSend;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
-use crate::machine::errors::Expected;
+use crate::machine::errors::{Expected, store_failure};
 use crate::machine::ids::{
     ConnectionKey, ConsumerKey, NO_CONNECTION, RequestId, TransactionKey, transaction_key,
 };
@@ -71,6 +71,11 @@ impl Machine {
         self.set_rollback_only(key, &error.into());
     }
 
+    /// Like [`Self::fail_transaction`], for a send or an acknowledgement that the store has rejected.
+    pub(super) fn fail_unstored_transaction(&mut self, key: &TransactionKey, error: &StoreError) {
+        self.set_rollback_only(key, &rollback_reason(error));
+    }
+
     fn set_rollback_only(&mut self, key: &TransactionKey, reason: &RollbackReason) {
         let Some(transaction) = self.transactions.get_mut(key) else { return };
         transaction.set_rollback_only(reason);
@@ -100,17 +105,17 @@ impl Machine {
         key: &TransactionKey,
         decision: Decision,
         request: RequestId,
-        error: Option<&ProviderError>,
+        outcome: &Result<(), StoreError>,
     ) {
         let Some(transaction) = self.transactions.get_mut(key).expected() else { return };
-        if let (Decision::CommitPrepared(order), Some(error)) = (decision, error) {
+        if let (Decision::CommitPrepared(order), Err(error)) = (decision, outcome) {
             // A prepared transaction must remain committable, so the coordinator can retry.
             transaction.set_prepared(order);
             // If an operator requested the commit, that decision has not taken effect.
             _ = self.transactions.forget(&key.1);
-            return self.confirm(request, Err(error.clone()));
+            return self.confirm(request, Err(store_failure(error)));
         }
-        match transaction.failure().or_else(|| error.map(RollbackReason::from)) {
+        match transaction.failure().or_else(|| outcome.as_ref().err().map(rollback_reason)) {
             Some(reason) => self.reject_decision(key, request, &reason),
             None => self.apply_decision(key, decision, request),
         }
@@ -341,6 +346,14 @@ impl Machine {
         self.timers.remove(blocked.request.deadline, Timer::SendTimeout(blocked.request.number));
         let key = blocked.transaction()?;
         self.transactions.get_mut(&key)?.remove_blocked_send(blocked.request.number).then_some(key)
+    }
+}
+
+/// A transaction that fails for lack of space must not cost its messages an attempt.
+fn rollback_reason(error: &StoreError) -> RollbackReason {
+    RollbackReason {
+        text: store_failure(error).to_string(),
+        is_full: matches!(error, StoreError::Full { .. }),
     }
 }
 

@@ -79,7 +79,7 @@ pub trait MessageStore: Debug + Send + Sync {
     /// subscription does not exist.
     fn scan(&self, range: ScanRange, completion: ScanCallback);
 
-    /// Asks the store to send [`StoreEvent::Reserve`] from now on. A broker with users calls this once, after `open`.
+    /// Asks the store to send [`StoreEvent::Reserve`] from now on. The broker calls this once, after `open`.
     /// A store without a size limit need not implement it.
     fn report_reserve(&self) {}
 
