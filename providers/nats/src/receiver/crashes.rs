@@ -6,10 +6,8 @@
 use std::collections::HashMap;
 
 use async_nats::jetstream::consumer::Config;
-use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
 
+use super::metadata::ConsumerMetadata;
 use crate::consumers::Consumer;
 use crate::error::Failure;
 
@@ -27,20 +25,6 @@ pub(super) struct CrashCounts {
 enum Change {
     Increment,
     Remove,
-}
-
-#[derive(Deserialize)]
-struct RawInfo {
-    config: RawConfig,
-}
-
-/// A consumer's configuration, including the settings that `async-nats` does not know.
-#[derive(Deserialize, Serialize)]
-struct RawConfig {
-    #[serde(default)]
-    metadata: HashMap<String, String>,
-    #[serde(flatten)]
-    settings: Map<String, Value>,
 }
 
 impl CrashCounts {
@@ -83,17 +67,13 @@ impl CrashCounts {
         }
     }
 
-    /// NATS has no conditional update, so a process that writes at the same moment can undo this change.
     async fn try_store(&self, position: u64, change: Change) -> Result<(), Failure> {
-        let Consumer { connection, stream, .. } = &self.consumer;
-        let mut config = connection.call::<RawInfo>(&self.consumer.operation("INFO"), None).await?.config;
+        let mut metadata = ConsumerMetadata::read(&self.consumer).await?;
         let key = format!("{KEY_PREFIX}{position}");
-        let count: u32 = config.metadata.remove(&key).and_then(|count| count.parse().ok()).unwrap_or(0);
+        let count: u32 = metadata.entries().remove(&key).and_then(|count| count.parse().ok()).unwrap_or(0);
         if matches!(change, Change::Increment) {
-            config.metadata.insert(key, count.saturating_add(1).to_string());
+            metadata.entries().insert(key, count.saturating_add(1).to_string());
         }
-        let request = json!({ "stream_name": stream, "action": "update", "config": config });
-        connection.call::<IgnoredAny>(&self.consumer.operation("CREATE"), Some(request)).await?;
-        Ok(())
+        metadata.write(&self.consumer).await
     }
 }

@@ -2,8 +2,10 @@
 
 mod crashes;
 mod inbox;
+mod metadata;
 mod monitor;
 mod pull;
+mod returns;
 mod unreadable;
 
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! Pulls messages from a JetStream consumer, and settles them.
 
 use std::collections::{BTreeSet, HashSet};
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Tag;
 use super::crashes::CrashCounts;
 use super::monitor::{Monitor, Pulls};
+use super::returns::Returns;
 use super::unreadable::{Search, Unreadable};
 use crate::connection::{Connection, REPLY_TIMEOUT, RETRY_DELAY, request_number};
 use crate::consumers::{self, Consumer, INACTIVE_THRESHOLD};
@@ -58,6 +60,8 @@ pub(crate) struct PullReceiver {
     inbox: String,
     deliveries: Subscriber,
     pull: Pull,
+    /// The redelivered messages whose [`Returns`] have yet to be read, and those that have arrived behind them.
+    arrived: Vec<Incoming<Tag>>,
     /// The stream positions of the unsettled messages.
     held: HashSet<u64>,
     /// When the oldest of their acknowledgement timeouts began, at the earliest. `None` while there are none.
@@ -136,6 +140,7 @@ impl PullReceiver {
             inbox,
             deliveries,
             pull: Pull::new(0, BatchConfig::default(), 0),
+            arrived: Vec::new(),
             held: HashSet::new(),
             extended_at: None,
             retries: BTreeSet::new(),
@@ -233,17 +238,70 @@ impl PullReceiver {
 
     pub(super) async fn receive(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         if let Some(message) = self.next().await? {
-            window.push(message);
+            self.accept(message, window);
         }
         while let Some(Some(reply)) = self.deliveries.next().now_or_never() {
             if let Some(message) = self.on_reply(reply)? {
-                window.push(message);
+                self.accept(message, window);
             }
         }
         Ok(())
     }
 
+    /// Pushes a message, or keeps it for [`Self::push_arrived`], which is not cancel safe.
+    fn accept(&mut self, message: Incoming<Tag>, window: &mut Window<Tag>) {
+        if message.requeues == 0 && self.arrived.is_empty() {
+            window.push(message);
+        } else {
+            self.arrived.push(message);
+        }
+    }
+
+    async fn push_arrived(&mut self, window: &mut Window<Tag>) {
+        for message in self.take_arrived().await {
+            window.push(message);
+        }
+    }
+
+    /// Returns the messages that have arrived, with only their attempts left in their `requeues`.
+    async fn take_arrived(&mut self) -> Vec<Incoming<Tag>> {
+        let mut messages = take(&mut self.arrived);
+        if self.is_foreign() || messages.iter().all(|message| message.requeues == 0) {
+            return messages;
+        }
+        match Box::pin(Returns::read(&self.consumer)).await {
+            Ok(returns) => {
+                for message in &mut messages {
+                    message.requeues = message.requeues.saturating_sub(returns.get(message.tag.sequence));
+                }
+            }
+            Err(failure) => {
+                tracing::warn!(consumer = self.consumer.name, %failure, "cannot read the returns of messages; they count as attempts");
+            }
+        }
+        messages
+    }
+
+    /// Records that the current deliveries of `messages` are not attempts, unless they have failed in this process.
+    async fn record_returns(&self, messages: &[Incoming<Tag>]) {
+        if self.is_foreign() || messages.is_empty() {
+            return;
+        }
+        let mut returns = Returns::default();
+        for Incoming { tag, requeues, failures, .. } in messages {
+            returns.set(tag.sequence, (tag.requeues + 1).saturating_sub(requeues.saturating_add(*failures)));
+        }
+        if let Err(failure) = Box::pin(returns.store(&self.consumer)).await {
+            tracing::warn!(consumer = self.consumer.name, %failure, "cannot record the returns of messages; they count as attempts");
+        }
+    }
+
+    fn is_foreign(&self) -> bool {
+        consumers::is_foreign(&self.config, &self.subscription)
+    }
+
     pub(super) async fn adjust(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        self.push_arrived(window).await;
         if self.held.is_empty() {
             self.extended_at = None;
         } else if self.has_lapsed() {
@@ -274,19 +332,19 @@ impl PullReceiver {
     }
 
     pub(super) async fn drain(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        self.push_arrived(window).await;
         while window.has_demand() && self.pull.remaining > 0 {
             self.receive(window).await?;
+            self.push_arrived(window).await;
         }
         while window.has_demand() {
             let request = self.batch(window.room(), None);
             self.start_pull(request, window).await?;
-            let messages = self.finish_pull().await?;
-            if messages.is_empty() {
+            self.finish_pull().await?;
+            if self.arrived.is_empty() {
                 break;
             }
-            for message in messages {
-                window.push(message);
-            }
+            self.push_arrived(window).await;
         }
         Ok(())
     }
@@ -366,7 +424,9 @@ impl PullReceiver {
 
     pub(super) async fn release(&mut self, mut messages: Vec<Incoming<Tag>>) -> Result<(), ProviderError> {
         // An open pull would fetch the released messages again.
-        messages.extend(self.finish_pull().await?);
+        self.finish_pull().await?;
+        messages.extend(self.take_arrived().await);
+        self.record_returns(&messages).await;
         let Some(last) = messages.pop() else { return Ok(()) };
         for message in messages {
             self.settle(&message.tag, AckKind::Nak(None)).await?;
@@ -459,13 +519,13 @@ impl PullReceiver {
         self.pull.epoch != self.consumer.connection.epoch()
     }
 
-    /// Waits for the end of the pull, and returns its remaining messages.
-    async fn finish_pull(&mut self) -> Result<Vec<Incoming<Tag>>, ProviderError> {
-        let mut messages = Vec::new();
+    /// Waits for the end of the pull, and adds its remaining messages to those that have arrived.
+    async fn finish_pull(&mut self) -> Result<(), ProviderError> {
         while self.pull.remaining > 0 {
-            messages.extend(self.next().await?);
+            let message = self.next().await?;
+            self.arrived.extend(message);
         }
-        Ok(messages)
+        Ok(())
     }
 
     /// Returns `None` for a consumer that NATS keeps anyway. A pull that is too small can reorder its redeliveries.
@@ -554,6 +614,7 @@ impl PullReceiver {
         incoming.tag.original =
             Some(Original { message: Arc::clone(&incoming.message), wildcard, encoded_headers: None });
         incoming.requeues = requeues;
+        incoming.is_redelivered = requeues > 0;
         incoming.crashes = self.crashes.as_ref().map(|crashes| crashes.get(metadata.sequence));
         incoming
     }

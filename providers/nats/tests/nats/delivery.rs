@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::pull;
+use corriere::listener::Shutdown;
 use corriere::observability::HealthStatus;
 use corriere::prelude::{ListenerDef, ListenerError};
 use corriere_core::provider::LagGauge;
@@ -192,7 +193,7 @@ async fn often_requeued_message_is_dead_lettered_only_if_a_process_crashes_while
     assert_eq!(next_text(&consumer).await, "prefetched");
     session.connection().close().await.unwrap();
     let metadata = stream.consumer_info(name).await.unwrap().config.metadata;
-    assert!(!metadata.keys().any(|key| key.starts_with("corriere")), "{metadata:?}");
+    assert!(!metadata.keys().any(|key| key.starts_with("corriere.crashes")), "{metadata:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -272,6 +273,39 @@ async fn single_worker_keeps_its_order_if_it_restarts_during_a_retry() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn graceful_stops_cost_neither_a_running_nor_a_prefetched_message_an_attempt() {
+    const STOPS: usize = 8;
+    static STARTS: AtomicUsize = AtomicUsize::new(0);
+    static FAILURES: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+    async fn export(number: u32, shutdown: Shutdown) -> Result<(), ListenerError> {
+        if STARTS.fetch_add(1, Ordering::Relaxed) < STOPS {
+            shutdown.requested().await;
+            shutdown.check()?;
+        }
+        FAILURES.lock().unwrap().push(number);
+        Err(ListenerError::redeliver("down"))
+    }
+
+    let nats = Nats::start(1, "");
+    let url = format!("{}?jms.redeliveryPolicy.maximumRedeliveries=2", nats.url());
+    let session = connect(&url).await.unwrap();
+    for number in ["1", "2"] {
+        send(&session, "exports", &Message::from_text(number)).await.unwrap();
+    }
+    let listener = ListenerDef::new("exports", export).queue("exports").set("redelivery.delay", "10ms");
+    for stop in 1..=STOPS {
+        let app = start(&url, [listener.clone()]).await;
+        wait_until(async || STARTS.load(Ordering::Relaxed) == stop).await;
+        app.stop().await;
+    }
+    let _app = start(&url, [listener]).await;
+    let letters = consume(&session, "DLQ.exports").await.unwrap();
+    assert_eq!([next_text(&letters).await, next_text(&letters).await], ["1", "2"]);
+    assert_eq!(*FAILURES.lock().unwrap(), [1, 1, 1, 2, 2, 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn handler_is_told_that_its_message_has_moved_on_while_its_process_stood_still() {
     static CALLS: AtomicUsize = AtomicUsize::new(0);
     let nats = Nats::start(1, "");
@@ -281,7 +315,7 @@ async fn handler_is_told_that_its_message_has_moved_on_while_its_process_stood_s
     let (frozen, has_frozen) = tokio::sync::oneshot::channel();
     let (thaw, thawed) = std::sync::mpsc::channel();
     let process = move || async move {
-        let handler = async |shutdown: corriere::listener::Shutdown| {
+        let handler = async |shutdown: Shutdown| {
             CALLS.fetch_add(1, Ordering::Relaxed);
             shutdown.requested().await;
         };
