@@ -14,6 +14,7 @@
 //!    the `run`, as the `probe` does each call of a handler, and loses the connection at the chosen step. If the fault is a
 //!    crash, there or at one of the `crash_points` inside a handler, the `supervisor` replaces the application.
 
+mod advice;
 mod case;
 mod crash_points;
 mod explorer;
