@@ -209,8 +209,8 @@ pub fn main(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// Requires the `testing` feature.
 ///
 /// `#[corriere::test(faults)]` runs the test again for each fault that its application can have: a lost connection or a crash
-/// at each send, acknowledgement and commit, a crash inside a handler, a delayed retry, and a repeated request. The first
-/// failure is reported with the calls that led to it. Such a test must create all of its state itself.
+/// at each send, acknowledgement and commit, a crash inside a handler, an outside call that fails, a delayed retry, and a
+/// repeated request. The first failure is reported with the calls that led to it. Such a test must create all of its state itself.
 ///
 /// There are at most 100 runs with each kind of fault. The environment variable `CORRIERE_FAULT` lifts that limit if it is
 /// `all`, and selects one run if it names a case, such as `on_email:crash-after-ack-1`.

@@ -2,6 +2,8 @@
 //!
 //! Listeners run in parallel, so a step has no fixed position in a run. It is named by who takes it, its kind, and the
 //! number of messages that have taken this step before.
+//!
+//! The test itself runs in stages, each of which ends when `idle` or `settled` returns. They are numbered from 1.
 
 use std::fmt;
 
@@ -21,6 +23,10 @@ pub(super) enum Kind {
     Retry,
     /// A caller gets no answer, and repeats its request.
     Repeat,
+    /// An outside service refuses a call.
+    Error,
+    /// An outside call gets no answer.
+    Timeout,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -75,10 +81,14 @@ pub(super) struct Case {
     pub(super) step: Step,
     pub(super) kind: Kind,
     pub(super) timing: Timing,
+    /// Makes the retry late: the struck message waits until the end of this stage of the test, instead of its own.
+    pub(super) late_until: Option<u32>,
 }
 
 impl Kind {
-    pub(super) const ALL: [Self; 4] = [Self::Disconnect, Self::Crash, Self::Retry, Self::Repeat];
+    /// In the order of exploration. `Repeat` is first, because other faults in the test's call also make it repeat.
+    pub(super) const ALL: [Self; 6] =
+        [Self::Repeat, Self::Disconnect, Self::Crash, Self::Retry, Self::Error, Self::Timeout];
 
     pub(super) fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
@@ -90,6 +100,8 @@ impl Kind {
             Self::Crash => "crash",
             Self::Retry => "retry",
             Self::Repeat => "repeat",
+            Self::Error => "error",
+            Self::Timeout => "timeout",
         }
     }
 }
@@ -140,9 +152,26 @@ impl Timing {
 }
 
 impl Case {
+    /// Returns the kind to turn off for a service that accepts this case's consequence. Turning off [`Self::kind`] would
+    /// also hide the faults that have other consequences.
+    pub(super) fn accepted_as(&self) -> Kind {
+        let repeats_work = self.kind == Kind::Crash || self.timing == Timing::After;
+        if self.step.owner == CALLER && repeats_work {
+            Kind::Repeat
+        } else if self.late_until.is_some() {
+            Kind::Retry
+        } else {
+            self.kind
+        }
+    }
+
     /// Reverses the `Display` form, such as `on_email:crash-after-ack-1`.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (owner, rest) = text.rsplit_once(':')?;
+        let (rest, late_until) = match rest.split_once("-until-") {
+            Some((rest, stage)) => (rest, Some(stage.parse().ok()?)),
+            None => (rest, None),
+        };
         let [kind, timing, action, number] = Vec::from_iter(rest.split('-'))[..] else { return None };
         let step = Step {
             owner: owner.to_owned(),
@@ -153,6 +182,7 @@ impl Case {
             step,
             kind: Kind::named(kind)?,
             timing: Timing::ALL.into_iter().find(|it| it.name() == timing)?,
+            late_until,
         })
     }
 }
@@ -160,6 +190,10 @@ impl Case {
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Step { owner, action, number } = &self.step;
-        write!(f, "{owner}:{}-{}-{}-{number}", self.kind.name(), self.timing.name(), action.name())
+        write!(f, "{owner}:{}-{}-{}-{number}", self.kind.name(), self.timing.name(), action.name())?;
+        match self.late_until {
+            Some(stage) => write!(f, "-until-{stage}"),
+            None => Ok(()),
+        }
     }
 }

@@ -1,6 +1,8 @@
-//! The points inside a handler at which the process can crash.
+//! The points inside a handler at which the process can crash, or an outside call can fail.
 
 use std::future::poll_fn;
+use std::io;
+use std::io::ErrorKind::{ConnectionRefused, TimedOut};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,44 +11,79 @@ use std::task::{Context, Poll, Wake, Waker};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::case::{Action, Timing};
+use super::case::{Action, Kind, Timing};
 use super::run::{CallId, Run};
+
+/// A call can also time out before its effect, so a timeout does not prove that the effect has happened.
+const FAULTS_BEFORE_EFFECT: [(Kind, Timing); 3] =
+    [(Kind::Crash, Timing::Before), (Kind::Error, Timing::Before), (Kind::Timeout, Timing::Before)];
+const FAULTS_AFTER_EFFECT: [(Kind, Timing); 2] =
+    [(Kind::Crash, Timing::After), (Kind::Timeout, Timing::After)];
 
 /// Marks what a mock does in place of another service, and returns the result of `effect`.
 ///
-/// A `#[corriere::test(faults)]` crashes the application just before and just after `effect`, and shows `name` in its report.
-/// Anywhere else, this function only calls `effect`. It works in async and blocking handlers, and in the tasks that they spawn.
+/// A `#[corriere::test(faults)]` lets the call fail, crashes the application just before and just after `effect`, and shows
+/// `name` in its report. Anywhere else, this function only calls `effect`. It works in async and blocking handlers, and in the
+/// tasks that they spawn.
 ///
 /// The crash unwinds the caller's stack, which poisons a locked `std::sync::Mutex`. Take the mock's locks inside `effect`.
 ///
+/// # Errors
+/// Fails only because of a test's fault:
+///
+/// | Fault | [`io::ErrorKind`] | `effect` |
+/// | --- | --- | --- |
+/// | `error` | `ConnectionRefused` | Has not run |
+/// | `timeout` | `TimedOut` | May or may not have run |
+///
+/// Convert the error to the one that the real client would return. If the mock's method returns no `Result`, call `unwrap`:
+/// the panic fails the handler, and its message is retried.
+///
 /// ```
 /// // Needs Corriere's `testing` feature.
+/// use std::io::ErrorKind;
 /// use std::sync::Mutex;
 ///
 /// use corriere::testing::outside_call;
 ///
+/// enum BankError {
+///     Unreachable,
+///     Timeout,
+/// }
+///
 /// struct FakeBank(Mutex<Vec<u64>>);
 ///
 /// impl FakeBank {
-///     fn charge(&self, order: u64) {
-///         outside_call("charge", || self.0.lock().unwrap().push(order));
+///     fn charge(&self, order: u64) -> Result<(), BankError> {
+///         outside_call("charge", || self.0.lock().unwrap().push(order)).map_err(|error| match error.kind() {
+///             ErrorKind::TimedOut => BankError::Timeout,
+///             _ => BankError::Unreachable,
+///         })
 ///     }
 /// }
 /// ```
-pub fn outside_call<T>(name: &str, effect: impl FnOnce() -> T) -> T {
-    let Some((run, side)) = Run::current() else { return effect() };
-    let Some(call) = run.find_outside_caller(side) else { return effect() };
-    let pass = |action, timing| {
-        if run.crashes_at(call, action, timing) {
+pub fn outside_call<T>(name: &str, effect: impl FnOnce() -> T) -> io::Result<T> {
+    let Some((run, side)) = Run::current() else { return Ok(effect()) };
+    let Some(call) = run.begin_outside_call(side, name) else { return Ok(effect()) };
+    let pass = |action, faults: &[(Kind, Timing)]| {
+        let fault = run.pass_point(call, action, faults);
+        if run.stops(call) {
             // Unlike `panic!`, this prints nothing.
             resume_unwind(Box::new("the process has crashed"));
         }
+        let error = match fault {
+            Some((Kind::Error, _)) => io::Error::new(ConnectionRefused, format!("`{name}` was refused")),
+            Some((Kind::Timeout, _)) => io::Error::new(TimedOut, format!("`{name}` timed out")),
+            _ => return Ok(()),
+        };
+        run.add_event(call, format!("was told that {error}"));
+        Err(error)
     };
-    pass(Action::OutsideCall, Timing::Before);
+    pass(Action::OutsideCall, &FAULTS_BEFORE_EFFECT)?;
     let output = effect();
-    run.add_event(call, format!("called `{name}`"));
-    pass(Action::OutsideAnswer, Timing::After);
-    output
+    run.on_outside_effect(call, name);
+    pass(Action::OutsideAnswer, &FAULTS_AFTER_EFFECT)?;
+    Ok(output)
 }
 
 /// Runs the `code` of `call`, and returns `None` if the process crashes first.
@@ -66,7 +103,7 @@ pub(super) async fn run_until_crash<F: Future>(
         let cause = wakeup.cause.lock().take();
         if let Some(action) = cause
             && is_in_scope()
-            && run.crashes_at(call, action, Timing::After)
+            && run.crashes_at_suspension(call, action)
         {
             return Poll::Ready(None);
         }

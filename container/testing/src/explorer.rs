@@ -1,6 +1,6 @@
 //! Runs a test once for each fault that its application can have.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::fmt::Debug;
 use std::io::Write;
 use std::pin::Pin;
@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use corriere_core::panic::catch_panic_sync;
 
-use super::case::{Action, Case, Kind};
+use super::case::{Action, Case, Kind, Step};
 use super::report::{self, CASE_VARIABLE};
 use super::run::{Baseline, Record, Run, WAIT_TIMEOUT};
 use super::{TestApp, init_logging, new_runtime};
 
-/// The number of runs with each kind of fault, unless [`CASE_VARIABLE`] asks for all.
+/// The number of runs with each kind of fault, and with a late retry, unless [`CASE_VARIABLE`] asks for all.
 const MAX_CASES: usize = 100;
 /// With a fault, a wait may last this long, plus [`SLOWDOWN`] times as long as the whole test without one.
 const MIN_PATIENCE: Duration = Duration::from_secs(10);
@@ -46,7 +46,8 @@ where
         })
     };
     init_logging();
-    let mut explorer = Explorer { name, body: &body, baseline: Baseline::default(), passed: 0 };
+    let mut explorer =
+        Explorer { name, body: &body, baseline: Baseline::default(), effects: HashMap::new(), passed: 0 };
     let result = match std::env::var(CASE_VARIABLE).unwrap_or_default().as_str() {
         "" => explorer.run_up_to(MAX_CASES),
         "all" => explorer.run_up_to(usize::MAX),
@@ -61,6 +62,8 @@ struct Explorer<'a> {
     name: &'a str,
     body: Body<'a>,
     baseline: Baseline,
+    /// The effects that the call of each step has without a fault.
+    effects: HashMap<Step, Vec<String>>,
     /// The number of runs so far.
     passed: usize,
 }
@@ -85,11 +88,14 @@ impl Explorer<'_> {
             .partition(|case| case.kind == Kind::Retry && self.baseline.has_retries(&case.step.owner));
 
         let (mut struck, mut unreached, mut left_out) = (Vec::new(), 0, 0);
+        let mut late_cases = VecDeque::new();
         for kind in Kind::ALL {
             let of_kind = Vec::from_iter(cases.iter().copied().filter(|case| case.kind == kind));
             left_out += of_kind.len().saturating_sub(limit);
             for case in of_kind.into_iter().take(limit) {
-                if self.run(Some(case.clone()), Some(patience))?.fault.is_some() {
+                let record = self.run(Some(case.clone()), Some(patience))?;
+                late_cases.extend(next_late_case(&record));
+                if record.fault.is_some() {
                     struck.push(case);
                 } else if !matches!(case.step.action, Action::Await | Action::ThreadAwait) {
                     // A missing suspension is normal, because code does not suspend for an answer that is already there.
@@ -100,9 +106,16 @@ impl Explorer<'_> {
         if struck.is_empty() {
             return Err(report::no_fault(self.name, &first));
         }
+        let mut late_runs = 0;
+        while late_runs < limit
+            && let Some(case) = late_cases.pop_front()
+        {
+            late_cases.extend(next_late_case(&self.run(Some(case), Some(patience))?));
+            late_runs += 1;
+        }
 
         let (name, steps, elapsed) = (self.name, count_steps(&struck), start.elapsed().as_millis());
-        println!("`{name}` passed with {} faults at {steps} steps in {elapsed} ms", struck.len());
+        println!("`{name}` passed with {} faults at {steps} steps in {elapsed} ms", struck.len() + late_runs);
         println!("{}", report::NOT_EXPLORED);
         if unreached > 0 {
             self.announce(&format!("left out {unreached} faults, because only some runs reach their step"));
@@ -112,6 +125,11 @@ impl Explorer<'_> {
                 "left out {left_out} of {} faults, because it has at most {limit} of each kind; for all, set \
                  {CASE_VARIABLE}=all",
                 cases.len()
+            ));
+        }
+        if !late_cases.is_empty() {
+            self.announce(&format!(
+                "left out the late retries after the first {limit}; for all, set {CASE_VARIABLE}=all"
             ));
         }
         for listener in BTreeSet::from_iter(skipped_retries.iter().map(|case| &case.step.owner)) {
@@ -166,6 +184,7 @@ impl Explorer<'_> {
         self.judge(&record, result.err().as_deref())?;
         if record.fault.is_none() {
             self.baseline.include(&record.failed);
+            self.effects.extend(record.effects.clone());
         }
         self.passed += 1;
         Ok(record)
@@ -175,8 +194,17 @@ impl Explorer<'_> {
     fn judge(&self, record: &Record, failure: Option<&str>) -> Result<(), String> {
         let left_behind = self.baseline.excess(&record.failed);
         match (&record.fault, failure) {
+            (Some(case), _) if case.late_until.is_some() && !record.was_overtaken => {
+                if failure.is_some() {
+                    println!(
+                        "that failure does not count, because the test has only noticed that a retry is late"
+                    );
+                }
+                Ok(())
+            }
             (Some(case), _) if failure.is_some() || left_behind.is_some() => {
-                Err(report::with_fault(self.name, case, record, failure, left_behind))
+                let expected = self.effects.get(&case.step).map_or(&[][..], Vec::as_slice);
+                Err(report::with_fault(self.name, case, record, expected, failure, left_behind))
             }
             (None, Some(failure)) if self.passed == 0 => {
                 Err(report::without_fault(self.name, record, failure))
@@ -190,6 +218,14 @@ impl Explorer<'_> {
     fn announce(&self, text: &str) {
         _ = std::io::stderr().write_all(format!("note: `{}` {text}\n", self.name).as_bytes());
     }
+}
+
+/// Returns the fault of `record` with the next late retry to try. The latest comes first, because its run shows which stages
+/// of the test can overtake the message at all.
+fn next_late_case(record: &Record) -> Option<Case> {
+    let case = record.fault.as_ref()?;
+    let stage = record.later_stages.range(..case.late_until.unwrap_or(u32::MAX)).next_back()?;
+    Some(Case { late_until: Some(*stage), ..case.clone() })
 }
 
 /// Counts the sends, acknowledgements and commits.

@@ -114,7 +114,7 @@ impl RunningTestApp {
                 _ = life.changed() => continue,
                 output = wait() => output,
             };
-            if !life.has_changed().unwrap_or(false) && !run.skip_delay() {
+            if !life.has_changed().unwrap_or(false) && run.end_stage() {
                 return output;
             }
         }

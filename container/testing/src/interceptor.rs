@@ -5,7 +5,8 @@
 //!
 //! 1. The struck worker's commands get no answer. No further handler starts on the connection.
 //! 2. The other workers finish their messages.
-//! 3. The broker takes back the unsettled messages, flagged as redelivered, without a delay or an attempt.
+//! 3. The broker takes back the unsettled messages, flagged as redelivered, without a delay or an attempt. Only a late
+//!    retry has both.
 //! 4. The application learns of the loss, and reconnects.
 //!
 //! In a crash, the `supervisor` takes these steps for all connections.
@@ -32,6 +33,7 @@ use super::run::{CallId, Operation, RECOVERY_POLL_INTERVAL, RETRY_DELAY, Run, Si
 const MAX_BYSTANDER_WAIT: Duration = Duration::from_secs(1);
 /// How long the loss waits for an answer of the broker, which may be full.
 const MAX_BROKER_WAIT: Duration = Duration::from_secs(5);
+const CONNECTION_LOST: &str = "the connection was lost";
 
 #[derive(Debug)]
 pub(super) struct Interceptor(Arc<Link>);
@@ -262,7 +264,7 @@ impl Link {
             }
             // An error handler may have chosen a delay.
             (AckKind::Redelivered { cause, .. }, None) => match self.run.on_release(&self.id, messages) {
-                Some(Kind::Retry) => {
+                Some(call) if self.run.delays_retry(call) => {
                     ack.kind = AckKind::Redelivered { delay: Some(RETRY_DELAY), cause: cause.clone() }
                 }
                 Some(_) => ack.kind = redeliver_at_once(),
@@ -296,8 +298,9 @@ impl Link {
         // The supervisor wakes at the strike, and must not close the connection before the command is on its way.
         let _submitting = self.submitting.read();
         let Some(strike) = self.run.on_operation(call, &operation) else { return self.apply(acks, command) };
-        let Strike { call, kind, timing, ends_connection } = strike;
+        let Strike { call, kind, timing, ends_connection, is_late } = strike;
         let receipt = match timing {
+            Timing::Before if is_late => self.delay(acks, command),
             Timing::Before => None,
             Timing::During => Some(self.apply(Vec::new(), command)),
             Timing::After => Some(self.apply(acks, command)),
@@ -329,6 +332,22 @@ impl Link {
             drop(self.broker.submit(Command::Acknowledge(ack)));
         }
         self.broker.submit(command)
+    }
+
+    /// Makes the broker delay the messages that `command`, or the `acks` of its transaction, would acknowledge. Returns the
+    /// last receipt.
+    fn delay(&self, mut acks: Vec<Ack>, command: Command) -> Option<Receipt> {
+        if let Command::Acknowledge(ack) = command {
+            acks.push(ack);
+        }
+        let mut receipt = None;
+        for ack in acks {
+            // Like any failure, this one holds back the messages that were promised to follow.
+            let kind =
+                AckKind::Redelivered { delay: Some(RETRY_DELAY), cause: Cause::failure(CONNECTION_LOST) };
+            receipt = Some(self.broker.submit(Command::Acknowledge(Ack { kind, transaction: None, ..ack })));
+        }
+        receipt
     }
 
     async fn finish_last_command(&self) {
@@ -399,7 +418,7 @@ fn lost() -> Receipt {
 }
 
 fn redeliver_at_once() -> AckKind {
-    let cause = Cause::failure("the connection was lost").with_kind(CauseKind::Overtaken);
+    let cause = Cause::failure(CONNECTION_LOST).with_kind(CauseKind::Overtaken);
     AckKind::Redelivered { delay: Some(Duration::ZERO), cause }
 }
 

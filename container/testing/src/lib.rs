@@ -168,8 +168,12 @@ impl TestApp {
     /// | --- | --- |
     /// | `disconnect` | The connection to the broker or the database is lost |
     /// | `crash` | The process ends, and starts again with an empty memory |
-    /// | `retry` | An attempt fails, so that later messages may overtake it |
+    /// | `retry` | An attempt fails, so that later messages may overtake it, also those that the test sends after `idle` |
     /// | `repeat` | The answer to a [`call`](RunningTestApp::call) is lost, and the caller repeats it |
+    /// | `error` | An [`outside_call`] is refused |
+    /// | `timeout` | An [`outside_call`] times out, before or after its effect |
+    ///
+    /// Without `repeat`, a `call` gets no crash either, nor any other fault after a step has taken effect.
     ///
     /// # Panics
     /// Panics if the name is unknown.

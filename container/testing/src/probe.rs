@@ -11,8 +11,8 @@ use corriere_container::listener::{
     Disposition, Invocation, ListenerDef, ListenerError, Outcome, Participant,
 };
 use corriere_container::middleware::{Middleware, Next};
-use corriere_core::JmsError;
 use corriere_core::provider::ProviderError;
+use corriere_core::{Delivery, JmsError};
 #[cfg(feature = "sql")]
 use corriere_sql::harness::{begins_transaction, has_transaction, leave_to_broker};
 
@@ -59,14 +59,17 @@ impl Drop for Running<'_> {
 impl Middleware for Probe {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
         let run = &*self.run;
-        let Begun { id, is_too_late } = run.begin_call(invocation);
+        let is_retriable = self.is_retriable(invocation);
+        let Begun { id, is_too_late } = run.begin_call(invocation, is_retriable);
         let _running = Running(run, id);
         if is_too_late {
             // In a crash, the supervisor aborts this wait, like those for `pending` below.
             run.loss_completed().await;
             return self.retry(invocation, JmsError::Provider(ProviderError::ConnectionLost).into());
         }
-        if self.can_fail(invocation)
+        // The messages of a failed batch return at once, so nothing would overtake them.
+        if is_retriable
+            && invocation.deliveries().len() == 1
             && run.take_step(id, Action::Attempt, &[(Kind::Retry, Timing::Before)]).is_some()
         {
             run.fail_call(id, format!("failed: {TEMPORARY_FAILURE}"));
@@ -108,25 +111,38 @@ impl Probe {
         self.listeners.iter().find(|listener| listener.id == invocation.listener())
     }
 
-    /// Returns whether a failure of this call would only delay its message. A saga keeps the order by itself, and the
-    /// messages of a failed batch return at once.
-    fn can_fail(&self, invocation: &Invocation) -> bool {
-        let [delivery] = invocation.deliveries() else { return false };
+    /// Returns whether the messages can spare an attempt, and would wait for their retry in the broker. A saga stores them,
+    /// and keeps the order by itself.
+    fn is_retriable(&self, invocation: &Invocation) -> bool {
         let is_saga = self.listener(invocation).is_some_and(|listener| listener.saga.is_some());
-        !is_saga && !delivery.headers().redelivered() && !delivery.is_last_attempt()
+        let has_spare_attempt =
+            |delivery: &Delivery| !delivery.headers().redelivered() && !delivery.is_last_attempt();
+        !is_saga && invocation.deliveries().iter().all(has_spare_attempt)
     }
 
     fn on_failure(&self, call: CallId, invocation: &mut Invocation, error: ListenerError) -> Outcome {
         let is_interrupted = self.run.fail_call(call, format!("failed: {error}"));
-        // A handler that drops or dead-letters a message because of the fault has a bug to show.
-        let wants_retry = matches!(
-            error.disposition(),
-            Disposition::Redeliver { .. } | Disposition::Postpone { .. } | Disposition::RateLimited { .. }
-        );
-        if is_interrupted && wants_retry && !invocation.delivery().is_settled() {
-            return self.retry(invocation, error);
+        if !is_interrupted || invocation.delivery().is_settled() {
+            return Outcome::Failed(error);
         }
-        Outcome::Failed(error)
+        let shortened = match error.disposition() {
+            // A batch keeps its error, so that it comes again in parts, as it would in production. That costs no attempt.
+            Disposition::Redeliver { .. } if invocation.deliveries().len() > 1 => {
+                self.run.skip_pause(invocation.listener());
+                return Outcome::Failed(error);
+            }
+            Disposition::Redeliver { .. } => Disposition::Redeliver { delay: Some(RETRY_DELAY) },
+            Disposition::Postpone { .. } | Disposition::RateLimited { .. } => {
+                Disposition::Postpone { delay: RETRY_DELAY }
+            }
+            // A handler that drops or dead-letters a message because of the fault has a bug to show.
+            _ => return Outcome::Failed(error),
+        };
+        if self.run.delays_retry(call) {
+            Outcome::Failed(error.with_disposition(shortened))
+        } else {
+            self.retry(invocation, error)
+        }
     }
 
     fn on_success(&self, call: CallId, invocation: &mut Invocation, outcome: Outcome) -> Outcome {

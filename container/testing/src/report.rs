@@ -2,24 +2,27 @@
 
 use super::advice::advice;
 use super::case::{Action, BACKGROUND, CALLER, Case, Kind, Step, Timing};
-use super::run::{FailedMessage, Fate, Line, Record};
+use super::run::{FailedMessage, Fate, Line, Position, Record};
 
 /// The environment variable that selects one case, or all of them.
 pub(super) const CASE_VARIABLE: &str = "CORRIERE_FAULT";
 /// The number of calls that a report shows before the fault, and in all.
 const LINES_BEFORE_FAULT: usize = 10;
 const MAX_LINES: usize = 30;
-pub(super) const NOT_EXPLORED: &str = "not explored: races between workers or processes, two faults in one run, errors of your own queries and outside calls";
+pub(super) const NOT_EXPLORED: &str = "not explored: races between workers or processes, two faults in one run, errors of your own queries and of mocks without `outside_call`";
 
 /// Describes the failure of the test `name`, which has its own message, a message that it has `left_behind`, or both.
+/// Without the fault, the struck call has the `expected` effects.
 pub(super) fn with_fault(
     name: &str,
     case: &Case,
     record: &Record,
+    expected: &[String],
     failure: Option<&str>,
     left_behind: Option<&FailedMessage>,
 ) -> String {
-    let mut text = format!("`{name}` fails if {}\n{}", condition(case), trace(&record.lines));
+    let mut text =
+        format!("`{name}` fails if {}\n{}", condition(case, &record.position), trace(&record.lines));
     if let Some(failure) = failure {
         text += &format!("{failure}\n");
     }
@@ -30,7 +33,11 @@ pub(super) fn with_fault(
              A handler must succeed if it finds its work done, and must let a temporary error be retried."
         );
     }
-    text += &format!("\n{}{}", advice(case, record), refusals(record));
+    // A message that is left behind has its own advice, unless it has failed because it has overtaken another.
+    if left_behind.is_none() || case.accepted_as() == Kind::Retry {
+        text += &format!("\n{}", advice(case, record, expected));
+    }
+    text += &refusals(record);
     if case.kind == Kind::Crash {
         for listener in &record.volatile_listeners {
             text += &format!(
@@ -41,7 +48,7 @@ pub(super) fn with_fault(
     format!(
         "{text}\nTo accept this kind of fault: app.without_fault(\"{}\")\n\
          To run only this case: {CASE_VARIABLE}={case} cargo test {name}",
-        case.kind.name()
+        case.accepted_as().name()
     )
 }
 
@@ -97,7 +104,18 @@ fn refusals(record: &Record) -> String {
     Vec::from_iter(record.refusals.iter().map(|refusal| format!("\nnote: {refusal}"))).concat()
 }
 
-fn condition(case: &Case) -> String {
+fn condition(case: &Case, position: &Position) -> String {
+    let fault = describe_fault(case, position);
+    if case.late_until.is_some() {
+        format!("{fault}, and that message comes again only after the test's later steps")
+    } else if case.kind == Kind::Retry {
+        format!("{fault}, which then waits for its retry")
+    } else {
+        fault
+    }
+}
+
+fn describe_fault(case: &Case, position: &Position) -> String {
     let Step { owner, action, number } = &case.step;
     let who = match owner.as_str() {
         CALLER => "the test's call".to_owned(),
@@ -105,16 +123,18 @@ fn condition(case: &Case) -> String {
         _ => format!("`{owner}`"),
     };
     let nth = ordinal(*number);
+    let outside_call = format!("{who} makes its {nth} outside call, `{}`", position.outside_call);
+    let when = if case.timing == Timing::During { "while" } else { case.timing.name() };
     let fault = match case.kind {
         Kind::Disconnect if *action == Action::Transaction => "the connection to the database is lost",
         Kind::Disconnect => "the connection is lost",
         Kind::Crash => "the process crashes",
-        Kind::Retry => {
-            return format!("{who} fails once on its {nth} message, which then waits for its retry");
-        }
+        Kind::Retry => return format!("{who} fails once on its {nth} message"),
         Kind::Repeat => {
             return format!("the answer to the test's {nth} call is lost, and the caller repeats it");
         }
+        Kind::Error => return format!("{outside_call}, which is refused"),
+        Kind::Timeout => return format!("{outside_call}, which times out {when} its effect"),
     };
     let step = match action {
         Action::Attempt => format!("{who} handles its {nth} message"),
@@ -124,10 +144,17 @@ fn condition(case: &Case) -> String {
         Action::Committed => format!("{who} commits to the database for the {nth} time"),
         Action::Publish => format!("the outbox sends its {nth} message to a listener"),
         Action::Return => format!("{who} returns for the {nth} time"),
-        Action::OutsideCall | Action::OutsideAnswer => format!("{who} makes its {nth} outside call"),
-        Action::Await | Action::ThreadAwait => return format!("{fault} while {who} waits at an `.await`"),
+        Action::OutsideCall | Action::OutsideAnswer => outside_call,
+        Action::Await | Action::ThreadAwait => {
+            // A future does not reveal where it has suspended, so the latest event is the nearest place that has a name.
+            let cause = if *action == Action::Await { "" } else { " on SQLite or another thread" };
+            return format!(
+                "{fault} while {who} waits at an `.await`{cause}, for the {} time since it {}",
+                ordinal(position.suspensions as u64),
+                position.latest_event.as_deref().unwrap_or("began")
+            );
+        }
     };
-    let when = if case.timing == Timing::During { "while" } else { case.timing.name() };
     format!("{fault} {when} {step}")
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::Broker;
+use corriere_core::panic::catch_panic;
 use corriere_core::{Clock, Destination, Message, dead_letter, identity};
 use corriere_simulation::SimFileSystem;
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, ReceiveTimeout};
@@ -125,27 +126,35 @@ impl RunningTestApp {
             let (was_struck, call) = (run.has_struck_at(CALLER), run.begin_caller());
             let result = {
                 let request = pin!(code());
+                let request = pin!(catch_panic(|| request));
                 tokio::select! {
                     biased;
-                    _ = life.changed() => None,
+                    _ = life.changed(), if !run.spares_caller() => None,
                     result = run_until_crash(run, call, || true, request) => result,
                 }
             };
             run.end_caller(call);
+            let has_crashed = life.has_changed().unwrap_or(false);
+            let is_struck = has_crashed || (run.has_struck_at(CALLER) && !was_struck);
             match result {
-                Some(Ok(value)) => {
+                Some(Ok(Ok(value))) => {
                     run.add_event(call, "returned Ok");
                     let faults = [(Kind::Repeat, Timing::After), (Kind::Crash, Timing::After)];
                     if run.take_step(call, Action::Return, &faults).is_none() {
                         return value;
                     }
                 }
-                Some(Err(error)) => {
+                Some(Ok(Err(error))) => {
                     run.add_event(call, "returned an error");
-                    assert!(run.has_struck_at(CALLER) && !was_struck, "the call failed: {error:?}");
+                    assert!(is_struck, "the call failed: {error:?}");
+                }
+                Some(Err(panic)) => {
+                    run.add_event(call, "panicked");
+                    assert!(is_struck, "the call panicked: {panic}");
                 }
                 None => {}
             }
+            run.repeat_caller(call);
         }
     }
 
@@ -237,6 +246,7 @@ impl RunningTestApp {
 
     /// Moves the test application's clock forward by the given duration. This also fires the jobs that become due.
     pub fn advance(&self, by: Duration) {
+        self.run().on_advance();
         self.instance.setup.clock.advance(by);
     }
 

@@ -3,7 +3,7 @@
 use corriere::prelude::*;
 use sqlx::{AnyPool, Executor};
 
-use super::{DATABASE, Effects, crashes, drain, repeat, retries};
+use super::{DATABASE, Effects, crashes, drain, failed_calls, late_retries, repeat, retries};
 
 #[test]
 #[ignore = "runs each test 100 times"]
@@ -17,6 +17,10 @@ fn corrected_services_pass_with_faults_100_times() {
         reply_without_a_group_is_sent_on_nats,
         queues_in_the_database_have_no_relay,
         crashes::charge_with_a_key_happens_once,
+        failed_calls::refund_that_keeps_its_key_happens_once,
+        failed_calls::returned_error_is_retried,
+        late_retries::cancellation_is_final,
+        late_retries::one_worker_keeps_the_order_of_the_steps,
         retries::insert_that_tolerates_its_row_succeeds,
         retries::one_worker_keeps_the_order,
         retries::older_event_is_ignored,
@@ -101,6 +105,14 @@ async fn send_after_a_write_is_lost(app: TestApp) {
 }
 
 #[corriere::test(faults)]
+#[should_panic(
+    expected = "fails if the connection is lost before `store_without_outbox` commits its 1st message"
+)]
+pub(super) async fn transacted_send_after_a_write_is_lost(app: TestApp) {
+    each_order_is_shipped(app, store_without_outbox::DEF.set("ack", "transacted")).await;
+}
+
+#[corriere::test(faults)]
 async fn write_and_send_with_an_inbox_lose_nothing(app: TestApp) {
     each_order_is_shipped(app, store_with_inbox::DEF).await;
 }
@@ -137,7 +149,7 @@ async fn repeated_request_is_shipped_twice(app: TestApp) {
         template.to("shipments").convert_and_send_in(&mut transaction, &id).await?;
         Ok(transaction.commit().await?)
     }
-    each_request_is_shipped(app.without_fault("crash"), store_and_send).await;
+    each_request_is_shipped(app, store_and_send).await;
 }
 
 #[corriere::test(faults)]

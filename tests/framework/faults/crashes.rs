@@ -1,5 +1,6 @@
 //! Services whose bug needs a crash, and their corrections.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -59,7 +60,7 @@ impl KeyStore for DurableKey {
 }
 
 #[corriere::test(faults)]
-#[should_panic(expected = "`idempotent` cannot prevent the repeat, wherever it keeps its keys")]
+#[should_panic(expected = "even if it is `idempotent` with a durable store")]
 async fn idempotent_listener_with_a_durable_store_mails_twice(app: TestApp) {
     let key = DurableKey::default();
     let app = app.customize(move |builder| builder.key_store("keys", key.clone()));
@@ -88,50 +89,56 @@ async fn configured_bean_forgets_its_duplicates(app: TestApp) {
 
 #[corriere::test(faults)]
 #[should_panic(expected = "\
-fails if the process crashes while `pay` waits at an `.await`
-  pay      received orders #1, crashed      <- fault")]
+fails if the process crashes while `pay` waits at an `.await`, for the 2nd time since it called `check`
+  pay      received orders #1, called `check`, crashed      <- fault")]
 async fn card_is_charged_twice_around_an_await(app: TestApp) {
     let pay = async |id: i64, is_paid: Bean<AtomicBool>, charges: Bean<Effects>| {
         if !is_paid.load(Ordering::Relaxed) {
+            tokio::task::yield_now().await;
+            outside_call("check", || ())?;
+            tokio::task::yield_now().await;
             charges.add(id);
             tokio::task::yield_now().await;
             is_paid.store(true, Ordering::Relaxed);
         }
+        io::Result::Ok(())
     };
     order_has_one_effect(app.bean(AtomicBool::new(false)), ListenerDef::new("pay", pay)).await;
 }
 
 #[jms_listener(queue = "orders")]
 #[expect(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
-fn pay_on_a_thread(id: i64, is_paid: Bean<AtomicBool>, charges: Bean<Effects>) {
+fn pay_on_a_thread(id: i64, is_paid: Bean<AtomicBool>, charges: Bean<Effects>) -> io::Result<()> {
     if !is_paid.load(Ordering::Relaxed) {
-        outside_call("charge", || charges.add(id));
+        outside_call("charge", || charges.add(id))?;
         is_paid.store(true, Ordering::Relaxed);
     }
+    Ok(())
 }
 
 #[corriere::test(faults)]
 #[should_panic(expected = "\
-fails if the process crashes after `pay_on_a_thread` makes its 1st outside call
+fails if the process crashes after `pay_on_a_thread` makes its 1st outside call, `charge`
   pay_on_a_thread  received orders #1, called `charge`, crashed      <- fault")]
-async fn card_is_charged_twice_by_a_mock_that_answers_at_once(app: TestApp) {
+pub(super) async fn card_is_charged_twice_by_a_mock_that_answers_at_once(app: TestApp) {
     order_has_one_effect(app.bean(AtomicBool::new(false)), pay_on_a_thread::DEF).await;
 }
 
 #[corriere::test(faults)]
 #[should_panic(expected = "fails if the process crashes before `pay` makes its 1st outside call")]
-async fn charge_that_is_recorded_first_is_lost(app: TestApp) {
+pub(super) async fn charge_that_is_recorded_first_is_lost(app: TestApp) {
     let pay = async |id: i64, is_paid: Bean<AtomicBool>, charges: Bean<Effects>| {
         if !is_paid.swap(true, Ordering::Relaxed) {
-            outside_call("charge", || charges.add(id));
+            outside_call("charge", || charges.add(id))?;
         }
+        io::Result::Ok(())
     };
     order_has_one_effect(app.bean(AtomicBool::new(false)), ListenerDef::new("pay", pay)).await;
 }
 
 #[jms_listener(queue = "orders")]
 async fn pay_with_a_key(id: i64, mut inbox: Inbox, charges: Bean<Effects>) -> sqlx::Result<()> {
-    outside_call("charge", || charges.add_once(id));
+    outside_call("charge", || charges.add_once(id))?;
     tokio::task::yield_now().await;
     sqlx::query("INSERT INTO paid VALUES ($1)").bind(id).execute(&mut *inbox).await.map(drop)
 }
@@ -175,7 +182,7 @@ async fn mark_and_pay(pool: Bean<AnyPool>) -> sqlx::Result<()> {
 
 #[corriere::test(faults)]
 #[should_panic(expected = "fails if the process crashes while `mark_and_pay` waits at an `.await`")]
-async fn crash_falls_between_two_quick_queries(app: TestApp) {
+pub(super) async fn crash_falls_between_two_quick_queries(app: TestApp) {
     let app = app.config(DATABASE).listeners([mark_and_pay::DEF]).start().await;
     let pool = app.bean::<AnyPool>("shop");
     pool.execute("CREATE TABLE seen (id BIGINT PRIMARY KEY); CREATE TABLE paid (id BIGINT)").await.unwrap();
@@ -214,7 +221,7 @@ async fn outside_call_of_a_spawned_task_gets_a_crash(app: TestApp) {
     let pay = async |id: i64, is_paid: Bean<AtomicBool>, charges: Bean<Effects>| {
         let task = tokio::spawn(async move {
             if !is_paid.load(Ordering::Relaxed) {
-                outside_call("charge", || charges.add(id));
+                outside_call("charge", || charges.add(id)).unwrap();
                 is_paid.store(true, Ordering::Relaxed);
             }
         });

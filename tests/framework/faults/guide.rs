@@ -1,4 +1,6 @@
-//! A copy of the guide's example, which rustdoc does not run.
+//! A copy of the guide's first example, which rustdoc does not run.
+
+mod failed_call;
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -33,17 +35,23 @@ async fn confirms_each_order_once(app: TestApp) {
 
 #[test]
 fn guide_and_readme_show_this_example_and_its_report() {
-    let guide = include_str!("../../../docs/guide/fault-tests.md");
-    let source =
-        include_str!("guide.rs").replacen("#[should_panic(expected = \"2 e-mails were sent\")]\n", "", 1);
-    let example = &source[source.find("use std").unwrap()..source.find("\n#[test]").unwrap()];
-    assert!(guide.contains(&format!("```rust\n{example}```")), "{example}");
-
-    let report = super::report_of(confirms_each_order_once);
-    assert!(guide.contains(&format!("```text\n{report}\n```")), "{report}");
+    let (example, report) = assert_in_guide(include_str!("guide.rs"), confirms_each_order_once);
 
     // The README leaves out the imports, the bean and the report's advice.
     let readme = include_str!("../../../README.md");
     assert!(readme.contains(&example[example.find("#[jms_listener").unwrap()..]), "{example}");
     assert!(readme.contains(report.split("\n\n").next().unwrap()), "{report}");
+}
+
+/// Checks that the guide shows the example in the file `source`, and the report of its `test`. Returns both.
+fn assert_in_guide(source: &str, test: fn()) -> (String, String) {
+    let guide = include_str!("../../../docs/guide/fault-tests.md");
+    let example = &source[source.find("use std").unwrap()..source.find("\n#[test]").unwrap()];
+    let lines = example.split_inclusive('\n').filter(|line| !line.starts_with("#[should_panic"));
+    let example = String::from_iter(lines);
+    assert!(guide.contains(&format!("```rust\n{example}```")), "{example}");
+
+    let report = super::report_of(test);
+    assert!(guide.contains(&format!("```text\n{report}\n```")), "{report}");
+    (example, report)
 }

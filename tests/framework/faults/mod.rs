@@ -2,7 +2,9 @@
 
 mod bugs;
 mod crashes;
+mod failed_calls;
 mod guide;
+mod late_retries;
 mod no_false_alarms;
 mod reports;
 mod retries;
@@ -60,6 +62,11 @@ async fn drain<T: DeserializeOwned + Send>(app: &RunningTestApp, queue: &str) ->
 /// Runs a test that fails, and returns its report.
 fn report_of(test: fn()) -> String {
     *catch_unwind(test).expect_err("the test has passed").downcast().unwrap()
+}
+
+#[track_caller]
+fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "expected `{part}` in:\n{text}");
 }
 
 /// Runs each test 100 times.

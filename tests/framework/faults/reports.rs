@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use corriere::prelude::*;
 
-use super::{Effects, SEPARATE_TEMPLATE};
+use super::{Effects, SEPARATE_TEMPLATE, assert_contains, bugs, crashes, report_of};
 
 fn record() -> ListenerDef {
     ListenerDef::new("record", async |number: i64, effects: Bean<Effects>| effects.add(number)).queue("in")
@@ -17,11 +17,6 @@ fn output_of(test: &str, case: &str) -> String {
     command.args(["--exact", &format!("faults::{test}"), "--include-ignored", "--nocapture"]);
     let output = command.env("CORRIERE_FAULT", case).output().unwrap();
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
-}
-
-#[track_caller]
-fn assert_contains(text: &str, part: &str) {
-    assert!(text.contains(part), "expected `{part}` in:\n{text}");
 }
 
 #[corriere::test(faults)]
@@ -83,10 +78,68 @@ async fn test_that_gets_no_fault_fails(app: TestApp) {
 
 #[test]
 #[should_panic(
-    expected = "unknown fault `crashes`; expected one of `disconnect`, `crash`, `retry`, `repeat`"
+    expected = "unknown fault `crashes`; expected one of `repeat`, `disconnect`, `crash`, `retry`, `error`, `timeout`"
 )]
 fn unknown_kind_of_fault_is_refused() {
     _ = TestApp::new().without_fault("crashes");
+}
+
+#[test]
+fn only_repeated_work_is_told_to_use_a_key() {
+    for (test, advice, has_key) in [
+        (
+            crashes::card_is_charged_twice_by_a_mock_that_answers_at_once as fn(),
+            "the call `charge` is repeated",
+            true,
+        ),
+        (crashes::charge_that_is_recorded_first_is_lost, "the call `charge` is missing", false),
+        (
+            crashes::crash_falls_between_two_quick_queries,
+            "Wrap each effect of a mock in `outside_call`",
+            false,
+        ),
+        (bugs::transacted_send_after_a_write_is_lost, "the send to `shipments` is missing", false),
+    ] {
+        let report = report_of(test);
+        assert_contains(&report, advice);
+        assert_eq!(report.contains(" key"), has_key, "{report}");
+    }
+}
+
+#[corriere::test(faults)]
+#[should_panic(expected = "To accept this kind of fault: app.without_fault(\"repeat\")")]
+async fn repeated_request_is_not_called_a_crash(app: TestApp) {
+    request_has_one_effect(app, Effects::add_once).await;
+}
+
+#[corriere::test(faults)]
+async fn service_can_accept_a_repeated_request(app: TestApp) {
+    request_has_one_effect(app.without_fault("repeat"), Effects::add_once).await;
+}
+
+#[corriere::test(faults)]
+#[should_panic(expected = "fails if the process crashes after `record` returns for the 1st time")]
+async fn listener_still_crashes_if_repeated_requests_are_accepted(app: TestApp) {
+    request_has_one_effect(app.without_fault("repeat").without_fault("disconnect"), Effects::add).await;
+}
+
+async fn request_has_one_effect(app: TestApp, add: fn(&Effects, i64)) {
+    let record = move |number: i64, effects: Bean<Effects>| async move { add(&effects, number) };
+    let listener = ListenerDef::new("record", record).queue("in");
+    let app = app.listeners([listener]).bean(Effects::default()).start().await;
+    let template = app.application().template().unwrap();
+    let mut order = 0;
+
+    app.call(async || {
+        order += 1;
+        let result = template.convert_and_send_to("in", &order).await;
+        // The listener's faults happen while the call is still running.
+        app.idle().await;
+        result
+    })
+    .await;
+
+    assert_eq!(Effects::of(app.idle().await).len(), 1);
 }
 
 #[test]
@@ -103,6 +156,10 @@ fn variable_selects_one_case() {
         "had no fault, because it never reached `on_email:disconnect-before-ack-2`",
     );
     assert_contains(&run("on_email"), "CORRIERE_FAULT is `on_email`; expected `all`, or a case");
+
+    let late = "on_update:retry-before-attempt-1-until-2";
+    let failure = output_of("late_retries::retried_update_revives_a_subscription", late);
+    assert_contains(&failure, &format!("CORRIERE_FAULT={late} cargo test"));
 }
 
 #[test]

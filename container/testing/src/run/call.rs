@@ -21,11 +21,21 @@ pub(super) struct Call {
     /// In the order of `messages`.
     pub(super) bodies: Vec<Body>,
     pub(super) is_last_attempt: bool,
+    /// Whether the messages can spare an attempt, and would wait for their retry in the broker.
+    pub(super) is_retriable: bool,
+    /// The stage of the test in which the call has begun.
+    pub(super) stage: u32,
     /// The messages that the broker still waits for.
     pub(super) unsettled: Vec<MessageId>,
     pub(super) has_atomic_commits: bool,
     /// What has happened, in the words of the report. Empty if the handler was never called.
     pub(super) events: Vec<String>,
+    /// The outside calls and the sends that have taken effect, in the words of the report.
+    pub(super) effects: Vec<String>,
+    /// The name of the latest outside call, which may not have taken effect.
+    pub(super) outside_call: String,
+    /// For each time that the call has suspended, the number of `events` until then.
+    pub(super) suspensions: Vec<usize>,
     pub(super) has_failed: bool,
     /// Whether the fault has affected the call.
     pub(super) is_interrupted: bool,
@@ -34,6 +44,16 @@ pub(super) struct Call {
     pub(super) is_over: bool,
     /// Whether the crash has ended the call.
     pub(super) has_crashed: bool,
+}
+
+/// How far a call has come.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Position {
+    /// The name of the latest outside call.
+    pub(crate) outside_call: String,
+    pub(crate) latest_event: Option<String>,
+    /// How often the call has suspended since the latest event.
+    pub(crate) suspensions: usize,
 }
 
 impl Call {
@@ -46,9 +66,14 @@ impl Call {
             messages: Vec::new(),
             bodies: Vec::new(),
             is_last_attempt: false,
+            is_retriable: false,
+            stage: 0,
             unsettled: Vec::new(),
             has_atomic_commits: true,
             events: Vec::new(),
+            effects: Vec::new(),
+            outside_call: String::new(),
+            suspensions: Vec::new(),
             has_failed: false,
             is_interrupted: false,
             is_acknowledged: false,
@@ -68,6 +93,14 @@ impl Call {
 
     pub(super) fn is_on_this_task(&self) -> bool {
         self.worker.is_some() && self.worker == task::try_id()
+    }
+
+    pub(super) fn position(&self) -> Position {
+        Position {
+            outside_call: self.outside_call.clone(),
+            latest_event: self.events.last().cloned(),
+            suspensions: self.suspensions.iter().filter(|events| **events == self.events.len()).count(),
+        }
     }
 
     /// Returns the events as one line. A series of equal ones appears once.

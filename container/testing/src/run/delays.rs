@@ -1,6 +1,7 @@
 //! Ends the redelivery delays that the fault has caused. The test knows nothing of them, so it would never move the clock.
 //!
-//! A delay ends only once the application has done everything else, so that later messages overtake where they can.
+//! A delay ends only once the application has done everything else, so that later messages overtake where they can. The
+//! delay of a late retry also outlasts further stages of the test, unless the test waits for something else meanwhile.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -8,16 +9,40 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::Run;
+use super::{CallId, Run};
 
 /// The application counts as idle if it has called no handler for this long.
 const QUIET_TIME: Duration = Duration::from_millis(25);
+/// Replaces [`QUIET_TIME`] for a late retry, which must outlast the test's own queries and calls.
+const LATE_QUIET_TIME: Duration = Duration::from_millis(200);
 /// How long [`Run::keep_delays`] works. What the test waits for may itself be waiting for the delayed message.
 const MAX_HOLD_TIME: Duration = Duration::from_secs(5);
 
 impl Run {
-    /// Moves the clock towards the end of such a delay. Returns `false` if there is none.
-    pub(crate) fn skip_delay(&self) -> bool {
+    /// Returns whether the message of a call that the fault has failed waits for its retry, instead of coming again at once.
+    pub(crate) fn delays_retry(&self, call: CallId) -> bool {
+        self.state.lock().delays_retry(call)
+    }
+
+    /// Ends the test's stage now that the application is idle. Returns `false` if the stage goes on, because a delay has
+    /// been skipped.
+    pub(crate) fn end_stage(&self) -> bool {
+        let outlasts_stage = self.state.lock().outlasts_stage();
+        if !outlasts_stage && self.skip_delay() {
+            return false;
+        }
+        self.state.lock().ended_stages += 1;
+        true
+    }
+
+    /// Records that the test moves the clock. No retry is late beyond that, because its handler's timers would start later than
+    /// the test has planned.
+    pub(crate) fn on_advance(&self) {
+        self.state.lock().can_be_late = false;
+    }
+
+    /// Moves the clock towards the end of a delay that the fault has caused. Returns `false` if there is none.
+    fn skip_delay(&self) -> bool {
         let Some((_, clock)) = self.application.lock().clone() else { return false };
         let Some(time) = self.state.lock().time_to_skip() else { return false };
         clock.advance(time);
@@ -32,15 +57,27 @@ impl Run {
     /// Serves a test that waits for something other than idle listeners, such as a reply. Poll it in the test's own task,
     /// so that it cannot act between two consecutive sends.
     pub(crate) async fn skip_delays_when_quiet(&self) -> Infallible {
-        let (mut calls, mut last_call) = (0, Instant::now());
+        let quiet_time = if self.state.lock().is_late() { LATE_QUIET_TIME } else { QUIET_TIME };
+        let mut progress = self.progress();
+        let mut quiet_since = Instant::now();
         loop {
             sleep(QUIET_TIME).await;
-            let current = self.state.lock().calls.len();
-            if current != calls {
-                (calls, last_call) = (current, Instant::now());
-            } else if Arc::strong_count(&self.delay_holders) == 1 || last_call.elapsed() > MAX_HOLD_TIME {
+            let current = self.progress();
+            if current != progress {
+                progress = current;
+                quiet_since = Instant::now();
+            }
+            let is_kept = Arc::strong_count(&self.delay_holders) > 1;
+            let required = if is_kept { MAX_HOLD_TIME } else { quiet_time };
+            if quiet_since.elapsed() >= required {
                 self.skip_delay();
             }
         }
+    }
+
+    /// Returns the number of calls, and of stages of the test.
+    fn progress(&self) -> (usize, u32) {
+        let state = self.state.lock();
+        (state.calls.len(), state.ended_stages)
     }
 }

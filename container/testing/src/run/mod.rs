@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use self::call::Call;
-pub(super) use self::call::CallId;
+pub(super) use self::call::{CallId, Position};
 pub(super) use self::failures::{Baseline, FailedMessage, Fate};
 pub(super) use self::process::Side;
 use self::state::State;
@@ -152,8 +152,10 @@ impl Run {
         if *state.life.borrow() != Life::Up {
             return true;
         }
+        // The awaited messages include a delayed one, and may be queued behind it.
+        let is_awaiting = !state.awaited.is_empty() && state.delayed.is_none();
         state.recovering_since.is_some_and(|time| time.elapsed() < MAX_RECOVERY_TIME)
-            && (is_losing || !state.awaited.is_empty())
+            && (is_losing || is_awaiting)
     }
 
     /// Returns whether a handler has returned, and its messages have yet to be settled.
@@ -182,7 +184,7 @@ impl Run {
 
 /// The calls of handlers, and of the test.
 impl Run {
-    pub(super) fn begin_call(&self, invocation: &Invocation) -> Begun {
+    pub(super) fn begin_call(&self, invocation: &Invocation, is_retriable: bool) -> Begun {
         let connection = invocation.session().connection();
         let provider = connection.factory().provider();
         let (mut messages, mut bodies) = (Vec::new(), Vec::new());
@@ -200,6 +202,7 @@ impl Run {
             messages,
             bodies,
             is_last_attempt: invocation.delivery().is_last_attempt(),
+            is_retriable,
             has_atomic_commits: provider.is_ok_and(|provider| provider.has_atomic_transactions()),
             ..Call::new(invocation.listener())
         };
@@ -237,30 +240,69 @@ impl Run {
         state.take_step(call, action, count, faults)
     }
 
+    /// Counts a point inside a call, at which the process can crash or an outside call can fail. Returns which of the given
+    /// `faults` it has.
+    pub(super) fn pass_point(
+        &self,
+        id: CallId,
+        action: Action,
+        faults: &[(Kind, Timing)],
+    ) -> Option<(Kind, Timing)> {
+        let mut state = self.state.lock();
+        let call = &state.calls[id];
+        // The crash at the acknowledgement has already shown whether the rest of the call matters.
+        let may_crash = !(call.is_acknowledged && call.unsettled.is_empty());
+        // A listener has chosen to give up if its last attempt fails.
+        let may_fail = !state.affected_by(id).into_iter().any(|id| state.calls[id].is_last_attempt);
+        let mut faults = faults.to_vec();
+        faults.retain(|(kind, _)| if *kind == Kind::Crash { may_crash } else { may_fail });
+        state.take_step(id, action, 1, &faults)
+    }
+
     /// Counts a crash point. Returns whether the call ends there.
     pub(super) fn crashes_at(&self, id: CallId, action: Action, timing: Timing) -> bool {
-        {
-            let mut state = self.state.lock();
-            let call = &state.calls[id];
-            // The crash at the acknowledgement has already shown whether the rest of the call matters.
-            if !(call.is_acknowledged && call.unsettled.is_empty()) {
-                state.take_step(id, action, 1, &[(Kind::Crash, timing)]);
-            }
-        }
+        self.pass_point(id, action, &[(Kind::Crash, timing)]);
         self.stops(id)
+    }
+
+    /// Counts the crash point of a call that is about to resume. Returns whether the call ends there.
+    pub(super) fn crashes_at_suspension(&self, id: CallId, action: Action) -> bool {
+        {
+            let call = &mut self.state.lock().calls[id];
+            call.suspensions.push(call.events.len());
+        }
+        self.crashes_at(id, action, Timing::After)
     }
 
     /// Ends a call that is about to continue in a crashed process. Returns whether it has ended.
     pub(super) fn stops(&self, id: CallId) -> bool {
         let mut state = self.state.lock();
-        let is_dying = state.is_dying();
+        let is_spared = state.calls[id].owner == CALLER && state.spares_caller();
+        let is_dying = state.is_dying() && !is_spared;
         let call = &mut state.calls[id];
         call.has_crashed |= is_dying;
         call.has_crashed
     }
 
+    /// Returns whether the test's call goes on during a crash.
+    pub(super) fn spares_caller(&self) -> bool {
+        self.state.lock().spares_caller()
+    }
+
     /// Returns the call that an outside call on the current thread belongs to, or `None` if it gets no fault.
-    pub(super) fn find_outside_caller(&self, side: Side) -> Option<CallId> {
+    pub(super) fn begin_outside_call(&self, side: Side, name: &str) -> Option<CallId> {
+        let id = self.find_outside_caller(side)?;
+        name.clone_into(&mut self.state.lock().calls[id].outside_call);
+        Some(id)
+    }
+
+    pub(super) fn on_outside_effect(&self, id: CallId, name: &str) {
+        let call = &mut self.state.lock().calls[id];
+        call.events.push(format!("called `{name}`"));
+        call.effects.push(format!("the call `{name}`"));
+    }
+
+    fn find_outside_caller(&self, side: Side) -> Option<CallId> {
         if side == Side::Test {
             return self.find_caller();
         }
@@ -280,6 +322,11 @@ impl Run {
 
     pub(super) fn end_caller(&self, call: CallId) {
         self.state.lock().calls[call].is_over = true;
+    }
+
+    /// Records that the fault has kept the test's call from answering, so that the test repeats it.
+    pub(super) fn repeat_caller(&self, call: CallId) {
+        self.state.lock().calls[call].has_failed = true;
     }
 
     /// Records the outcome of a delivery, on the task of its worker.
@@ -361,10 +408,9 @@ impl Run {
         Some(state.copy.insert(copy).clone())
     }
 
-    /// Records that `messages` go back to the broker. Returns the kind of the fault, if that is the reason.
-    pub(super) fn on_release(&self, connection: &ConnectionId, messages: &[MessageId]) -> Option<Kind> {
-        let mut state = self.state.lock();
-        if state.on_release(connection, messages, false) { state.struck_kind() } else { None }
+    /// Records that `messages` go back to the broker. Returns their call, if the fault is the reason.
+    pub(super) fn on_release(&self, connection: &ConnectionId, messages: &[MessageId]) -> Option<CallId> {
+        self.state.lock().on_release(connection, messages, false)
     }
 
     pub(super) fn on_dead_letter(&self, connection: &ConnectionId, messages: &[MessageId]) {

@@ -1,16 +1,16 @@
 //! The bookkeeping of a run.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use corriere_container::listener_container::{DeliveryOutcome, DeliveryReport};
 use corriere_core::{ConnectionId, Delivery, Destination, MessageId, Session};
 use tokio::sync::watch;
 
-use super::call::{Call, CallId};
+use super::call::{Call, CallId, Position};
 use super::failures::{Baseline, FailedMessage, FailedMessages, Fate};
 use super::{RETRY_DELAY, Verdict, display_name, sent_to};
-use crate::case::{Action, Case, Kind, Step, Timing};
+use crate::case::{Action, BACKGROUND, CALLER, Case, Kind, Step, Timing};
 
 /// The number of different refusals, and of different failures, that a report shows.
 const MAX_NOTES: usize = 5;
@@ -49,6 +49,8 @@ pub(crate) struct Strike {
     /// Whether the connection is the listener's own. If not, it belongs to a template that the test may be using too,
     /// and only the call loses it.
     pub(crate) ends_connection: bool,
+    /// Whether the messages that the step would have acknowledged must come again only after a delay.
+    pub(crate) is_late: bool,
 }
 
 /// One call in a report.
@@ -67,7 +69,19 @@ pub(crate) struct Record {
     pub(crate) cases: Vec<Case>,
     /// The listeners whose steps get no outage, because they miss messages by design while they are disconnected.
     pub(crate) volatile_listeners: Vec<&'static str>,
+    /// The effects of the call that each step belongs to, in a run without a fault.
+    pub(crate) effects: HashMap<Step, Vec<String>>,
     pub(crate) fault: Option<Case>,
+    /// Where in its call the fault has struck.
+    pub(crate) position: Position,
+    /// The effects of the struck call, and of each call that has repeated it.
+    pub(crate) attempts: Vec<Vec<String>>,
+    /// The later stages of the test whose calls a late retry of the struck message could wait for. If the retry is late
+    /// in this run, they are those that it has waited for.
+    pub(crate) later_stages: BTreeSet<u32>,
+    /// Whether the harness has ended the delay of a late retry after such a stage. If not, a test that fails has only
+    /// noticed that the message was still waiting.
+    pub(crate) was_overtaken: bool,
     pub(crate) failed: FailedMessages,
     /// The brokers whose rules applied, and what they have refused.
     pub(crate) brokers: Vec<&'static str>,
@@ -108,8 +122,12 @@ pub(super) struct State {
     pub(super) awaited: HashSet<MessageId>,
     /// The id of the outbox's second copy of a row.
     pub(super) copy: Option<MessageId>,
-    /// The listener and the message whose attempt the fault has failed, while the broker delays it.
+    /// The listener and the message that the fault has sent back, while the broker delays it.
     pub(super) delayed: Option<(&'static str, MessageId)>,
+    /// The number of stages of the test that have ended.
+    pub(super) ended_stages: u32,
+    /// Whether the struck message can wait for later stages of the test. That ends when the test moves the clock.
+    pub(super) can_be_late: bool,
     /// How often the clock has moved for other retries.
     skips: u32,
     pub(super) life: watch::Sender<Life>,
@@ -130,14 +148,48 @@ impl State {
             text: call.describe(),
             has_fault: self.struck_call == Some(id),
         };
-        // A crash inside a call that is meant to fail would hide the failure, which the test may count.
-        let is_wanted =
-            |(id, case): &&(CallId, Case)| !(self.calls[*id].has_failed && case.kind == Kind::Crash);
-        let cases = self.candidates.iter().filter(is_wanted).map(|(_, case)| case.clone()).collect();
-        Record { lines: shown.map(line).collect(), cases, ..self.record.clone() }
+        let mut record =
+            Record { lines: shown.map(line).collect(), attempts: self.attempts(), ..self.record.clone() };
+        for (id, case) in &self.candidates {
+            let call = &self.calls[*id];
+            // A fault inside a call that is meant to fail would hide the failure, which the test may count.
+            if !(call.has_failed && matches!(case.kind, Kind::Crash | Kind::Error | Kind::Timeout)) {
+                record.cases.push(case.clone());
+                record.effects.insert(case.step.clone(), call.effects.clone());
+            }
+        }
+        record
     }
 
-    pub(super) fn add(&mut self, call: Call) -> CallId {
+    /// Returns the effects of the struck call and of its repeats. The outbox and background tasks have none, because nothing
+    /// says which of their later calls is a repeat.
+    fn attempts(&self) -> Vec<Vec<String>> {
+        let Some(id) = self.struck_call else { return Vec::new() };
+        let struck = &self.calls[id];
+        let calls = self.calls[id..].iter().filter(|call| call.owner == struck.owner);
+        if struck.owner == CALLER {
+            let count = if struck.has_failed { 2 } else { 1 };
+            return calls.take(count).map(|call| call.effects.clone()).collect();
+        }
+        let shares_message = |call: &&Call| call.messages.iter().any(|it| struck.messages.contains(it));
+        calls.filter(shares_message).map(|call| call.effects.clone()).collect()
+    }
+
+    /// Returns the current stage of the test.
+    fn stage(&self) -> u32 {
+        self.ended_stages + 1
+    }
+
+    pub(super) fn add(&mut self, mut call: Call) -> CallId {
+        call.stage = self.stage();
+        if let Some(struck) = self.struck_call
+            && self.can_be_late
+            && call.stage > self.calls[struck].stage
+            && (call.worker.is_some() || call.owner == CALLER)
+            && (self.delayed.is_some() || !self.is_late())
+        {
+            self.record.later_stages.insert(call.stage);
+        }
         self.calls.push(call);
         self.calls.len() - 1
     }
@@ -240,8 +292,10 @@ impl State {
         }
         calls.sort_unstable();
         calls.dedup();
+        let sent = if timing == Some(Timing::Before) { None } else { operation.destination };
         for call in calls {
             self.calls[call].events.extend(event.clone());
+            self.calls[call].effects.extend(sent.map(|to| format!("the send to `{}`", display_name(to))));
         }
         strike
     }
@@ -270,8 +324,18 @@ impl State {
         let (kind, timing) = self.take_step(id, operation.action, operation.messages.len(), &faults)?;
         if ends_connection && kind == Kind::Disconnect {
             self.loss = Some(id);
+            // A message whose acknowledgement is lost comes again after all of its work has been done.
+            if let Some(message) = operation.messages.first()
+                && timing == Timing::Before
+                && self.may_delay(id)
+            {
+                self.can_be_late = true;
+                if self.is_late() {
+                    self.delayed = Some((self.calls[id].owner, message.clone()));
+                }
+            }
         }
-        Some(Strike { call: id, kind, timing, ends_connection })
+        Some(Strike { call: id, kind, timing, ends_connection, is_late: self.delayed.is_some() })
     }
 
     /// Counts a step that `messages` take together, and that can have the given `faults`. Returns the one that it has.
@@ -292,23 +356,25 @@ impl State {
         let numbers = *count + 1..=*count + messages.max(1) as u64;
         *count = *numbers.end();
         let can_crash = self.can_crash && !self.is_volatile(&self.calls[id]);
-        let mut faults = faults.to_vec();
-        faults.retain(|(kind, _)| !self.excluded.contains(kind) && (*kind != Kind::Crash || can_crash));
+        let step = Step { owner: owner.to_owned(), action, number: *numbers.start() };
+        let to_case = |&(kind, timing)| Case { step: step.clone(), kind, timing, late_until: None };
+        let mut possible = Vec::from_iter(faults.iter().map(to_case));
+        possible.retain(|case| !self.is_excluded(case) && (case.kind != Kind::Crash || can_crash));
         let Some(case) = &self.case else {
-            let step = Step { owner: owner.to_owned(), action, number: *numbers.start() };
-            for (kind, timing) in faults {
-                self.candidates.push((id, Case { step: step.clone(), kind, timing }));
-            }
+            self.candidates.extend(possible.into_iter().map(|case| (id, case)));
             return None;
         };
-        let Case { ref step, kind, timing } = *case;
+        let Case { ref step, kind, timing, .. } = *case;
         let is_due = step.owner == owner && step.action == action && numbers.contains(&step.number);
-        if !is_due || !faults.contains(&(kind, timing)) {
+        if !is_due || !possible.iter().any(|case| case.kind == kind && case.timing == timing) {
             return None;
         }
         self.record.fault = Some(case.clone());
+        self.record.position = self.calls[id].position();
         (self.struck_call, self.recovering_since) = (Some(id), Some(Instant::now()));
-        self.interrupt(id);
+        for affected in self.affected_by(id) {
+            self.interrupt(affected);
+        }
         if kind == Kind::Crash {
             self.calls[id].has_crashed = true;
             self.life.send_replace(Life::Dying);
@@ -316,8 +382,16 @@ impl State {
         Some((kind, timing))
     }
 
-    pub(super) fn struck_kind(&self) -> Option<Kind> {
-        self.record.fault.as_ref().map(|case| case.kind)
+    fn is_excluded(&self, case: &Case) -> bool {
+        self.excluded.contains(&case.kind) || self.excluded.contains(&case.accepted_as())
+    }
+
+    /// Returns the calls that a fault in the call `id` can fail. Any running handler may be awaiting a background task.
+    pub(super) fn affected_by(&self, id: CallId) -> Vec<CallId> {
+        if self.calls[id].owner != BACKGROUND {
+            return vec![id];
+        }
+        (0..self.calls.len()).filter(|id| self.calls[*id].is_running()).collect()
     }
 
     fn interrupt(&mut self, id: CallId) {
@@ -345,14 +419,15 @@ impl State {
         Some(holder)
     }
 
+    /// Returns the call that had the `messages`, if the fault has interrupted it.
     pub(super) fn on_release(
         &mut self,
         connection: &ConnectionId,
         messages: &[MessageId],
         is_dead: bool,
-    ) -> bool {
+    ) -> Option<CallId> {
         let event = if is_dead { "dead-lettered it" } else { "returned it to the broker" };
-        let mut is_interrupted = false;
+        let mut interrupted = None;
         for message in messages {
             let Some(holder) = self.settle(connection, message) else { continue };
             if is_dead {
@@ -363,12 +438,14 @@ impl State {
             if call.unsettled.is_empty() && !call.events.is_empty() {
                 call.events.push(event.to_owned());
             }
-            is_interrupted |= call.is_interrupted;
+            if call.is_interrupted {
+                interrupted = Some(holder);
+            }
             if is_dead || !call.is_interrupted {
                 self.awaited.remove(message);
             }
         }
-        is_interrupted
+        interrupted
     }
 
     pub(super) fn on_report(&mut self, report: &DeliveryReport) -> Verdict {
@@ -401,11 +478,9 @@ impl State {
     fn on_outcome(&mut self, id: CallId, message: &MessageId, outcome: DeliveryOutcome) {
         let call = &self.calls[id];
         match outcome {
-            DeliveryOutcome::Redelivered
-                if call.is_interrupted && self.struck_kind() == Some(Kind::Retry) =>
-            {
+            DeliveryOutcome::Redelivered if self.delays_retry(id) => {
                 self.delayed = Some((call.owner, message.clone()));
-                self.awaited.remove(message);
+                self.can_be_late = true;
             }
             DeliveryOutcome::Redelivered if call.is_interrupted => {}
             DeliveryOutcome::Redelivered if call.is_last_attempt => self.add_failed(id, message, Fate::Dead),
@@ -427,10 +502,37 @@ impl State {
         }
     }
 
+    /// Returns whether the message of a call may use up an attempt and be overtaken. A further attempt would upset a test
+    /// that makes the listener retry by itself.
+    fn may_delay(&self, id: CallId) -> bool {
+        let call = &self.calls[id];
+        call.is_retriable && !self.excluded.contains(&Kind::Retry) && !self.baseline.has_retries(call.owner)
+    }
+
+    /// Returns whether the fault has failed a call whose only message then waits for its retry. Other messages that the fault
+    /// has interrupted come again at once.
+    pub(super) fn delays_retry(&self, id: CallId) -> bool {
+        let call = &self.calls[id];
+        let kind = self.record.fault.as_ref().map(|case| case.kind);
+        let fails_attempt = matches!(kind, Some(Kind::Retry | Kind::Error | Kind::Timeout));
+        fails_attempt && call.is_interrupted && call.messages.len() == 1 && self.may_delay(id)
+    }
+
+    /// Returns whether this run's retry is meant to be late.
+    pub(super) fn is_late(&self) -> bool {
+        self.case.as_ref().is_some_and(|case| case.late_until.is_some())
+    }
+
+    /// Returns whether the delayed message must also wait for the next stage of the test.
+    pub(super) fn outlasts_stage(&self) -> bool {
+        let late_until = self.case.as_ref().and_then(|case| case.late_until);
+        self.delayed.is_some() && late_until.is_some_and(|stage| self.stage() < stage)
+    }
+
     /// Returns how far the clock must move now for a delay that the fault has caused.
     pub(super) fn time_to_skip(&mut self) -> Option<Duration> {
-        if let Some((_, message)) = self.delayed.take() {
-            self.awaited.insert(message);
+        if self.delayed.take().is_some() {
+            self.record.was_overtaken = self.can_be_late && !self.record.later_stages.is_empty();
             self.recovering_since = Some(Instant::now());
             return Some(RETRY_DELAY);
         }
@@ -450,6 +552,11 @@ impl State {
 impl State {
     pub(super) fn is_dying(&self) -> bool {
         *self.life.borrow() == Life::Dying
+    }
+
+    /// Returns whether the test has turned off `repeat`. A listener's crash then must not make it repeat a call either.
+    pub(super) fn spares_caller(&self) -> bool {
+        self.excluded.contains(&Kind::Repeat)
     }
 
     pub(super) fn on_process_ended(&mut self) -> Vec<&'static str> {
