@@ -381,7 +381,7 @@ impl Consumer {
                 queue.dispatcher_mut().set_demand(self.key, has_demand);
             }
             let has_changed = queue.dispatcher_mut().set_stalled(self.key, is_stalled);
-            if (has_demand && !had_demand && queue.backlog().first_ready().is_some())
+            if (has_demand && !had_demand && queue.backlog().has_available())
                 || (is_stalled && (has_changed || !self.reserved.is_empty()))
             {
                 schedule(queue);

@@ -145,9 +145,7 @@ impl Machine {
         let queue = self.destinations.queue_mut(queue_key)?;
         let (max_skips, now) = (self.context.limits().skips, self.context.wall());
         loop {
-            if self.context.budget().is_spent()
-                && (queue.backlog().first_ready().is_some() || queue.backlog().has_turns())
-            {
+            if self.context.budget().is_spent() && queue.backlog().has_available() {
                 return Some(RunEnd::OutOfBudget);
             }
             let Some((position, key)) = queue.select(max_skips, self.context.budget()) else {

@@ -271,6 +271,11 @@ impl Backlog {
         group.is_some_and(|group| self.groups.access(group, position) != Access::Any)
     }
 
+    /// Returns whether a message is ready, or is postponed and waits only for its turn.
+    pub(crate) fn has_available(&self) -> bool {
+        self.first_ready().is_some() || self.has_turns()
+    }
+
     pub(crate) fn first_ready(&self) -> Option<Position> {
         self.next_ready(Position::MIN)
     }
