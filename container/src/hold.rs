@@ -47,7 +47,7 @@ pub enum HoldReason {
     /// The handler has returned [`rate_limited`](crate::listener::ListenerError::rate_limited).
     RateLimited,
     /// The listener waits for its `rate_limit`.
-    RateLimit,
+    RateLimitReached,
     /// The listener waits for its `shared_concurrency`.
     SharedConcurrency,
     /// A failed or postponed message waits for its next attempt, and the later ones wait behind it.

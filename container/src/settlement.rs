@@ -67,6 +67,17 @@ pub enum Disposition {
     Discard,
 }
 
+impl Disposition {
+    /// Returns the delay if the message is postponed, which it also is if its handler was rate limited.
+    #[must_use]
+    pub fn postponement(self) -> Option<Duration> {
+        match self {
+            Self::Postpone { delay } | Self::RateLimited { delay } => Some(delay),
+            Self::Redeliver { .. } | Self::DeadLetter | Self::Discard => None,
+        }
+    }
+}
+
 /// The outcome of a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -206,9 +217,7 @@ pub struct Failure {
 impl Failure {
     /// Returns the delay if the application wants the message later from the broker. Back pressure is not that.
     pub(crate) fn postponement(&self) -> Option<Duration> {
-        let (Disposition::Postpone { delay } | Disposition::RateLimited { delay }) = self.disposition else {
-            return None;
-        };
+        let delay = self.disposition.postponement()?;
         (self.kind != CauseKind::Resource && self.custody == Custody::Broker).then_some(delay)
     }
 }

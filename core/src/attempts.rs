@@ -3,13 +3,27 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use crate::message::Message;
 use crate::provider::{Cause, CauseKind};
 use crate::redelivery::{RedeliveryPolicy, RetryScope};
+use crate::time::Clock;
 
 /// The memory for the messages that wait in a consumer's process, if their broker cannot delay them.
 pub const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
 /// The least that such a message counts as, because of what the provider and its client library keep beside it.
 pub const MIN_WAITING_MESSAGE_BYTES: usize = 1024;
+
+/// How long a delay outlasts its message, which would get another attempt if the timer were ahead of the wall clock.
+const EXPIRY_MARGIN: Duration = Duration::from_millis(100);
+
+/// Returns the longest useful delay of `message`. Once it has expired, nothing may wait behind it any more.
+#[must_use]
+pub fn longest_delay(message: &Message) -> Duration {
+    match message.headers().expiration {
+        Some(expiration) => expiration.since(Clock::system().now()) + EXPIRY_MARGIN,
+        None => Duration::MAX,
+    }
+}
 
 /// The failed delivery attempts of one message, counted by the rules of [`CauseKind`].
 ///

@@ -63,7 +63,7 @@ const HOLD_LABELS = {
   disconnected: "Disconnected",
   circuit_breaker: "Circuit open",
   rate_limited: "Rate limited",
-  rate_limit: "At rate limit",
+  rate_limit_reached: "At rate limit",
   shared_concurrency: "At shared limit",
   blocking_retry: "Awaits a retry",
   retry_window_full: "Full of retries",

@@ -65,7 +65,7 @@ impl Controls {
             };
             // The rate comes last, so that nothing can bunch the starts up again.
             if let Some(rate) = &self.rate {
-                on_wait(HoldReason::RateLimit);
+                on_wait(HoldReason::RateLimitReached);
                 rate.wait(messages.try_into().unwrap_or(u32::MAX)).await;
             }
             // An outage during that wait may have cost the permit.

@@ -66,9 +66,7 @@ impl Owner {
             queues,
             owns_queues: settings.options.owns_dead_letter_queue.unwrap_or(is_named_after_source),
             is_successor,
-            policy: settings
-                .redelivery()
-                .apply_to(&provider.redelivery_policy(destination).unwrap_or_default()),
+            policy: settings.effective_redelivery().0,
             clock: settings.clock.clone(),
         })
     }

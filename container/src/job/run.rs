@@ -68,12 +68,7 @@ impl Job {
             // Release the lease before the process ends, so that the next instance need not wait for it.
             Outcome::Failed(error) if invocation.is_interrupted_by(error) => run.succeed(NEVER).await,
             // A postponed occurrence returns without a flag, and must not be taken for a dead letter.
-            Outcome::Failed(error)
-                if matches!(
-                    error.disposition(),
-                    Disposition::Postpone { .. } | Disposition::RateLimited { .. }
-                ) =>
-            {
+            Outcome::Failed(error) if error.disposition().postponement().is_some() => {
                 run.succeed(NEVER).await;
             }
             Outcome::Failed(_) => run.fail(occurrence),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use corriere_core::provider::{AckKind, Capability, CauseKind};
-use corriere_core::{Delivery, RedeliveryPolicy};
+use corriere_core::{Delivery, RedeliveryOverrides, RedeliveryPolicy};
 
 use super::ContainerSettings;
 use crate::display;
@@ -41,7 +41,7 @@ impl FailedAttempt {
         ack: &AckKind,
         custody: Custody,
     ) -> Self {
-        let (policy, is_known) = policy_of(settings);
+        let (policy, is_known) = settings.effective_redelivery();
         let may_server_override =
             !is_known && delivery.session().connection().capabilities().has(Capability::BrokerRedelivery);
         let limit = policy.maximum_redeliveries.map(|maximum| maximum.saturating_add(1));
@@ -62,7 +62,7 @@ impl FailedAttempt {
                     delay: delay.unwrap_or_else(|| policy.for_message(is_grouped).delay_after(failures)),
                     is_delay_known: delay.is_some()
                         || !may_server_override
-                        || settings.redelivery().initial_delay.is_some(),
+                        || sets_delay(&settings.redelivery(), failures),
                     blocks_worker: policy.blocks_consumer(cause.kind, is_grouped),
                 });
             }
@@ -72,16 +72,14 @@ impl FailedAttempt {
     }
 }
 
-/// Returns the listener's policy on top of its broker's, and whether the client knows the latter.
-fn policy_of(settings: &ContainerSettings) -> (RedeliveryPolicy, bool) {
-    let base = settings.factory.provider().ok().and_then(|it| it.redelivery_policy(&settings.destination));
-    let is_known = base.is_some();
-    (settings.redelivery().apply_to(&base.unwrap_or_default()), is_known)
+/// Returns whether a listener's own settings determine its delay after this many `failures`.
+fn sets_delay(own: &RedeliveryOverrides, failures: u32) -> bool {
+    own.initial_delay.is_some() && (failures == 1 || own.delay.is_some() || own.backoff_multiplier.is_some())
 }
 
 /// Describes a listener's retries in a few words, such as `7 attempts, 1s to 4m 3s apart`.
 pub(super) fn describe_schedule(settings: &ContainerSettings, is_saga: bool) -> String {
-    let (policy, is_known) = policy_of(settings);
+    let (policy, is_known) = settings.effective_redelivery();
     let mut text = match policy.maximum_redeliveries {
         Some(0) => "1 attempt".to_owned(),
         Some(maximum) => format!("{} attempts, ", u64::from(maximum) + 1),
@@ -101,7 +99,7 @@ pub(super) fn describe_schedule(settings: &ContainerSettings, is_saga: bool) -> 
         }
     }
     if !is_known && !is_saga {
-        text += "; a Corriere server's policy applies where the listener sets none";
+        text += "; a Corriere server may override the defaults";
     }
     text
 }

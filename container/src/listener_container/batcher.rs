@@ -61,7 +61,7 @@ impl Batcher {
         }
     }
 
-    /// Records that the handler has succeeded for `length` messages.
+    /// Records that a call for `length` messages has ended without a failure that needs a retry.
     pub(super) fn on_success(&mut self, length: usize, has_redelivered: bool) {
         self.limit = self.size.min(self.limit.saturating_mul(2));
         if has_redelivered {

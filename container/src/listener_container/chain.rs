@@ -46,7 +46,7 @@ impl Chain {
         }
         let rate_limited = Arc::new(RateLimited::new(clock.clone()));
         if is_batch || options.rate_limit.is_some() || options.shared_concurrency.is_some() {
-            // Any other listener starts a message as soon as it has taken it, so its pause is enough.
+            // These listeners can keep a message waiting for a long time between taking it and calling the handler.
             layers.push(Arc::clone(&rate_limited) as _);
         }
         layers.extend(beans.all::<ApplicationMiddleware>().map(|bean| Arc::clone(&bean.0)));

@@ -105,7 +105,7 @@ fn hold_of_pause(pause: Pause) -> Hold {
 
 fn hold_of_limit(reason: HoldReason) -> Hold {
     let description = match reason {
-        HoldReason::RateLimit => "the listener has reached its `rate_limit`",
+        HoldReason::RateLimitReached => "the listener has reached its `rate_limit`",
         HoldReason::SharedConcurrency => "the service has reached the listener's `shared_concurrency`",
         _ => "middleware has paused the listener",
     };

@@ -48,6 +48,8 @@ pub(super) struct BlockingRetry {
     expiration: Option<Timestamp>,
     /// The steady time of the next attempt, or `None` if only the broker knows it.
     pub(super) due_at: Option<Timestamp>,
+    /// The delay without jitter. Jitter can at most double it.
+    delay: Duration,
     pub(super) cause: CauseKind,
     /// The error of the latest attempt.
     pub(super) error: String,
@@ -62,6 +64,7 @@ impl BlockingRetry {
             since: Instant::now(),
             expiration: headers.expiration,
             due_at: next.is_delay_known.then(|| clock.steady().saturating_add(next.delay)),
+            delay: next.delay,
             cause: next.cause,
             error: shorten(error),
         })
@@ -77,7 +80,9 @@ impl Entry {
     fn blocking_retry(&self, clock: &Clock) -> Option<&BlockingRetry> {
         let retry = self.blocking_retry.as_ref()?;
         let has_expired = retry.expiration.is_some_and(|expiration| expiration <= clock.now());
-        let is_overdue = retry.due_at.is_some_and(|due_at| clock.steady().since(due_at) > DUE_RETRY_LIFETIME);
+        let is_overdue = retry.due_at.is_some_and(|due_at| {
+            clock.steady().since(due_at).saturating_sub(retry.delay) > DUE_RETRY_LIFETIME
+        });
         if has_expired || (is_overdue && self.awaits_redelivery) { None } else { Some(retry) }
     }
 

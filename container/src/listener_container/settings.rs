@@ -206,6 +206,14 @@ impl ContainerSettings {
         self.redelivery().apply_to(&RedeliveryPolicy::default())
     }
 
+    /// Returns [`Self::redelivery`] on top of the broker's policy, and whether the client knows that policy. It may lock an
+    /// embedded broker.
+    pub(crate) fn effective_redelivery(&self) -> (RedeliveryPolicy, bool) {
+        let base = self.factory.provider().ok().and_then(|it| it.redelivery_policy(&self.destination));
+        let is_known = base.is_some();
+        (self.redelivery().apply_to(&base.unwrap_or_default()), is_known)
+    }
+
     /// Returns [`Self::redelivery`] for a consumer of `listener`, with what the provider needs for its dead letters.
     pub(crate) fn consumer_redelivery(&self, listener: &str) -> RedeliveryOverrides {
         let mut overrides = self.redelivery();

@@ -43,8 +43,8 @@ pub struct ContainerStatus {
     pub connection_error: Option<String>,
     /// Number of handlers that have been running for longer than `stall_threshold`.
     pub stalled: usize,
-    /// What keeps a running or paused listener from starting more messages, if anything does. Of several holds, this is one
-    /// that degrades the health.
+    /// What keeps a running or paused listener from starting more messages, if anything does. Of several holds, one that
+    /// degrades the health comes first.
     pub hold: Option<Hold>,
     /// Why some messages cannot be finished while the others flow, such as a dead letter that the broker refuses.
     pub stuck: Option<String>,

@@ -54,6 +54,6 @@ impl Middleware for RateLimit {
 
     fn pause(&self) -> Option<Pause> {
         let next_slot = Timestamp(0).saturating_add(*self.next_slot.lock());
-        Some(Pause::until(next_slot).because_of(HoldReason::RateLimit))
+        Some(Pause::until(next_slot).because_of(HoldReason::RateLimitReached))
     }
 }

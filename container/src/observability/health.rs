@@ -220,7 +220,13 @@ fn check_listener(status: &ContainerStatus, unavailable: HealthStatus) -> Compon
     match (status.state, &status.connection_error, status.problem()) {
         (Stopped, Some(error), _) => ComponentHealth::new(HealthStatus::Down, error),
         (Running, Some(error), _) => ComponentHealth::new(unavailable, error),
-        (_, _, Some(problem)) => ComponentHealth::new(HealthStatus::Degraded, problem),
+        (_, _, Some(problem)) => match &status.hold {
+            // Unlike the problem, the hold says when it ends.
+            Some(hold) if hold.description == problem => {
+                ComponentHealth::new(HealthStatus::Degraded, hold.to_string())
+            }
+            _ => ComponentHealth::new(HealthStatus::Degraded, problem),
+        },
         (Running, ..) if !has_subscribed => ComponentHealth::new(unavailable, "subscribing"),
         (Running | Paused, ..) => match &status.hold {
             Some(hold) => ComponentHealth::new(HealthStatus::Up, hold.to_string()),

@@ -3,7 +3,8 @@
 //! Listeners run in parallel, so a step has no fixed position in a run. It is named by who takes it, its kind, and the
 //! number of messages that have taken this step before.
 //!
-//! The test itself runs in stages, each of which ends when `idle` or `settled` returns. They are numbered from 1.
+//! The test itself runs in stages, each of which ends when `idle` or `settled` returns. They are numbered from 1. Reports
+//! and the guide call a stage a step of the test.
 
 use std::fmt;
 

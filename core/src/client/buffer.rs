@@ -291,10 +291,10 @@ impl Buffer {
         was_empty && !state.queue.is_empty()
     }
 
-    /// Removes the next delivery. Returns `Ok(None)` if the buffer is empty or suspended, or if the next delivery is a
-    /// redelivery and `takes_redelivery` is not set. Returns `Err` if the buffer is closed.
+    /// Removes the next delivery. Returns `Ok(None)` if the buffer is empty or suspended, or if `accepts` refuses the next
+    /// delivery. Returns `Err` if the buffer is closed.
     #[inline]
-    pub(super) fn pop(&self, takes_redelivery: bool) -> Result<Option<Dispatch>, CloseReason> {
+    pub(super) fn pop(&self, accepts: impl Fn(&Dispatch) -> bool) -> Result<Option<Dispatch>, CloseReason> {
         let mut state = self.state.lock();
         if let Some(reason) = &state.close_reason {
             return Err(reason.clone());
@@ -302,7 +302,7 @@ impl Buffer {
         if state.is_suspended() {
             return Ok(None);
         }
-        if !takes_redelivery && state.queue.front().is_some_and(|next| next.delivery_count > 1) {
+        if state.queue.front().is_some_and(|next| !accepts(next)) {
             return Ok(None);
         }
         let dispatch = state.queue.pop_front();

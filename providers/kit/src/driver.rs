@@ -303,7 +303,8 @@ pub trait Receiver: Send + 'static {
     async fn receive(&mut self, window: &mut Window<Self::Tag>) -> Result<(), ProviderError>;
 
     /// Pushes the messages that the broker has now, until [`Window::has_demand`] is `false`. Does not wait for new
-    /// messages. This implements a receive that does not wait, and the end of a receive timeout.
+    /// messages. This implements a receive that does not wait, and the end of a receive timeout. The kit also calls it
+    /// before a postponed message gets a pulling consumer's turn, to see whether another message is waiting.
     async fn drain(&mut self, window: &mut Window<Self::Tag>) -> Result<(), ProviderError>;
 
     /// Removes messages that have been consumed or dead-lettered, in any order. The receiver may send the

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
+use corriere::core::Timestamp;
+use corriere::listener::Outcome;
 use corriere::listener_container::{Hold, HoldReason, ListenerContainer};
+use corriere::middleware::{Middleware, Next, Pause, async_trait};
 use corriere::prelude::*;
 use corriere_tests::log_capture::LogCapture;
 
@@ -39,7 +42,7 @@ async fn status_names_each_hold_with_its_end() {
             Some(20),
             true,
         ),
-        ("rate_limit = { messages = 2, per = '1m' }", "good", HoldReason::RateLimit, Some(30), false),
+        ("rate_limit = { messages = 2, per = '1m' }", "good", HoldReason::RateLimitReached, Some(30), false),
         ("stall_threshold = '10ms'", "slow", HoldReason::Stalled, None, true),
     ] {
         let app = TestApp::new().config(&format!("[listeners.held]\n{config}"));
@@ -53,12 +56,36 @@ async fn status_names_each_hold_with_its_end() {
         assert_eq!(hold.until, seconds.map(|seconds| now.saturating_add(secs(seconds))), "{config}");
         assert_eq!((hold.is_fault, container.status().problem().is_some()), (is_fault, is_fault), "{config}");
         let health = app.application().health().liveness();
-        assert!(health.components["listeners.held"].detail.is_some(), "{config}");
+        let detail = health.components["listeners.held"].detail.clone().unwrap();
+        assert_eq!(detail.contains("(until "), seconds.is_some(), "{detail}");
 
         container.pause().unwrap();
         assert_eq!(container.status().hold.unwrap().reason, HoldReason::Paused);
         app.bean_by_type::<Bean<Log>>().gate.add_permits(1);
     }
+}
+
+/// Pauses its listener for good.
+struct Maintenance;
+
+#[async_trait]
+impl Middleware for Maintenance {
+    async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
+        next.run(invocation).await
+    }
+
+    fn pause(&self) -> Option<Pause> {
+        Some(Pause::until(Timestamp(u64::MAX)).with_fault("the ledger is under maintenance"))
+    }
+}
+
+#[tokio::test]
+async fn pause_of_the_applications_middleware_is_a_hold() {
+    let app = TestApp::new().customize(|builder| builder.middleware(Maintenance));
+    let app = app.listeners([held::DEF]).bean(Log::default()).start().await;
+    let container = app.application().listener_registry().get("held").unwrap();
+    let hold = wait_for_hold(&container, HoldReason::Other).await;
+    assert!(hold.is_fault && hold.to_string().starts_with("the ledger is under maintenance"), "{hold}");
 }
 
 #[tokio::test]
@@ -67,7 +94,7 @@ async fn limit_is_logged() {
     let app = TestApp::new().config("listeners.held.rate_limit = { messages = 1, per = '1m' }");
     let app = app.listeners([held::DEF]).bean(Log::default()).start().await;
     app.send("in", "good").await;
-    let lines = || log.lines_containing(&["listener held back", "reason=rate_limit", "until="]);
+    let lines = || log.lines_containing(&["listener held back", "reason=rate_limit_reached", "until="]);
     wait_until("the limit is logged", || !lines().is_empty()).await;
 }
 

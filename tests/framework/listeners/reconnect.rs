@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use corriere::listener_container::ListenerContainer;
+use corriere::listener_container::{HoldReason, ListenerContainer};
 use corriere::prelude::*;
 use corriere_core::ConnectionFactory;
 use corriere_core::provider::{
@@ -26,6 +26,7 @@ async fn container_reconnects_after_broker_restart() {
     let name = fixture.broker.name().to_owned();
     fixture.broker.stop();
     wait_until("the disconnect is detected", || container.status().connection_error.is_some()).await;
+    assert_eq!(container.status().hold.unwrap().reason, HoldReason::Disconnected);
 
     let broker = start_broker(&name, &fixture.clock);
     wait_until("both workers have resubscribed", || container.status().subscribed == 2).await;

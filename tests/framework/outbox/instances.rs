@@ -177,10 +177,11 @@ async fn only_limited_listeners_wait_for_a_database_that_is_away() {
     ];
     let unlimited = free.start(&[]).await;
     database.stop();
-    for app in &apps {
+    for (app, limit) in apps.iter().zip([HoldReason::SharedConcurrency, HoldReason::RateLimitReached]) {
         send(app, 0).await;
-        wait_until("a worker has the message", || {
-            app.listener_registry().get("work").unwrap().status().busy == 1
+        wait_until("a worker has the message, and waits for its limit", || {
+            let status = app.listener_registry().get("work").unwrap().status();
+            status.busy == 1 && status.hold.is_some_and(|hold| hold.reason == limit)
         })
         .await;
     }
@@ -206,7 +207,7 @@ async fn message_that_waits_for_a_limit_survives_a_pause_and_a_stop_without_an_a
     send(&app, 0).await;
     let hold = || app.listener_registry().get("work").unwrap().status().hold;
     wait_until("the message waits", || {
-        busy() == 1 && hold().is_some_and(|it| it.reason == HoldReason::RateLimit)
+        busy() == 1 && hold().is_some_and(|it| it.reason == HoldReason::RateLimitReached)
     })
     .await;
     app.service().pause("work").await.unwrap();

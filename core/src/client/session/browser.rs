@@ -57,7 +57,7 @@ impl QueueBrowser {
             changed.as_mut().enable();
             // Read the flag before popping, or a final message that arrives in between would be missed.
             let is_complete = buffer.is_complete();
-            match buffer.pop(true) {
+            match buffer.pop(|_| true) {
                 Ok(Some(dispatch)) => {
                     if let Some(message) = self.deliver(dispatch) {
                         return Ok(Some(message));

@@ -123,7 +123,7 @@ impl Consumer {
         if self.has_listener.load(Ordering::Acquire) {
             return None;
         }
-        self.receiver.try_next(self.session.inner(), false).ok()?.delivery
+        self.receiver.try_next(self.session.inner(), false, None).ok()?.delivery
     }
 
     /// Waits for the next message, and returns it together with the rest of the prefetch buffer. In `Auto` and

@@ -44,7 +44,8 @@ where
 {
     for _ in 0..MESSAGES_PER_YIELD {
         // `try_next` also returns no delivery if the session is closing or the connection is stopped.
-        let Ok(Next { delivery: Some(delivery), .. }) = receiver.try_next(session.inner(), false) else {
+        let Ok(Next { delivery: Some(delivery), .. }) = receiver.try_next(session.inner(), false, None)
+        else {
             return;
         };
         handle(listener, delivery).await;

@@ -73,11 +73,11 @@ impl Receiver {
             // `notify_one` leaves a permit, and the receiver that uses the permit wakes the next in `Buffer::pop`.
             let changed = self.buffer.changed().notified();
             tokio::pin!(changed);
+            if let Some(delivery) = self.try_next(session, auto_ack, accepts)?.delivery {
+                return Ok(Some(delivery));
+            }
             if accepts.is_some_and(|accepts| self.buffer.next_is_refused_by(accepts)) {
                 return Ok(None);
-            }
-            if let Some(delivery) = self.try_next(session, auto_ack)?.delivery {
-                return Ok(Some(delivery));
             }
             let deadline = match wait {
                 Wait::Forever => None,
@@ -103,7 +103,7 @@ impl Receiver {
         }
         loop {
             self.fetch(session).await?;
-            let next = self.try_next(session, auto_ack)?;
+            let next = self.try_next(session, auto_ack, accepts)?;
             // If the fetched messages had expired, the broker may have more.
             if next.delivery.is_some() || !next.has_skipped {
                 return Ok(next.delivery);
@@ -129,11 +129,16 @@ impl Receiver {
 
     /// Takes the next buffered delivery, if any, and acknowledges it if `auto_ack` is set.
     #[inline]
-    pub(super) fn try_next(&self, session: &Arc<SessionInner>, auto_ack: bool) -> Result<Next, CloseReason> {
+    pub(super) fn try_next(
+        &self,
+        session: &Arc<SessionInner>,
+        auto_ack: bool,
+        accepts: Option<&DispatchFilter<'_>>,
+    ) -> Result<Next, CloseReason> {
         if !session.connection().sink().is_started() {
             return Ok(Next { delivery: None, has_skipped: false });
         }
-        let (dispatch, skipped) = session.deliver_next(self.subscription, &self.buffer, auto_ack)?;
+        let (dispatch, skipped) = session.deliver_next(self.subscription, &self.buffer, auto_ack, accepts)?;
         if let Some(pull) = &self.pull {
             pull.lock().on_taken(skipped + usize::from(dispatch.is_some()));
         }

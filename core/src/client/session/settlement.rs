@@ -17,6 +17,7 @@ use super::ack_policy::{AckBatching, AckPolicy, FlushPoint};
 use super::adaptive_prefetch::AdaptivePrefetch;
 use super::flush_timer::FlushTimer;
 use super::number_set::NumberSet;
+use super::receiver::DispatchFilter;
 use super::{SessionInner, SessionState};
 use crate::id::{SubscriptionId, TransactionId};
 use crate::provider::{Ack, AckKind, Command, Dispatch, PREFETCH_REPORT_BYTES, ProviderError, Receipt};
@@ -171,11 +172,12 @@ impl DeliveryTracker {
 impl SessionInner {
     /// Takes the next unexpired delivery from the buffer, acknowledging it if `auto_ack` is set. Also returns
     /// the number of expired and revoked messages skipped.
-    pub(in crate::client) fn deliver_next(
+    pub(super) fn deliver_next(
         &self,
         subscription: SubscriptionId,
         buffer: &Buffer,
         auto_ack: bool,
+        accepts: Option<&DispatchFilter<'_>>,
     ) -> Result<(Option<Dispatch>, usize), CloseReason> {
         // Hold the session lock so that a rollback finds the delivery in either the buffer or the tracker.
         let mut state = self.state.lock();
@@ -189,7 +191,11 @@ impl SessionInner {
         self.replenish_credit(subscription, tracker);
         let mut skipped = 0;
         let dispatch = loop {
-            let Some(dispatch) = buffer.pop(!tracker.has_earlier)? else {
+            let is_wanted = |next: &Dispatch| {
+                (next.delivery_count <= 1 || !tracker.has_earlier)
+                    && accepts.is_none_or(|accepts| accepts(next))
+            };
+            let Some(dispatch) = buffer.pop(is_wanted)? else {
                 self.flush_on_idle(subscription, tracker);
                 self.adapt_prefetch(subscription, tracker, None);
                 return Ok((None, skipped));

@@ -8,7 +8,7 @@ use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::attempts::FailureOutcome;
+use corriere_core::attempts::{self, FailureOutcome};
 use corriere_core::provider::{
     Ack, AckKind, Cause, CauseKind, Command, Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subscribe,
 };
@@ -27,8 +27,6 @@ const REQUEUE_MARGIN: u32 = 20;
 const SUSPECT_MARGIN: u32 = 10;
 /// The maximum redelivery delay, which keeps the due time from overflowing.
 const MAX_DELAY: Duration = Duration::from_secs(365 * 24 * 3_600);
-/// How long a delay outlasts its message, which would get another attempt if the timer were ahead of the wall clock.
-const EXPIRY_MARGIN: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct Consumer<T> {
@@ -552,8 +550,7 @@ impl<T> Window<T> {
 
 /// A delay ends when its message expires, because an expired message must not hold back the others.
 fn longest_delay<T>(entry: &Entry<T>) -> Duration {
-    let Some(expiration) = entry.incoming.message.headers().expiration else { return MAX_DELAY };
-    (expiration.since(Clock::system().now()) + EXPIRY_MARGIN).min(MAX_DELAY)
+    attempts::longest_delay(&entry.incoming.message).min(MAX_DELAY)
 }
 
 fn record_failure<T>(entry: &mut Entry<T>, kind: CauseKind, policy: &RedeliveryPolicy) -> FailureOutcome {

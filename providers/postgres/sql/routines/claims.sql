@@ -338,7 +338,7 @@ END $$;
 -- messages below `floor_id` are not claimed. The result is the lowest id that may still be ready, or null.
 --
 -- A retry keeps its id, so many of them would starve all later messages. Those that are due therefore become ready only
--- if it `p_is_retry_turn`. `has_due_retries` says that some still wait.
+-- if `p_takes_retries` is set. `has_due_retries` says that some still wait.
 CREATE OR REPLACE PROCEDURE corriere.queue_exchange(
     p_queue text, p_consumer bigint, p_epoch bigint,
     -- The arguments of `queue_settle`.
@@ -346,7 +346,7 @@ CREATE OR REPLACE PROCEDURE corriere.queue_exchange(
     p_errors bytea[],
     -- What the consumer wants, and what it keeps from one exchange to the next.
     p_freed_groups bigint[], p_busy_groups bigint[], p_limit integer, p_group_limit integer, p_lookahead integer,
-    p_is_retry_turn boolean, INOUT rotation bigint, INOUT floor_id bigint, INOUT has_groups boolean,
+    p_takes_retries boolean, INOUT rotation bigint, INOUT floor_id bigint, INOUT has_groups boolean,
     -- The results.
     INOUT has_more boolean DEFAULT true, INOUT has_due_retries boolean DEFAULT false,
     INOUT next_delay_ms bigint DEFAULT NULL, INOUT replaced bigint DEFAULT NULL,
@@ -366,7 +366,7 @@ BEGIN
             floor_id, corriere.queue_settle(p_consumer, p_consumed, p_ids, p_states, p_failures, p_flags, p_delays_ms, p_errors)
         );
     END IF;
-    v_delays := corriere.queue_end_delays(p_queue, CASE WHEN v_has_turn AND p_is_retry_turn THEN p_limit ELSE 0 END);
+    v_delays := corriere.queue_end_delays(p_queue, CASE WHEN v_has_turn AND p_takes_retries THEN p_limit ELSE 0 END);
     floor_id := least(floor_id, v_delays.lowest);
     next_delay_ms := v_delays.next_ms;
     IF cardinality(p_freed_groups) > 0 THEN

@@ -136,6 +136,7 @@ fn generate_scripts(random: &mut Random, is_batch: bool) -> Vec<Script> {
     let failures = [
         Failure::Error(Disposition::Redeliver { delay: None }),
         Failure::Error(Disposition::Postpone { delay }),
+        Failure::Error(Disposition::RateLimited { delay }),
         Failure::Error(Disposition::DeadLetter),
         Failure::Error(Disposition::Discard),
         Failure::Participant,

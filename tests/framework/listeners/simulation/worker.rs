@@ -379,7 +379,8 @@ impl Worker<'_> {
         let scripts = &self.scenario.scripts;
         let failing = handler.messages.iter().copied().find(|it| self.failures[*it] < scripts[*it].failures);
         let scripted = failing.map(|message| scripts[message].failure);
-        let is_postponed = matches!(scripted, Some(Failure::Error(Disposition::Postpone { .. })));
+        let is_postponed =
+            matches!(scripted, Some(Failure::Error(disposition)) if disposition.postponement().is_some());
         if let Some(message) = failing
             && (is_postponed || handler.messages.len() == 1)
         {

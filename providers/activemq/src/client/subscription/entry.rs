@@ -4,17 +4,15 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::attempts::{Attempts, FailureOutcome};
+use corriere_core::attempts::{Attempts, FailureOutcome, longest_delay};
 use corriere_core::provider::{Cause, CauseKind};
-use corriere_core::{Clock, Message, RedeliveryPolicy};
+use corriere_core::{Message, RedeliveryPolicy};
 use tokio::time::Instant;
 
 use crate::codec::structures::MessageId;
 
 /// The delay to use if the requested redelivery delay would overflow `Instant`.
 const FAR_FUTURE: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
-/// How long a delay outlasts its message, which would get another attempt if the timer were ahead of the wall clock.
-const EXPIRY_MARGIN: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct UnackedMessage {
@@ -70,10 +68,7 @@ impl UnackedMessage {
         let policy = policy.for_message(is_grouped);
         let outcome = self.attempts.record_failure(cause.kind, delay, &policy, jitter_seed(&self.id));
         // A delay ends when its message expires, because an expired message must not hold back the others.
-        let expiration = self.message.headers().expiration;
-        let lifetime = expiration
-            .map_or(Duration::MAX, |expiration| expiration.since(Clock::system().now()) + EXPIRY_MARGIN);
-        self.not_before = match outcome.delay().map(|delay| delay.min(lifetime)) {
+        self.not_before = match outcome.delay().map(|delay| delay.min(longest_delay(&self.message))) {
             Some(delay) if !delay.is_zero() => {
                 Some(now.checked_add(delay).unwrap_or_else(|| now + FAR_FUTURE))
             }

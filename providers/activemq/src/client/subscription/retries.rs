@@ -17,8 +17,8 @@ pub(super) struct Retries {
     turns: BTreeMap<(Instant, u64), Delayed>,
     groups: HashMap<String, Group>,
     count: usize,
-    /// The highest `count` before a turn since [`Self::reset_peak`]. Messages that keep taking turns never wait all at once
-    /// for longer than that.
+    /// The highest `count` since the prefetch window was last extended. A turn lowers `count` briefly, which must not prevent
+    /// the extension.
     peak: usize,
     bytes: usize,
 }
@@ -101,12 +101,11 @@ impl Retries {
         }
     }
 
-    /// Moves the postponed message that has been due the longest to `ready`. Returns `false` if none is due.
-    pub(super) fn give_turn(&mut self, ready: &mut BTreeSet<u64>) -> bool {
-        let Some(((_, arrival), delayed)) = self.turns.pop_first() else { return false };
+    /// Moves the postponed message that has been due the longest to `ready`, if one is due.
+    pub(super) fn give_turn(&mut self, ready: &mut BTreeSet<u64>) {
+        let Some(((_, arrival), delayed)) = self.turns.pop_first() else { return };
         self.peak = self.peak();
         self.end_wait(arrival, delayed, ready);
-        true
     }
 
     fn end_wait(&mut self, arrival: u64, delayed: Delayed, ready: &mut BTreeSet<u64>) {
