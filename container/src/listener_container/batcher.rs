@@ -9,8 +9,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::config::ListenerOptions;
 
-/// How long a batch with a redelivered message waits for each further one. A provider may hold back all others until that
-/// message is settled, for example because it suspects it of a crash.
+/// How long a batch with a redelivered message waits for each further one, unless retries are expected. A provider may hold
+/// back all others until that message is settled, for example because it suspects it of a crash.
 const REDELIVERY_LINGER: Duration = Duration::from_millis(50);
 
 /// Collects messages into batches for one worker, and isolates a bad message in a batch of one, where redelivery and
@@ -25,12 +25,14 @@ pub(super) struct Batcher {
     limit: usize,
     /// The most messages in a batch with a redelivered one. It starts at 1, and only the success of such a batch raises it.
     redelivery_limit: usize,
+    /// Whether messages have failed, whose retries come due one by one. It ends when a batch has waited for them in vain.
+    expects_retries: bool,
 }
 
 impl Batcher {
     pub(super) fn new(options: &ListenerOptions) -> Self {
         let size = options.batch.size as usize;
-        Self { size, linger: options.batch.linger, limit: size, redelivery_limit: 1 }
+        Self { size, linger: options.batch.linger, limit: size, redelivery_limit: 1, expects_retries: false }
     }
 
     /// Receives messages into `batch` until the batch is full or the linger time has elapsed. `batch` must
@@ -51,7 +53,7 @@ impl Batcher {
             let fits =
                 |next: &Dispatch| next.delivery_count == 1 || (takes_redelivered && !next.is_last_attempt);
             let mut wait = self.linger.saturating_sub(start.elapsed());
-            if has_redelivered {
+            if has_redelivered && !self.expects_retries {
                 wait = wait.min(REDELIVERY_LINGER);
             }
             // The worker's next receive reports a closed or failed consumer.
@@ -63,15 +65,19 @@ impl Batcher {
 
     /// Records that a call for `length` messages has ended without a failure that needs a retry.
     pub(super) fn on_success(&mut self, length: usize, has_redelivered: bool) {
-        self.limit = self.size.min(self.limit.saturating_mul(2));
         if has_redelivered {
+            if length == 1 && self.limit.min(self.redelivery_limit) > 1 {
+                self.expects_retries = false;
+            }
             self.redelivery_limit = self.redelivery_limit.max(length.saturating_mul(2));
         }
+        self.limit = self.size.min(self.limit.saturating_mul(2));
     }
 
     /// Records that a batch of `length` messages has failed.
     pub(super) fn on_failure(&mut self, length: usize) {
         self.limit = (length / 2).max(1);
+        self.expects_retries = true;
     }
 }
 
@@ -81,7 +87,13 @@ mod tests {
 
     #[test]
     fn batch_size_returns_to_the_maximum_when_batches_succeed_after_a_failure() {
-        let mut batcher = Batcher { size: 4, linger: Duration::ZERO, limit: 4, redelivery_limit: 1 };
+        let mut batcher = Batcher {
+            size: 4,
+            linger: Duration::ZERO,
+            limit: 4,
+            redelivery_limit: 1,
+            expects_retries: false,
+        };
         batcher.on_failure(1);
         batcher.on_success(1, false);
         batcher.on_success(2, false);
