@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use corriere_core::provider::{CauseKind, ConsumerProblem};
 
@@ -13,6 +14,9 @@ use super::status::ContainerStatus;
 use super::window::Window;
 use crate::hold::{Hold, HoldReason};
 use crate::middleware::Pause;
+
+/// How long a listener without a consumer may wait for one. A provider reports its trouble only to open consumers.
+const MAX_SUBSCRIBING_TIME: Duration = Duration::from_secs(10);
 
 const FULL_OF_RETRIES: &str = "messages that wait for a retry have filled the provider's window, so healthy ones wait \
     behind them; repair what fails, or lower `redelivery.maximum_redeliveries` or its delays, or let those without a \
@@ -53,6 +57,11 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
         }
         Some(ConsumerProblem::Degraded(reason)) => status.stuck = Some(with_failing_group(&reason, shared)),
         None => {}
+    }
+    if status.subscribed == 0 && shared.pool().longest_wait_for_a_consumer() >= MAX_SUBSCRIBING_TIME {
+        let silence =
+            || format!("the broker has not opened the listener's consumer within {MAX_SUBSCRIBING_TIME:?}");
+        status.connection_error.get_or_insert_with(silence);
     }
     status.stuck = status.stuck.or_else(|| shared.chain().long_waits.as_ref()?.problem());
     let holds = holds(shared, &status, &windows);

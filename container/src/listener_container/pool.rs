@@ -25,6 +25,8 @@ pub(super) struct Pool {
 #[derive(Debug, Default)]
 struct Entry {
     subscribed: bool,
+    /// When the worker asked the broker for a consumer, until it has an answer.
+    subscribing_since: Option<Instant>,
     /// Whether the worker only finishes the handler of a lost message. It does not count towards the concurrency.
     is_replaced: bool,
     /// The unsettled messages of the worker's session, if it has one.
@@ -197,6 +199,18 @@ impl Pool {
         if let Some(worker) = self.workers.get_mut(&id) {
             worker.subscribed = subscribed;
         }
+    }
+
+    pub(super) fn set_subscribing_since(&mut self, id: u64, since: Option<Instant>) {
+        if let Some(worker) = self.workers.get_mut(&id) {
+            worker.subscribing_since = since;
+        }
+    }
+
+    /// Returns the longest time for which a worker has been waiting for the broker to open its consumer.
+    pub(super) fn longest_wait_for_a_consumer(&self) -> Duration {
+        let earliest = self.workers.values().filter_map(|worker| worker.subscribing_since).min();
+        earliest.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     pub(super) fn set_window(&mut self, id: u64, window: Option<Arc<Window>>) {

@@ -276,11 +276,15 @@ impl ReceiveLoop<'_> {
     /// Opens a consumer. If there already is one, it is closed first, which returns its buffered messages.
     async fn subscribe(&mut self) -> State {
         close_consumer(&mut self.consumer, self.window).await;
-        match self.worker.open_consumer(self.session).await {
+        let Worker { shared, id } = self.worker;
+        shared.pool().set_subscribing_since(*id, Some(Instant::now()));
+        let opened = self.worker.open_consumer(self.session).await;
+        shared.pool().set_subscribing_since(*id, None);
+        match opened {
             Ok(opened) => self.consumer = Some(opened),
             Err(error) => return State::Failed(error),
         }
-        self.worker.shared.wait_for_startup().await;
+        shared.wait_for_startup().await;
         // The container's state may have changed during the wait.
         State::Deciding
     }
