@@ -154,6 +154,8 @@ enum Obstacle {
     HotGroup,
     GroupInBackoff,
     Delayed,
+    /// Retries that wait for their turn.
+    DueRetries,
     /// Consumed messages that an open transaction, which has written but not sent, keeps from being removed.
     DeadRows,
 }
@@ -197,6 +199,13 @@ async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) ->
             sql("UPDATE queue_messages SET state = 'retrying', due_at = now() + '1 h' WHERE id = 2");
         }
         Obstacle::Delayed => _ = fill(backlog, 0, 3_600_000),
+        Obstacle::DueRetries => {
+            sql(&format!(
+                "INSERT INTO queue_messages (queue, state, due_at, priority, headers, body) \
+                 SELECT 'queue://jobs', 'retrying', now(), 4, headers, body \
+                 FROM queue_messages, generate_series(1, {backlog}) WHERE id = 1"
+            ));
+        }
         Obstacle::DeadRows => {
             fill(backlog, 0, 0);
             let connection = snapshot.insert(PgConnection::connect(&database.url()).await.unwrap());
@@ -229,10 +238,10 @@ async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) ->
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn claims_read_as_few_pages_behind_100_000_messages_as_behind_1_000() {
-    use Obstacle::{DeadRows, Delayed, GroupInBackoff, HotGroup};
+    use Obstacle::{DeadRows, Delayed, DueRetries, GroupInBackoff, HotGroup};
     let database = Database::postgres();
     database.execute("corriere", "CREATE EXTENSION pg_stat_statements");
-    for obstacle in [Obstacle::None, HotGroup, GroupInBackoff, Delayed, DeadRows] {
+    for obstacle in [Obstacle::None, HotGroup, GroupInBackoff, Delayed, DueRetries, DeadRows] {
         let small = Box::pin(count_pages(&database, obstacle, 1_000)).await;
         let large = Box::pin(count_pages(&database, obstacle, 100_000)).await;
         println!("{obstacle:?}: {small:.1?} and {large:.1?}");
