@@ -83,6 +83,11 @@ async fn take_turns(fixture: &Fixture, has_groups: bool) -> Outcome {
             delivery.release(postpone(LONG_DELAY)).await?;
         }
         check(polled.len() == POLLS, &format!("only {polled:?} had turns with a prefetch of {prefetch}"))?;
+        // Nothing else arrives now that would wake the consumer.
+        let remaining = if has_groups { 2 * POLLS } else { POLLS };
+        for _ in 0..remaining {
+            next(&consumer).await?.acknowledge().await?;
+        }
         session.connection().close().await?;
     }
     Ok(())
