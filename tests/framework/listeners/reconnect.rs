@@ -123,3 +123,33 @@ impl Interceptor for CutAtThirdDelivery {
         receipt
     }
 }
+
+inventory::submit! {
+    ProviderScheme { scheme: "silent", open: |name| intercepted_provider(name, NeverSubscribes::default) }
+}
+
+/// Keeps each request for a consumer unanswered.
+#[derive(Debug, Default)]
+struct NeverSubscribes(Mutex<Vec<Confirmer>>);
+
+impl Interceptor for NeverSubscribes {
+    fn submit(&self, broker: &dyn ProviderConnection, command: Command) -> Receipt {
+        if !matches!(command, Command::OpenSubscription(_)) {
+            return broker.submit(command);
+        }
+        let (response, receipt) = Receipt::pending();
+        self.0.lock().unwrap().push(response);
+        receipt
+    }
+}
+
+#[tokio::test]
+async fn listener_whose_consumer_is_never_opened_reports_that() {
+    let fixture = Fixture::new().await;
+    let mut settings = fixture.settings(&on_message::DEF);
+    settings.factory = ConnectionFactory::from_url(&format!("silent://{}", fixture.broker.name())).unwrap();
+    let container = ListenerContainer::start(on_message::DEF, settings).unwrap();
+    let is_reported =
+        || container.status().connection_error.is_some_and(|error| error.contains("has not opened"));
+    wait_until("the status reports the silence", is_reported).await;
+}
