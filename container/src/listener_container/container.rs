@@ -197,6 +197,10 @@ impl ListenerContainer {
     /// Cancel safe.
     pub async fn ready(&self) {
         let shared = self.shared();
+        // A worker that middleware has paused opens no consumer, unless it would miss the messages of a topic.
+        if shared.settings.can_release_prefetch() && self.paused_until().is_some() {
+            return;
+        }
         let mut summary = shared.summary.subscribe();
         let mut state = shared.state.subscribe();
         let lower = shared.pool().concurrency().lower();
