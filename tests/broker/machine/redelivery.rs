@@ -666,3 +666,41 @@ fn exclusive_listener_that_takes_over_waits_for_the_delay_of_its_predecessor() {
         assert_eq!(sequences(&harness.received(standby)), [1, 2], "{kind:?}");
     }
 }
+
+#[test]
+fn message_between_two_postponed_ones_of_its_group_is_not_forgotten() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    let orders = queue("orders");
+    let consumer = harness.consumer_with(connection, &orders, window(10), Some(non_blocking()));
+    let send = |harness: &mut Harness, sequence, priority| {
+        let mut message = message(&orders, sequence);
+        message.set_property(GROUP_ID, "tenant").unwrap();
+        message.headers_mut().priority = corriere_core::Priority::new(priority).unwrap();
+        harness.send(connection, message);
+    };
+    let postpone = |harness: &mut Harness, number, delay| {
+        let cause = Cause::failure("not now").with_kind(CauseKind::Postponed);
+        harness.ack(consumer, number, number, AckKind::Redelivered { delay: Some(delay), cause });
+    };
+    send(&mut harness, 1, 1);
+    assert_eq!(sequences(&harness.received(consumer)), [1]);
+    postpone(&mut harness, 1, SECOND);
+    send(&mut harness, 2, 4);
+    send(&mut harness, 3, 9);
+    harness.advance(SECOND);
+    let received = harness.received(consumer);
+    assert_eq!(sequences(&received)[0], 3);
+    postpone(&mut harness, received[0].number, SECOND);
+    harness.advance(SECOND);
+
+    let mut handled = Vec::new();
+    for _ in 0..3 {
+        for dispatch in harness.received(consumer) {
+            harness.ack(consumer, dispatch.number, dispatch.number, AckKind::Standard);
+            handled.extend(sequences(&[dispatch]));
+        }
+    }
+    handled.sort_unstable();
+    assert_eq!(handled, [1, 2, 3]);
+}

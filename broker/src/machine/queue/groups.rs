@@ -168,6 +168,7 @@ impl Groups {
         position: Position,
         message: &Message,
     ) {
+        let has_postponed = !self.postponed.is_empty() && self.postponed_in(key).next().is_some();
         let Some(group) = self.groups.get_mut(&key).expected() else { return };
         // A group that is reused before its closing message is settled restarts with the same owner. Waiting for
         // the acknowledgement would deadlock a consumer that acknowledges in batches.
@@ -178,7 +179,10 @@ impl Groups {
         if matches!(message.properties().get(GROUP_SEQUENCE), Some(Value::Int(..0))) {
             group.closed_by = Some(position);
         }
-        group.skipped.take_if(|skipped| skipped.last <= position);
+        // A postponed message can pass skipped ones, which wait behind another postponed message of a higher priority.
+        if !has_postponed {
+            group.skipped.take_if(|skipped| skipped.last <= position);
+        }
         self.dispatch_count += 1;
         group.last_used = self.dispatch_count;
         if self.groups.len() >= 2 * self.retained.max(MAX_IDLE_GROUPS) {
