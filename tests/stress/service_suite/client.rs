@@ -36,7 +36,7 @@ impl Client {
             ListenerDef::new(id, async move |job: Job| history::append(&directory, &record(job.id)))
         };
         let mut listeners =
-            vec![collect("dead_letters", Record::DeadLetter).queue(format!("DLQ.{}", scenario.name))];
+            vec![collect("dead_letters", Record::DeadLetter).queue(scenario.dead_letter_queue())];
         if scenario.handler.has_output() {
             listeners.push(collect("outputs", Record::Output).queue(scenario.output_queue()));
         }
@@ -45,7 +45,7 @@ impl Client {
         let ((submissions, receiver), confirmed) = (mpsc::unbounded_channel(), Arc::<AtomicU64>::default());
         let sender = Sender {
             template: app.template().unwrap(),
-            queue: scenario.name.clone(),
+            destination: scenario.destination(),
             directory: directory.to_owned(),
             confirmed: Arc::clone(&confirmed),
         };
@@ -58,7 +58,8 @@ impl Client {
             self.submitted += 1;
             let act = if number % work.every == 0 { work.act } else { Act::Succeed };
             let job = Job { id: self.submitted, millis: work.millis, act };
-            self.submissions.send(Submission { job, group: job.id.checked_rem(groups), pause }).unwrap();
+            let group = job.id.checked_rem(groups).map(|in_turn| work.group.unwrap_or(in_turn));
+            self.submissions.send(Submission { job, group, pause }).unwrap();
         }
     }
 
@@ -78,7 +79,7 @@ impl Client {
 
 struct Sender {
     template: JmsTemplate,
-    queue: String,
+    destination: String,
     directory: PathBuf,
     confirmed: Arc<AtomicU64>,
 }
@@ -98,7 +99,7 @@ impl Sender {
     }
 
     async fn send(&self, job: Job, group: Option<u64>) -> Result<(), TemplateError> {
-        let mut send = self.template.to(self.queue.clone());
+        let mut send = self.template.to(self.destination.clone());
         if let Some(group) = group {
             send = send.group(group.to_string());
         }

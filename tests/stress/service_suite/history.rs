@@ -26,6 +26,12 @@ pub(super) enum Record {
         call: u64,
         jobs: Vec<u64>,
     },
+    /// The recurring job has begun a call for the occurrence at these milliseconds since 1970.
+    BeganRun {
+        instance: u32,
+        call: u64,
+        occurrence: u64,
+    },
     Ended {
         instance: u32,
         call: u64,
@@ -41,6 +47,11 @@ pub(super) enum Record {
     },
     /// An event is about to hit one instance, or all.
     Event {
+        event: Event,
+        instance: Option<u32>,
+    },
+    /// The latest such event is over. Without this record, it has lasted no time.
+    EventEnded {
         event: Event,
         instance: Option<u32>,
     },
@@ -72,7 +83,16 @@ pub(super) enum Event {
     Freeze,
     Reset,
     Silence,
+    /// A server has restarted, or a node of a cluster has failed. PostgreSQL restarts cleanly.
     ServerFault,
+    /// A database has gone silent, and a replica has replaced it.
+    Failover,
+}
+
+impl Event {
+    pub(super) fn is_fault(self) -> bool {
+        !matches!(self, Self::Join | Self::Stop | Self::Pause)
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -112,7 +132,7 @@ impl Reader {
     }
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Moment {
     pub(super) line: usize,
     pub(super) millis: u64,
@@ -137,6 +157,19 @@ impl Call {
         self.outcome() == Some(Outcome::Succeeded)
     }
 
+    pub(super) fn has_failed(&self) -> bool {
+        matches!(self.outcome(), Some(Outcome::Failed | Outcome::FailedInOutage))
+    }
+
+    /// Returns whether the call has failed for one job. The failure of a larger batch is no job's own.
+    pub(super) fn has_failed_alone(&self) -> bool {
+        self.has_failed() && self.jobs.len() == 1
+    }
+
+    pub(super) fn ended_millis_or(&self, default: u64) -> u64 {
+        self.ended.map_or(default, |(moment, _)| moment.millis)
+    }
+
     pub(super) fn has_ended_before(&self, line: usize) -> bool {
         self.ended.is_some_and(|(moment, _)| moment.line < line)
     }
@@ -144,10 +177,17 @@ impl Call {
 
 #[derive(Debug)]
 pub(super) struct Incident {
-    pub(super) line: usize,
+    pub(super) began: Moment,
+    pub(super) ended_millis: u64,
     pub(super) event: Event,
     /// `None` stands for all instances.
-    pub(super) instance: Option<u32>,
+    instance: Option<u32>,
+}
+
+impl Incident {
+    pub(super) fn hits(&self, instance: u32) -> bool {
+        self.instance.is_none_or(|it| it == instance)
+    }
 }
 
 #[derive(Debug)]
@@ -160,55 +200,91 @@ pub(super) struct Stall {
 /// The records, arranged for questions.
 #[derive(Debug, Default)]
 pub(super) struct History {
-    pub(super) lines: usize,
+    /// The moment of the last record.
+    pub(super) latest: Moment,
     /// The group of each job.
     pub(super) jobs: BTreeMap<u64, Option<u64>>,
     /// The milliseconds at which the client began to send each job.
     pub(super) sent_at: BTreeMap<u64, u64>,
-    pub(super) resent: BTreeSet<u64>,
+    /// A job appears here once for each failed send.
+    resent: Vec<u64>,
     /// In the order in which they began.
     pub(super) calls: Vec<Call>,
-    succeeded: BTreeSet<u64>,
-    pub(super) outputs: Vec<u64>,
-    /// The line at which the client received each dead letter.
-    pub(super) dead_letters: BTreeMap<u64, usize>,
+    /// The positions in `calls` of each job's calls.
+    calls_by_job: BTreeMap<u64, Vec<usize>>,
+    /// The calls of the recurring job. Each has its occurrence as its only job.
+    pub(super) runs: Vec<Call>,
+    pub(super) succeeded: BTreeSet<u64>,
+    pub(super) outputs: Vec<(u64, Moment)>,
+    /// When the client received each dead letter.
+    pub(super) dead_letters: BTreeMap<u64, Moment>,
     pub(super) effects: Option<Vec<u64>>,
     pub(super) health: BTreeMap<u32, Health>,
+    /// The milliseconds of each instance's first record.
+    pub(super) started_at: BTreeMap<u32, u64>,
     pub(super) incidents: Vec<Incident>,
     pub(super) stall: Option<Stall>,
 }
 
 impl History {
     pub(super) fn push(&mut self, millis: u64, record: Record) {
-        self.lines += 1;
-        let now = Moment { line: self.lines, millis };
+        let now = Moment { line: self.latest.line + 1, millis };
+        self.latest = now;
+        if let Record::Began { instance, .. }
+        | Record::BeganRun { instance, .. }
+        | Record::Health { instance, .. } = record
+        {
+            self.started_at.entry(instance).or_insert(millis);
+        }
         match record {
             Record::Sending { job, group } => {
                 self.jobs.insert(job, group);
                 self.sent_at.insert(job, millis);
             }
-            Record::Resending(job) => _ = self.resent.insert(job),
+            Record::Resending(job) => self.resent.push(job),
             Record::Began { instance, call, jobs } => {
+                for &job in &jobs {
+                    self.calls_by_job.entry(job).or_default().push(self.calls.len());
+                }
                 self.calls.push(Call { instance, number: call, jobs, began: now, ended: None });
                 self.interrupt_if_killed(instance, now);
             }
+            Record::BeganRun { instance, call, occurrence } => {
+                self.runs.push(Call {
+                    instance,
+                    number: call,
+                    jobs: vec![occurrence],
+                    began: now,
+                    ended: None,
+                });
+                self.interrupt_if_killed(instance, now);
+            }
             Record::Ended { instance, call, outcome } => {
-                let call =
-                    self.calls.iter_mut().rfind(|it| (it.instance, it.number) == (instance, call)).unwrap();
+                let is_it = |it: &&mut Call| (it.instance, it.number) == (instance, call);
+                if let Some(run) = self.runs.iter_mut().rfind(is_it) {
+                    run.ended = Some((now, outcome));
+                    return;
+                }
+                let call = self.calls.iter_mut().rfind(is_it).unwrap();
                 call.ended = Some((now, outcome));
                 if call.has_succeeded() {
                     self.succeeded.extend(&call.jobs);
                 }
             }
-            Record::Output(job) => self.outputs.push(job),
-            Record::DeadLetter(job) => _ = self.dead_letters.entry(job).or_insert(now.line),
+            Record::Output(job) => self.outputs.push((job, now)),
+            Record::DeadLetter(job) => _ = self.dead_letters.entry(job).or_insert(now),
             Record::Effects(jobs) => self.effects = Some(jobs),
             Record::Health { instance, health } => _ = self.health.insert(instance, health),
             Record::Event { event, instance } => {
-                self.incidents.push(Incident { line: now.line, event, instance });
+                self.incidents.push(Incident { began: now, ended_millis: millis, event, instance });
                 if let Some(instance) = instance {
                     self.interrupt_if_killed(instance, now);
                 }
+            }
+            Record::EventEnded { event, instance } => {
+                let incident =
+                    self.incidents.iter_mut().rfind(|it| (it.event, it.instance) == (event, instance));
+                incident.unwrap().ended_millis = millis;
             }
             Record::Stalled { awaited, idle } => {
                 let idle = idle.into_iter().map(|instance| (instance, self.health_of(instance))).collect();
@@ -223,7 +299,7 @@ impl History {
         if !self.was_killed(instance) {
             return;
         }
-        for call in self.calls.iter_mut().filter(|call| call.instance == instance) {
+        for call in self.calls.iter_mut().chain(&mut self.runs).filter(|call| call.instance == instance) {
             call.ended.get_or_insert((now, Outcome::Interrupted));
         }
     }
@@ -246,13 +322,34 @@ impl History {
     }
 
     pub(super) fn calls_of(&self, job: u64) -> impl Iterator<Item = &Call> {
-        self.calls.iter().filter(move |call| call.jobs.contains(&job))
+        self.calls_by_job.get(&job).into_iter().flatten().map(|index| &self.calls[*index])
+    }
+
+    pub(super) fn successes_of(&self, job: u64) -> usize {
+        self.calls_of(job).filter(|call| call.has_succeeded()).count()
+    }
+
+    pub(super) fn outputs_of(&self, job: u64) -> impl Iterator<Item = Moment> {
+        self.outputs.iter().filter(move |(it, _)| *it == job).map(|(_, at)| *at)
+    }
+
+    /// Returns how often the broker may have received the job.
+    pub(super) fn copies_of(&self, job: u64) -> usize {
+        1 + self.resent.iter().filter(|it| **it == job).count()
+    }
+
+    /// Returns the moment of the job's first success or its dead letter, or else the end of the history.
+    pub(super) fn done_at(&self, job: u64) -> Moment {
+        let successes = self.calls_of(job).filter(|call| call.has_succeeded()).filter_map(|call| call.ended);
+        let ends = successes.map(|(at, _)| at).chain(self.dead_letters.get(&job).copied());
+        ends.min_by_key(|at| at.line).unwrap_or(self.latest)
     }
 
     /// Returns the jobs that have neither been dead-lettered nor succeeded, with their output if they need one.
     pub(super) fn unfinished(&self, needs_output: bool) -> Vec<u64> {
-        let is_done =
-            |job: &u64| if needs_output { self.outputs.contains(job) } else { self.succeeded.contains(job) };
+        let is_done = |job: &u64| {
+            if needs_output { self.outputs_of(*job).next().is_some() } else { self.succeeded.contains(job) }
+        };
         self.jobs
             .keys()
             .copied()

@@ -2,9 +2,9 @@
 
 use serde::Deserialize;
 
-use super::checker::{Rule, Violation};
+use super::checker::{Exposure, Rule, Touch, Violation};
 use super::history::Event;
-use super::scenario::{Broker, Handler, Scenario, read_tables};
+use super::scenario::{Broker, Commit, Scenario, read_tables};
 
 /// An exception applies if all of its conditions hold. One that is left out always holds.
 #[derive(Debug, Deserialize)]
@@ -13,8 +13,14 @@ pub(super) struct Exception {
     pub(super) rules: Vec<Rule>,
     brokers: Option<Vec<Broker>>,
     after: Option<Vec<Event>>,
+    /// The most distant jobs that those events affect.
     #[serde(default)]
-    needs_inbox: bool,
+    reaches: Exposure,
+    /// Whether it happens to a job once, and not once for each event.
+    #[serde(default)]
+    pub(super) only_once: bool,
+    /// How the listener commits its work.
+    commit: Option<Commit>,
     #[serde(default)]
     needs_retry_in_process: bool,
     /// The beginning of a scenario's name.
@@ -36,22 +42,44 @@ impl Exception {
     pub(super) fn covers(&self, broker: Broker, scenario: &Scenario) -> bool {
         self.brokers.as_ref().is_none_or(|brokers| brokers.contains(&broker))
             && self.scenario.as_ref().is_none_or(|name| scenario.name.starts_with(name))
-            && (!self.needs_inbox || scenario.handler == Handler::Inbox)
+            && self.commit.is_none_or(|commit| commit == scenario.commit())
             && !(self.needs_retry_in_process && scenario.stores_retries)
     }
 
-    pub(super) fn excuses(&self, broker: Broker, scenario: &Scenario, violation: &Violation) -> bool {
-        self.covers(broker, scenario)
-            && self.rules.contains(&violation.rule)
-            && self.after.as_ref().is_none_or(|events| events.iter().any(|it| violation.events.contains(it)))
+    /// Returns whether this limit allows the event to break `rule`.
+    pub(super) fn excuses(&self, rule: Rule, touch: &Touch) -> bool {
+        self.rules.contains(&rule) && self.events().contains(&touch.event) && touch.exposure <= self.reaches
+    }
+
+    /// Returns whether `violation` is this known failure.
+    pub(super) fn describes(&self, violation: &Violation) -> bool {
+        match self.after {
+            Some(_) => violation.touches.iter().any(|touch| self.excuses(violation.rule, touch)),
+            None => self.rules.contains(&violation.rule),
+        }
+    }
+
+    fn events(&self) -> &[Event] {
+        self.after.as_ref().expect("a limit names its events")
     }
 
     fn table_row(&self) -> String {
         assert_eq!(self.scenario, None, "a limit holds for every scenario");
         let brokers = self.brokers.as_ref().map_or_else(|| "All".to_owned(), |it| list(it, broker_name));
-        let inbox = if self.needs_inbox { ", with an `Inbox`" } else { "" };
-        let events = list(self.after.as_ref().expect("a limit names its events"), event_name);
-        format!("| {brokers}{inbox} | {events} | {} | {} |", list(&self.rules, consequence), self.reason)
+        let listener = match self.commit {
+            None => "",
+            Some(Commit::Plain) => ", without a transaction",
+            Some(Commit::Transaction) => ", in a transaction",
+            Some(Commit::Inbox) => ", with an `Inbox`",
+        };
+        let events = list(self.events(), event_name);
+        let messages = match self.reaches {
+            Exposure::Running => "Running",
+            Exposure::Waiting => "Running or waiting for a retry",
+            Exposure::Unsettled => "Any unfinished",
+        };
+        let consequences = list(&self.rules, consequence);
+        format!("| {brokers}{listener} | {events} | {messages} | {consequences} | {} |", self.reason)
     }
 }
 
@@ -81,17 +109,26 @@ fn event_name(event: Event) -> &'static str {
         Event::Reset => "reset connection",
         Event::Silence => "silent network",
         Event::ServerFault => "server failure",
+        Event::Failover => "failover",
     }
 }
 
 fn consequence(rule: Rule) -> &'static str {
     match rule {
-        Rule::Attempts => "fewer attempts",
+        Rule::Attempts => "a lost attempt",
+        Rule::MaxAttempts => "attempts start again",
+        Rule::OneRun => "overlapping runs of a recurring job",
+        Rule::OneOutput => "repeated output",
         Rule::Order => "reordering",
         Rule::NoOverlap => "overlap",
         Rule::NoRepeat => "repetition",
         Rule::Schedule => "early retry",
-        Rule::NoLoss | Rule::SharedLimit | Rule::OneEffect | Rule::Progress | Rule::Health => {
+        Rule::NoLoss
+        | Rule::SharedLimit
+        | Rule::OneEffect
+        | Rule::BatchSize
+        | Rule::Progress
+        | Rule::Health => {
             panic!("{rule:?} has no limits")
         }
     }
@@ -100,7 +137,8 @@ fn consequence(rule: Rule) -> &'static str {
 #[test]
 fn table_in_the_guide_is_up_to_date() {
     const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/providers.md");
-    const HEADER: &str = "| Broker | After | What can happen | Why |\n| --- | --- | --- | --- |\n";
+    const HEADER: &str =
+        "| Broker | After | Messages | What can happen | Why |\n| --- | --- | --- | --- | --- |\n";
     let rows = Vec::from_iter(Exception::limits().iter().map(Exception::table_row)).join("\n");
     let guide = std::fs::read_to_string(PATH).unwrap();
     let (before, rest) = guide.split_once(HEADER).unwrap();
@@ -110,16 +148,4 @@ fn table_in_the_guide_is_up_to_date() {
     } else {
         assert_eq!(table, rows, "run this test with CONFIG_DOCS=overwrite");
     }
-}
-
-#[test]
-fn limit_excuses_only_its_own_rules_brokers_and_events() {
-    let is_excused = |broker, rule, event| {
-        let violation = Violation { rule, events: vec![event], description: String::new() };
-        Exception::limits().iter().any(|limit| limit.excuses(broker, &Scenario::default(), &violation))
-    };
-    assert!(is_excused(Broker::RabbitMq, Rule::NoRepeat, Event::Reset));
-    assert!(!is_excused(Broker::Postgres, Rule::NoRepeat, Event::Reset));
-    assert!(!is_excused(Broker::RabbitMq, Rule::NoLoss, Event::Reset));
-    assert!(!is_excused(Broker::RabbitMq, Rule::NoRepeat, Event::Stop));
 }

@@ -13,7 +13,7 @@ use super::history::{self, Event, Health, History, Outcome, Reader, Record};
 use super::network::{Network, ports_in};
 use super::process::Process;
 use super::scenario::{Scenario, Step, Work};
-use super::service::{self, HEALTH_FILE, OUTAGE_FILE, RELEASE_FILE};
+use super::service::{self, HANG_FILE, HEALTH_FILE, OUTAGE_FILE, RELEASE_FILE};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -124,9 +124,9 @@ impl Run {
                 self.instances.remove(0);
             }
             Step::Pause => self.hit_victim(Event::Pause).process.order("pause"),
-            Step::Resume => self.instances[0].process.order("resume"),
+            Step::Resume => self.release_victim(Event::Pause).process.order("resume"),
             Step::Freeze => self.hit_victim(Event::Freeze).process.signal(Signal::SIGSTOP),
-            Step::Thaw => self.instances[0].process.signal(Signal::SIGCONT),
+            Step::Thaw => self.release_victim(Event::Freeze).process.signal(Signal::SIGCONT),
             Step::Reset(count) => {
                 for _ in 0..count {
                     self.hit_victim(Event::Reset).network.reset_oldest_connection();
@@ -139,21 +139,37 @@ impl Run {
                 self.hit_victim(Event::Silence).network.set_silent(true);
                 self.wait_until_unhealthy(&self.ids()[..1]).await?;
             }
-            Step::Reconnect => self.instances[0].network.set_silent(false),
+            Step::Reconnect => self.release_victim(Event::Silence).network.set_silent(false),
             Step::ServerFault(work) => {
                 self.wait_until_ready().await?;
                 self.client.submit(work, self.scenario.groups, Duration::from_millis(200));
                 sleep(Duration::from_secs(1)).await;
-                self.record(&Record::Event { event: Event::ServerFault, instance: None });
             }
             Step::AwaitCall => {
-                self.wait_for("a call", |run| run.choose_busy_victim() || run.is_drained()).await?;
+                self.wait_for("a call", |run| run.choose_victim(History::is_busy) || run.is_drained())
+                    .await?;
+            }
+            Step::AwaitHang => {
+                let marker = self.directory.join(HANG_FILE);
+                self.wait_for("a call to hang", |run| marker.exists() && run.choose_victim(History::is_busy))
+                    .await?;
+                fs::remove_file(marker).unwrap();
             }
             Step::AwaitFailures(count) => {
                 self.wait_for("the failures", |run| run.failures() >= count).await?;
             }
+            Step::AwaitSuccesses(count) => {
+                self.wait_for("the successes", |run| run.history.succeeded.len() >= count).await?;
+            }
+            Step::AwaitSends => self.wait_for("the sends", |run| run.client.has_sent_all()).await?,
+            Step::AwaitRun => {
+                self.reader.read_into(&mut self.history);
+                let earlier = self.history.runs.len();
+                self.wait_for("a run of the recurring job", |run| run.history.runs.len() > earlier).await?;
+                self.choose_victim(|history, id| history.runs.last().is_some_and(|run| run.instance == id));
+            }
             Step::AwaitCancellation => {
-                self.wait_for("the lost call to end", |run| !run.has_grouped_call()).await?;
+                self.wait_for("the lost call to end", |run| !run.has_ordered_call()).await?;
             }
             Step::Drain => self.drain().await?,
             Step::Probe => self.probe().await?,
@@ -161,7 +177,7 @@ impl Run {
         Ok(())
     }
 
-    fn record(&self, record: &Record) {
+    pub(super) fn record(&self, record: &Record) {
         history::append(&self.directory, record);
     }
 
@@ -185,27 +201,36 @@ impl Run {
         victim
     }
 
+    /// Records that `event` is about to end, and returns the victim.
+    fn release_victim(&self, event: Event) -> &Instance {
+        let victim = &self.instances[0];
+        self.record(&Record::EventEnded { event, instance: Some(victim.process.id()) });
+        victim
+    }
+
     async fn stop_victim(&mut self) -> Result<(), Stalled> {
         self.hit_victim(Event::Stop).process.order("stop");
         let mut victim = self.instances.remove(0);
-        self.wait_for("a clean exit", |_| victim.process.exit_status().is_some_and(|status| status.success()))
-            .await
+        self.wait_for("a clean exit", |_| {
+            victim.process.exit_status().is_some_and(|status| status.success())
+        })
+        .await?;
+        self.record(&Record::EventEnded { event: Event::Stop, instance: Some(victim.process.id()) });
+        Ok(())
     }
 
-    /// Makes an instance with a running call the victim. Returns whether there is one.
-    fn choose_busy_victim(&mut self) -> bool {
-        let Some(index) = self.ids().into_iter().position(|id| self.history.is_busy(id)) else {
+    /// Makes an instance that meets `condition` the victim. Returns whether there is one.
+    fn choose_victim(&mut self, condition: impl Fn(&History, u32) -> bool) -> bool {
+        let Some(index) = self.ids().into_iter().position(|id| condition(&self.history, id)) else {
             return false;
         };
         self.instances.swap(0, index);
         true
     }
 
-    fn has_grouped_call(&self) -> bool {
-        self.history
-            .calls
-            .iter()
-            .any(|call| call.ended.is_none() && self.history.jobs[&call.jobs[0]].is_some())
+    fn has_ordered_call(&self) -> bool {
+        let is_ordered = |job| self.scenario.keeps_queue_order || self.history.jobs[job].is_some();
+        self.history.calls.iter().any(|call| call.ended.is_none() && is_ordered(&call.jobs[0]))
     }
 
     fn failures(&self) -> usize {

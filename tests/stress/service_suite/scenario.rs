@@ -30,7 +30,12 @@ pub(crate) struct Scenario {
     pub(super) brokers: Vec<Broker>,
     /// Whether CI leaves it out.
     pub(super) is_long: bool,
+    pub(super) source: Source,
     pub(super) handler: Handler,
+    /// The batches of [`Handler::Batch`], if they are not the default ones.
+    pub(super) batch: Option<Batch>,
+    /// Whether the service also has a job that recurs every second.
+    pub(super) has_recurring_job: bool,
     pub(super) policy: Policy,
     /// Further lines of the listener's table.
     pub(super) settings: Vec<String>,
@@ -56,16 +61,78 @@ impl Scenario {
         read_tables("scenarios.toml", "scenario")
     }
 
+    /// Returns the destination to which the client sends.
+    pub(super) fn destination(&self) -> String {
+        match self.source {
+            Source::Queue => self.name.clone(),
+            Source::Topic => format!("topic://{}", self.name),
+            Source::VirtualTopic => format!("topic://VirtualTopic.{}", self.name),
+        }
+    }
+
+    /// Returns the lines of the listener's table that say what it consumes.
+    pub(super) fn source_settings(&self) -> String {
+        let name = &self.name;
+        match self.source {
+            Source::Queue => format!("queue = '{name}'"),
+            Source::Topic => format!("topic = '{name}'\nsubscription = '{name}'\nshared = true"),
+            Source::VirtualTopic => format!("queue = 'Consumer.workers.VirtualTopic.{name}'"),
+        }
+    }
+
+    pub(super) fn dead_letter_queue(&self) -> String {
+        match self.source {
+            Source::Queue => format!("DLQ.{}", self.name),
+            Source::Topic => format!("DLQ.topic.{}", self.name),
+            Source::VirtualTopic => format!("DLQ.Consumer.workers.VirtualTopic.{}", self.name),
+        }
+    }
+
     pub(super) fn output_queue(&self) -> String {
         format!("{}_outputs", self.name)
     }
 
-    pub(super) fn has_shared_limit(&self) -> bool {
-        self.shared_concurrency.is_some() || self.shared_rate.is_some()
+    pub(super) fn needs_data_source(&self) -> bool {
+        let has_shared_limit = self.shared_concurrency.is_some() || self.shared_rate.is_some();
+        self.handler == Handler::Inbox || has_shared_limit || self.stores_retries || self.has_recurring_job
+    }
+
+    /// Returns the value of a key in `settings`, without its quotes.
+    fn setting(&self, key: &str) -> Option<&str> {
+        let mut pairs = self.settings.iter().filter_map(|line| line.split_once(" = "));
+        pairs.find(|(it, _)| *it == key).map(|(_, value)| value.trim_matches('\''))
     }
 
     pub(super) fn has_circuit_breaker(&self) -> bool {
-        self.settings.iter().any(|line| line.starts_with("circuit_breaker"))
+        self.setting("circuit_breaker").is_some()
+    }
+
+    /// Returns the most workers that one instance can have.
+    pub(super) fn workers(&self) -> usize {
+        self.setting("concurrency").map_or(1, |range| range.rsplit('-').next().unwrap().parse().unwrap())
+    }
+
+    /// Returns whether the listener waits for the retry of a job that has no group.
+    pub(super) fn has_blocking_retries(&self) -> bool {
+        self.workers() == 1 && self.policy != Policy::Patient
+    }
+
+    pub(super) fn commit(&self) -> Commit {
+        if self.handler == Handler::Inbox {
+            Commit::Inbox
+        } else if self.setting("ack") == Some("transacted") {
+            Commit::Transaction
+        } else {
+            Commit::Plain
+        }
+    }
+
+    pub(super) fn batch_size(&self) -> usize {
+        self.batch.map_or(10, |batch| batch.size)
+    }
+
+    pub(super) fn linger_millis(&self) -> u64 {
+        self.batch.map_or(50, |batch| batch.linger)
     }
 
     /// Returns the time after which a silent instance loses its messages. It is short only if the run waits for it,
@@ -78,6 +145,34 @@ impl Scenario {
         };
         if self.steps.iter().any(needs_takeover) { 8_000 } else { 30_000 }
     }
+}
+
+/// What the listener consumes. A subscription begins with the first instance, so the jobs must be sent after that.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Source {
+    #[default]
+    Queue,
+    /// A durable subscription that all instances share.
+    Topic,
+    /// What ActiveMQ has in place of that.
+    VirtualTopic,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Batch {
+    pub(super) size: usize,
+    /// In milliseconds.
+    pub(super) linger: u64,
+}
+
+/// What ties a listener's outputs to its input.
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+pub(super) enum Commit {
+    Plain,
+    Transaction,
+    Inbox,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
@@ -106,6 +201,8 @@ pub(super) enum Policy {
     Default,
     /// The default, with all delays set to these milliseconds.
     Delay(u64),
+    /// The default, with only the first delay set to these milliseconds.
+    InitialDelay(u64),
     /// `patient`, with delays from half a second to two.
     Patient,
 }
@@ -118,8 +215,21 @@ impl Policy {
     pub(super) fn initial_delay_millis(self) -> u64 {
         match self {
             Self::Default => 1_000,
-            Self::Delay(millis) => millis,
+            Self::Delay(millis) | Self::InitialDelay(millis) => millis,
             Self::Patient => 500,
+        }
+    }
+
+    /// Returns the delay after this many failures, without jitter, as the guide gives it.
+    pub(super) fn delay_millis(self, failures: usize, blocks_listener: bool) -> u64 {
+        let initial = self.initial_delay_millis();
+        let grown = |factor: u64| initial.saturating_mul(factor.saturating_pow(failures as u32 - 1));
+        match self {
+            Self::Delay(_) => initial,
+            Self::Patient => grown(2).min(2_000),
+            _ if failures == 1 => initial,
+            _ if blocks_listener => 1_000,
+            _ => grown(3).min(300_000),
         }
     }
 }
@@ -135,7 +245,7 @@ pub(super) enum Step {
     /// Makes every call fail, as if a service that the handler needs were down.
     BeginOutage,
     EndOutage,
-    /// Ends the calls of [`Act::Hold`].
+    /// Ends the calls of [`Act::Hold`] and the postponements of [`Act::Throttle`].
     Release,
 
     /// Adds an instance.
@@ -156,9 +266,17 @@ pub(super) enum Step {
 
     /// Waits until a handler is running, unless all jobs are finished.
     AwaitCall,
+    /// Waits until a call of [`Act::HangThenFail`] hangs, and makes its instance the victim.
+    AwaitHang,
     /// Waits until this many calls have failed or postponed.
     AwaitFailures(usize),
-    /// Waits until no job with a group is running. Its call must be cancelled if its message has gone elsewhere.
+    /// Waits until this many jobs have succeeded.
+    AwaitSuccesses(usize),
+    /// Waits until the broker has confirmed all sends.
+    AwaitSends,
+    /// Waits until the recurring job begins another run, and makes its instance the victim.
+    AwaitRun,
+    /// Waits until no job that must keep an order is running. Its call must be cancelled if its message has gone elsewhere.
     AwaitCancellation,
     /// Waits until all jobs are finished.
     Drain,
@@ -176,11 +294,13 @@ pub(super) struct Work {
     /// One job in `every` performs `act`. The others succeed.
     pub(super) every: u64,
     pub(super) act: Act,
+    /// The group of all these jobs, if the scenario has groups. By default they take its groups in turn.
+    pub(super) group: Option<u64>,
 }
 
 impl Default for Work {
     fn default() -> Self {
-        Self { count: 1, millis: 0, every: 1, act: Act::Succeed }
+        Self { count: 1, millis: 0, every: 1, act: Act::Succeed, group: None }
     }
 }
 
@@ -196,7 +316,11 @@ pub(super) enum Act {
     Fail(u64),
     /// Postpones by [`POSTPONEMENT_MILLIS`].
     Postpone(u64),
+    /// Postpones until [`Step::Release`], like a tenant that has used up its quota.
+    Throttle,
     Crash(u64),
+    /// This many calls run until they are cancelled. All later ones fail.
+    HangThenFail(u64),
 }
 
 pub(super) const POSTPONEMENT_MILLIS: u64 = 1_500;

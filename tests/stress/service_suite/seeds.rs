@@ -2,7 +2,7 @@
 
 use corriere_tests::random::Random;
 
-use super::scenario::{Act, Handler, Policy, Scenario, Step, Work};
+use super::scenario::{Act, Handler, Policy, Scenario, Source, Step, Work};
 
 const EPISODES: usize = 3;
 
@@ -21,6 +21,9 @@ pub(super) fn draw(seed: u64, server_faults: usize) -> Scenario {
         let work = Work { count: 16, millis: 400, ..Work::default() };
         steps.extend([Step::ServerFault(work), Step::Drain, Step::Probe]);
     }
+    if scenario.has_recurring_job {
+        steps.push(Step::AwaitRun);
+    }
     Scenario { steps, ..scenario }
 }
 
@@ -34,20 +37,31 @@ fn draw_listener(random: &mut Random) -> Scenario {
         settings.push("circuit_breaker = { failures = 3, open_for = '500ms' }".to_owned());
     }
     let policy = if random.one_in(3) { Policy::Patient } else { Policy::Delay(500) };
-    Scenario { handler, settings, policy, groups: *random.pick(&[0, 3, 7]), ..Scenario::default() }
+    let groups = *random.pick(&[0, 3, 7]);
+    let source = if random.one_in(3) { Source::Topic } else { Source::Queue };
+    let has_recurring_job = random.one_in(3);
+    Scenario { source, handler, has_recurring_job, settings, policy, groups, ..Scenario::default() }
 }
 
 fn draw_work(random: &mut Random, scenario: &Scenario) -> Vec<Step> {
-    let mixed = |every, act| Step::Send(Work { count: 24, millis: 100, every, act });
+    let mixed = |every, act| Step::Send(Work { count: 24, millis: 100, every, act, group: None });
     // `patient` would take a minute to give up, and a circuit breaker's trials use no attempts.
     let gives_up = scenario.policy != Policy::Patient && !scenario.has_circuit_breaker();
-    match random.below(7) {
+    match random.below(8) {
         0 => vec![Step::Send(Work { count: 80, millis: 5, ..Work::default() })],
         1 => vec![mixed(8, Act::Sleep(2_500))],
         2 => vec![mixed(8, Act::Postpone(2))],
         3 => vec![Step::BeginOutage, mixed(1, Act::Succeed), Step::Sleep(2_000), Step::EndOutage],
         4 => vec![mixed(13, Act::Crash(1)), Step::Drain, Step::Probe, mixed(1, Act::Succeed)],
         5 if gives_up => vec![mixed(10, Act::Fail(u64::MAX))],
+        6 => {
+            // Every tenant postpones, apart from one whose jobs come last.
+            let healthy = Work { count: 8, millis: 100, group: Some(scenario.groups), ..Work::default() };
+            vec![
+                Step::Send(Work { count: 14, act: Act::Postpone(2), ..Work::default() }),
+                Step::Send(healthy),
+            ]
+        }
         _ => vec![mixed(5, Act::Fail(2))],
     }
 }

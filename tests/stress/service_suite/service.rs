@@ -21,8 +21,10 @@ use super::scenario::{Act, Handler, Job, POSTPONEMENT_MILLIS, Policy, Scenario};
 
 /// While this file exists, every call fails.
 pub(super) const OUTAGE_FILE: &str = "outage";
-/// When this file exists, the calls of [`Act::Hold`] end.
+/// When this file exists, the calls of [`Act::Hold`] end, and those of [`Act::Throttle`] succeed.
 pub(super) const RELEASE_FILE: &str = "release";
+/// A call creates this file when it begins to hang.
+pub(super) const HANG_FILE: &str = "hangs";
 /// While this file exists, the instances report their health. Each check opens a connection, which is expensive.
 pub(super) const HEALTH_FILE: &str = "report-health";
 pub(super) const EFFECTS_TABLE: &str = "CREATE TABLE effects (id serial, job bigint)";
@@ -41,7 +43,15 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
         lines.push("listener_containers.default.redelivery = 'patient'".to_owned());
     }
     lines.push("listener_containers.default.enabled = false".to_owned());
-    lines.push(format!("[listeners.{listener}]\nenabled = true\nqueue = '{}'", scenario.name));
+    if scenario.has_recurring_job {
+        let queue = format!("{}_occurrences", scenario.name);
+        lines.push(format!("[listeners.{}]\nenabled = true\nqueue = '{queue}'", recur::DEF.id));
+    }
+    lines.push(format!("[listeners.{listener}]\nenabled = true\n{}", scenario.source_settings()));
+    if scenario.handler == Handler::Batch {
+        let linger = format!("'{}ms'", scenario.linger_millis());
+        lines.push(format!("batch = {{ size = {}, linger = {linger} }}", scenario.batch_size()));
+    }
     // A long job would otherwise degrade the listener, and so hide a false `UP`.
     lines.push("stall_threshold = '1h'".to_owned());
     if scenario.handler.has_output() {
@@ -53,6 +63,7 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
         Policy::Delay(_) => {
             lines.push(format!("redelivery = {{ initial_delay = {delay}, delay = {delay} }}"));
         }
+        Policy::InitialDelay(_) => lines.push(format!("redelivery = {{ initial_delay = {delay} }}")),
         Policy::Patient => {
             lines.push(format!("redelivery = {{ initial_delay = {delay}, maximum_delay = '2s' }}"));
         }
@@ -89,6 +100,17 @@ async fn store_job(job: Job, mut inbox: Inbox<Postgres>) -> Result<Job, Listener
     Ok(job)
 }
 
+#[corriere::scheduled(every = "1s")]
+async fn recur(occurrence: Occurrence) {
+    let millis = occurrence.time.as_millis().unsigned_abs();
+    let mut call = Call::new(&[]);
+    record(&Record::BeganRun { instance: process::id(), call: call.number, occurrence: millis });
+    // Every other run outlasts the next occurrence, which another instance must not start meanwhile.
+    let is_long = millis.is_multiple_of(2_000);
+    sleep(Duration::from_millis(if is_long { 1_500 } else { 300 })).await;
+    call.outcome = Outcome::Succeeded;
+}
+
 /// A running call. Dropping it records its end, also if it is cancelled.
 struct Call {
     number: u64,
@@ -98,17 +120,22 @@ struct Call {
 }
 
 impl Call {
-    fn begin(jobs: &[Job]) -> Self {
+    fn new(jobs: &[Job]) -> Self {
         static CALLS: AtomicU64 = AtomicU64::new(0);
         let number = CALLS.fetch_add(1, Ordering::Relaxed);
         let is_first = |job: &Job| File::create_new(format!("{}.held", job.id)).is_ok();
         let is_held = jobs.iter().any(|job| job.act == Act::Hold && is_first(job));
+        Self { number, jobs: jobs.to_vec(), is_held, outcome: Outcome::Interrupted }
+    }
+
+    fn begin(jobs: &[Job]) -> Self {
+        let call = Self::new(jobs);
         record(&Record::Began {
             instance: process::id(),
-            call: number,
+            call: call.number,
             jobs: jobs.iter().map(|job| job.id).collect(),
         });
-        Self { number, jobs: jobs.to_vec(), is_held, outcome: Outcome::Interrupted }
+        call
     }
 
     async fn perform(mut self) -> Result<(), ListenerError> {
@@ -158,6 +185,13 @@ async fn act(jobs: &[Job]) -> Outcome {
                 count();
                 return Outcome::Postponed;
             }
+            Act::Throttle if !Path::new(RELEASE_FILE).exists() => return Outcome::Postponed,
+            Act::HangThenFail(times) if acts < times => {
+                count();
+                fs::write(HANG_FILE, "").unwrap();
+                std::future::pending::<()>().await;
+            }
+            Act::HangThenFail(_) => return Outcome::Failed,
             Act::Crash(times) if acts < times => {
                 count();
                 record(&Record::Event { event: Event::Kill, instance: Some(process::id()) });
@@ -192,9 +226,10 @@ async fn report_health(checks: observability::Health, component: String) {
 #[ignore = "the child process of the other tests"]
 async fn child() {
     let Some((builder, mut orders)) = enter_child() else { return };
-    let listeners = [handle_job::DEF, handle_batch::DEF, forward_job::DEF, store_job::DEF];
+    let listeners = [handle_job::DEF, handle_batch::DEF, forward_job::DEF, store_job::DEF, recur::DEF];
     let app = builder.listeners(listeners).start().await.unwrap();
-    let container = app.listener_registry().all().remove(0);
+    let container =
+        app.listener_registry().all().into_iter().find(|it| it.listener().id != recur::DEF.id).unwrap();
     let reporter =
         tokio::spawn(report_health(app.health(), format!("listeners.{}", container.listener().id)));
     loop {

@@ -13,10 +13,10 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use super::checker::{self, Rule};
 use super::deployment::{Deployment, Fault, start_database};
-use super::history::{History, Record};
+use super::history::{Event, History, Record};
 use super::promises::Exception;
 use super::run::{Run, Stalled};
-use super::scenario::{Broker, Handler, Scenario};
+use super::scenario::{Broker, Handler, Scenario, Source};
 use super::seeds;
 use super::service::EFFECTS_TABLE;
 
@@ -100,17 +100,19 @@ impl Suite<'_> {
         if !broker.has_groups() {
             scenario.groups = 0;
         }
+        if broker == Broker::ActiveMq && scenario.source == Source::Topic {
+            scenario.source = Source::VirtualTopic;
+        }
         let url = self.deployment.prepare(&scenario);
         let mut factory = format!("connection_factories.default.url = '{url}'\n");
         if broker == Broker::Kafka {
             factory += "listener_containers.default.consumer_group = '{destination}.workers'";
         }
-        let data_source =
-            if scenario.handler == Handler::Inbox || scenario.has_shared_limit() || scenario.stores_retries {
-                self.prepare_inbox(&scenario.name, &url)
-            } else {
-                String::new()
-            };
+        let data_source = if scenario.needs_data_source() {
+            self.prepare_inbox(&scenario.name, &url)
+        } else {
+            String::new()
+        };
 
         let hangs =
             |known: &Exception| known.covers(broker, &scenario) && known.rules.contains(&Rule::Progress);
@@ -137,25 +139,34 @@ impl Suite<'_> {
 
     async fn inject(&mut self, fault: Fault, runs: &mut [Run]) {
         println!("injecting {fault:?}");
+        let event = if matches!(fault, Fault::Failover) { Event::Failover } else { Event::ServerFault };
         join_all(runs.iter_mut().map(Run::prepare_for_server_fault)).await;
+        for run in &*runs {
+            run.record(&Record::Event { event, instance: None });
+        }
         self.deployment.begin(fault);
         join_all(runs.iter_mut().map(|run| endure(run, fault))).await;
         self.deployment.end(fault);
+        for run in runs {
+            run.record(&Record::EventEnded { event, instance: None });
+        }
     }
 
     fn judge(&mut self, scenario: &Scenario, mut history: History) {
-        let (broker, name) = (self.deployment.broker(), &scenario.name);
+        let broker = self.deployment.broker();
+        let name = &scenario.name;
         if scenario.handler == Handler::Inbox {
             let rows = self.database().execute(name, "SELECT job FROM effects ORDER BY id");
-            history.push(0, Record::Effects(rows.lines().map(|job| job.parse().unwrap()).collect()));
+            let effects = rows.lines().map(|job| job.parse().unwrap()).collect();
+            history.push(history.latest.millis, Record::Effects(effects));
         }
-        let (limits, known_failures) = (Exception::limits(), Exception::known_failures());
+        let mut known_failures = Exception::known_failures();
+        known_failures.retain(|known| known.covers(broker, scenario));
         let mut findings = BTreeMap::<_, Vec<_>>::new();
-        for violation in checker::check(scenario, &history) {
-            let excuses = |exception: &Exception| exception.excuses(broker, scenario, &violation);
-            let verdict = if limits.iter().any(excuses) {
+        for violation in checker::check(broker, scenario, &history) {
+            let verdict = if violation.is_excused {
                 Verdict::NotPromised
-            } else if known_failures.iter().any(excuses) {
+            } else if known_failures.iter().any(|known| known.describes(&violation)) {
                 Verdict::KnownFailure
             } else {
                 Verdict::Failure
@@ -164,10 +175,12 @@ impl Suite<'_> {
         }
         println!("{broker:?} {name}: {} jobs, {} calls", history.jobs.len(), history.calls.len());
         for ((verdict, rule), violations) in &findings {
-            let (count, first) = (violations.len(), &violations[0]);
+            let first = &violations[0];
+            let events = Vec::from_iter(first.touches.iter().map(|touch| (touch.event, touch.exposure)));
             println!(
-                "    {verdict:?}: {rule:?}, {count} times; {}, after {:?}",
-                first.description, first.events
+                "    {verdict:?}: {rule:?}, {} times; {}, after {events:?}",
+                violations.len(),
+                first.description
             );
         }
         if findings.keys().any(|(verdict, _)| *verdict == Verdict::Failure) {
@@ -181,7 +194,7 @@ async fn endure(run: &mut Run, fault: Fault) -> Result<(), Stalled> {
     match fault {
         Fault::Restart => Ok(()),
         Fault::KillNode | Fault::FreezeNode => run.drain().await,
-        Fault::Silence => run.wait_until_unhealthy(&run.ids()).await,
+        Fault::Silence | Fault::Failover => run.wait_until_unhealthy(&run.ids()).await,
     }
 }
 

@@ -1,16 +1,22 @@
 //! Finds the rules that a history breaks. The rules are the same for every broker and every event.
+//!
+//! A broker's limit excuses a violation only if one of its events has [touched](touch) the job. Each event excuses
+//! one violation of a rule for each [`Subject`], so that one crash explains one repetition of a job and not ten.
 
+mod retries;
 mod tests;
+mod touch;
+mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
-use super::history::{Call, Event, History, Outcome};
-use super::scenario::{POSTPONEMENT_MILLIS, Scenario};
-
-/// The part of a delay that must pass, which leaves room for jitter.
-const MIN_DELAY_PERCENT: u64 = 70;
+use self::touch::Observation;
+pub(super) use self::touch::{Exposure, Touch};
+use super::history::{Call, History, Moment, Outcome};
+use super::promises::Exception;
+use super::scenario::{Broker, Commit, Scenario};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub(super) enum Rule {
@@ -18,19 +24,27 @@ pub(super) enum Rule {
     NoLoss,
     /// A job is dead-lettered only after its own failures have exhausted its policy.
     Attempts,
+    /// A job whose failures have exhausted its policy does not run again.
+    MaxAttempts,
     /// A job starts only after the earlier ones of its group. Their effects and outputs have the same order.
     Order,
     /// Neither a group nor a job runs beside itself.
     NoOverlap,
+    /// The recurring job does not run beside itself.
+    OneRun,
     /// No more calls run at once or begin in a second than a shared limit allows.
     SharedLimit,
     /// An `Inbox` takes effect once.
     OneEffect,
+    /// An output arrives once for each success. With a transaction or an `Inbox`, it arrives once.
+    OneOutput,
     /// A job that has succeeded does not run again.
     NoRepeat,
-    /// A retry waits for its delay.
+    /// Each retry waits for the delay that the policy gives to its attempt.
     Schedule,
-    /// Healthy work continues.
+    /// Batches fill while jobs are waiting, and keep to their size.
+    BatchSize,
+    /// A job that is due runs soon, whatever unrelated jobs do.
     Progress,
     /// A listener that does nothing is not `UP`.
     Health,
@@ -39,60 +53,118 @@ pub(super) enum Rule {
 #[derive(Debug)]
 pub(super) struct Violation {
     pub(super) rule: Rule,
-    /// The earlier events that hit an instance that is involved. Only these can excuse the violation.
-    pub(super) events: Vec<Event>,
+    /// The events that have touched the job.
+    pub(super) touches: Vec<Touch>,
+    /// Whether a limit of the broker allows it.
+    pub(super) is_excused: bool,
     pub(super) description: String,
 }
 
-pub(super) fn check(scenario: &Scenario, history: &History) -> Vec<Violation> {
-    let mut checker = Checker { scenario, history, violations: Vec::new() };
+/// What a violation concerns.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Subject {
+    Job(u64),
+    /// The call that began in this line.
+    Call(usize),
+    /// An output of this job that no call explains.
+    Output(u64),
+    /// The calls, outputs or effects of this group.
+    Group(&'static str, u64),
+}
+
+pub(super) fn check(broker: Broker, scenario: &Scenario, history: &History) -> Vec<Violation> {
+    let mut limits = Exception::limits();
+    limits.retain(|limit| limit.covers(broker, scenario));
+    let mut checker =
+        Checker { scenario, history, limits, used_excuses: BTreeSet::new(), violations: Vec::new() };
     checker.check_completion();
-    checker.check_attempts();
     checker.check_order_of_calls();
     checker.check_order_of("output", &history.outputs);
     checker.check_overlaps();
     checker.check_rate();
     checker.check_effects();
-    for &job in history.jobs.keys().filter(|job| !history.resent.contains(job)) {
-        checker.check_redeliveries(job);
+    let mut waits = Vec::new();
+    for &job in history.jobs.keys() {
+        waits.extend(checker.check_retries(job));
+        checker.check_outputs(job);
     }
+    checker.check_waits(&waits);
+    checker.check_batches(&waits);
+    checker.check_recurring_job();
     checker.violations
 }
 
 struct Checker<'a> {
     scenario: &'a Scenario,
     history: &'a History,
+    /// The limits of this broker and this listener.
+    limits: Vec<Exception>,
+    /// The line of the event is `None` for a limit that applies once, however many events there are.
+    used_excuses: BTreeSet<(Rule, Subject, Option<usize>)>,
     violations: Vec<Violation>,
 }
 
 impl Checker<'_> {
-    /// Reports a violation that involves the instances of `calls`, or any instance if there are no calls.
-    fn report(&mut self, rule: Rule, line: usize, calls: &[&Call], description: &str) {
-        let is_involved = |instance| calls.is_empty() || calls.iter().any(|call| call.instance == instance);
-        let mut events = Vec::new();
-        for incident in &self.history.incidents {
-            if incident.line <= line
-                && incident.instance.is_none_or(is_involved)
-                && !events.contains(&incident.event)
-            {
-                events.push(incident.event);
-            }
-        }
-        self.violations.push(Violation { rule, events, description: format!("line {line}: {description}") });
+    /// Returns the events that may explain what `calls` did to `job`, or what else has happened to it.
+    fn touches(&self, job: u64, at: Moment, calls: &[&Call]) -> Vec<Touch> {
+        let done_millis = match calls.first() {
+            Some(call) if call.has_succeeded() => call.ended_millis_or(at.millis),
+            _ => at.millis,
+        };
+        // Nobody records the send of an occurrence of the recurring job.
+        let sent_millis = self.history.sent_at.get(&job).copied().unwrap_or(0);
+        Observation { at, calls, sent_millis, done_millis }.touches(self.history)
+    }
+
+    fn allows(&self, rule: Rule, touches: &[Touch]) -> bool {
+        self.limits.iter().any(|limit| touches.iter().any(|touch| limit.excuses(rule, touch)))
+    }
+
+    /// Returns whether one of the events still has an excuse for `subject`, and uses it up.
+    fn use_excuse(&mut self, rule: Rule, subject: Subject, touches: &[Touch]) -> bool {
+        touches.iter().any(|touch| {
+            let Some(limit) = self.limits.iter().find(|limit| limit.excuses(rule, touch)) else {
+                return false;
+            };
+            self.used_excuses.insert((rule, subject, (!limit.only_once).then_some(touch.line)))
+        })
+    }
+
+    fn report_unless_excused(
+        &mut self,
+        rule: Rule,
+        subject: Subject,
+        at: Moment,
+        touches: Vec<Touch>,
+        description: &str,
+    ) {
+        let is_excused = self.use_excuse(rule, subject, &touches);
+        let description = format!("line {}: {description}", at.line);
+        self.violations.push(Violation { rule, touches, is_excused, description });
+    }
+
+    fn report(&mut self, rule: Rule, at: Moment, description: &str) {
+        self.report_unless_excused(rule, Subject::Call(at.line), at, Vec::new(), description);
     }
 
     fn report_at_end(&mut self, rule: Rule, description: &str) {
-        self.report(rule, self.history.lines, &[], description);
+        self.report(rule, self.history.latest, description);
     }
 
     fn group_of(&self, job: u64) -> Option<u64> {
         if self.scenario.keeps_queue_order { Some(0) } else { self.history.jobs[&job] }
     }
 
+    /// Returns whether the whole listener waits for a retry of `job`.
+    fn blocks_listener(&self, job: u64) -> bool {
+        self.scenario.has_blocking_retries() && self.history.jobs[&job].is_none()
+    }
+
     fn check_completion(&mut self) {
         let unfinished = self.history.unfinished(self.scenario.handler.has_output());
         if !unfinished.is_empty() {
-            let (count, first) = (unfinished.len(), &unfinished[..unfinished.len().min(10)]);
+            let count = unfinished.len();
+            let first = &unfinished[..count.min(10)];
             self.report_at_end(Rule::NoLoss, &format!("{count} jobs are lost or stuck, first {first:?}"));
         }
         let Some(stall) = &self.history.stall else { return };
@@ -104,71 +176,57 @@ impl Checker<'_> {
         }
     }
 
-    /// Returns whether the call may have cost its jobs an attempt. Nobody can tell which of them caused a crash.
-    fn is_attempt(&self, call: &Call) -> bool {
-        match call.outcome() {
-            Some(Outcome::Failed) => call.jobs.len() == 1,
-            Some(Outcome::FailedInOutage) => call.jobs.len() == 1 && !self.scenario.survives_outage,
-            Some(Outcome::Interrupted) | None => true,
-            Some(Outcome::Succeeded | Outcome::Postponed) => false,
-        }
-    }
-
-    fn attempts_before(&self, job: u64, line: usize) -> usize {
-        self.history.calls_of(job).filter(|call| call.began.line < line && self.is_attempt(call)).count()
-    }
-
-    fn check_attempts(&mut self) {
-        for (&job, &line) in &self.history.dead_letters {
-            let attempts = self.attempts_before(job, line);
-            if attempts < self.scenario.policy.attempts() {
-                let description = format!("job {job} was dead-lettered after {attempts} failures of its own");
-                self.report(Rule::Attempts, line, &[], &description);
-            }
-        }
-    }
-
-    fn is_finished_before(&self, job: u64, line: usize) -> bool {
-        let calls = || self.history.calls_of(job);
-        if calls().any(|call| call.has_succeeded() && call.has_ended_before(line)) {
-            return true;
+    /// Returns the line from which the next job of the group may begin.
+    fn line_that_frees_group(&self, job: u64) -> usize {
+        let done = self.history.done_at(job).line;
+        if !self.history.dead_letters.contains_key(&job) {
+            return done;
         }
         // The client sees a dead letter only some time after its last attempt.
-        let has_had_last_attempt = calls().all(|call| call.began.line < line)
-            || self.attempts_before(job, line) >= self.scenario.policy.attempts();
-        self.history.dead_letters.contains_key(&job) && has_had_last_attempt
+        let calls = Vec::from_iter(self.history.calls_of(job));
+        let mut attempts = calls
+            .iter()
+            .filter(|call| call.has_failed_alone() || call.outcome() == Some(Outcome::Interrupted));
+        let last = attempts.nth(self.scenario.policy.attempts() - 1).or(calls.last());
+        last.map_or(0, |call| call.began.line).min(done)
     }
 
     fn check_order_of_calls(&mut self) {
+        let history = self.history;
         let mut latest = BTreeMap::new();
-        for &job in self.history.jobs.keys() {
+        for &job in history.jobs.keys() {
             let Some(group) = self.group_of(job) else { continue };
             let Some(previous) = latest.insert(group, job) else { continue };
-            for call in self.history.calls_of(job) {
+            let free_from = self.line_that_frees_group(previous);
+            let overtakes = |call: &&Call| {
                 let follows_in_batch =
                     call.jobs.iter().take_while(|it| **it != job).any(|it| *it == previous);
-                if !follows_in_batch && !self.is_finished_before(previous, call.began.line) {
-                    self.report(
-                        Rule::Order,
-                        call.began.line,
-                        &[],
-                        &format!("job {job} overtook job {previous}"),
-                    );
-                }
-            }
+                call.began.line < free_from && !follows_in_batch
+            };
+            let Some(call) = history.calls_of(job).find(overtakes) else { continue };
+            let touches = self.touches(previous, call.began, &[]);
+            let description = format!("job {job} overtook job {previous}");
+            let subject = Subject::Group("call", group);
+            self.report_unless_excused(Rule::Order, subject, call.began, touches, &description);
         }
     }
 
     /// Checks the first appearance of each job in `jobs`.
-    fn check_order_of(&mut self, noun: &str, jobs: &[u64]) {
-        let (mut seen, mut latest) = (BTreeSet::new(), BTreeMap::new());
-        for &job in jobs.iter().filter(|job| seen.insert(**job)) {
+    fn check_order_of(&mut self, noun: &'static str, jobs: &[(u64, Moment)]) {
+        let mut seen = BTreeSet::new();
+        let mut latest = BTreeMap::new();
+        for &(job, at) in jobs.iter().filter(|(job, _)| seen.insert(*job)) {
             let Some(group) = self.group_of(job) else { continue };
             let previous = latest.insert(group, job).unwrap_or(job);
             if previous > job {
-                self.report_at_end(
+                let touches = self.touches(job, at, &[]);
+                let description = format!("the {noun} of job {previous} overtook that of job {job}");
+                self.report_unless_excused(
                     Rule::Order,
-                    &format!("the {noun} of job {previous} overtook that of job {job}"),
+                    Subject::Group(noun, group),
+                    at,
+                    touches,
+                    &description,
                 );
             }
         }
@@ -177,7 +235,7 @@ impl Checker<'_> {
     fn exclude_each_other(&self, first: u64, second: u64) -> bool {
         match self.group_of(first) {
             Some(group) => self.group_of(second) == Some(group),
-            None => first == second && !self.history.resent.contains(&first),
+            None => first == second && self.history.copies_of(first) == 1,
         }
     }
 
@@ -188,27 +246,28 @@ impl Checker<'_> {
             for other in &running {
                 if call.jobs.iter().any(|job| other.jobs.iter().any(|it| self.exclude_each_other(*job, *it)))
                 {
-                    let description = format!("jobs {:?} began beside jobs {:?}", call.jobs, other.jobs);
-                    self.report(Rule::NoOverlap, call.began.line, &[call, other], &description);
+                    self.report_overlap(Rule::NoOverlap, other, call);
                 }
             }
             running.push(call);
             if self.scenario.shared_concurrency.is_some_and(|limit| running.len() > limit) {
-                self.report(
-                    Rule::SharedLimit,
-                    call.began.line,
-                    &running,
-                    &format!("{} calls ran at once", running.len()),
-                );
+                self.report(Rule::SharedLimit, call.began, &format!("{} calls ran at once", running.len()));
             }
         }
+    }
+
+    fn report_overlap(&mut self, rule: Rule, running: &Call, call: &Call) {
+        let touches = self.touches(running.jobs[0], call.began, &[running, call]);
+        let description = format!("jobs {:?} began beside jobs {:?}", call.jobs, running.jobs);
+        self.report_unless_excused(rule, Subject::Call(call.began.line), call.began, touches, &description);
     }
 
     /// Measures from the sends, because a busy machine can delay the record of one call and not that of the next.
     fn check_rate(&mut self) {
         /// A slot may be used somewhat late.
         const TOLERANCE_MILLIS: u64 = 250;
-        let (Some(rate), history) = (self.scenario.shared_rate, self.history) else { return };
+        let Some(rate) = self.scenario.shared_rate else { return };
+        let history = self.history;
         for (first, sent_at) in &history.sent_at {
             let calls = history.calls.iter().filter(|call| call.jobs[0] >= *first);
             let mut starts: Vec<_> = calls.map(|call| call.began.millis.saturating_sub(*sent_at)).collect();
@@ -223,46 +282,53 @@ impl Checker<'_> {
     }
 
     fn check_effects(&mut self) {
-        let Some(effects) = &self.history.effects else { return };
-        self.check_order_of("effect", effects);
-        for job in self.history.jobs.keys() {
-            let count = effects.iter().filter(|it| *it == job).count();
-            let is_missing = count == 0 && self.history.outputs.contains(job);
-            let successes = self.history.calls_of(*job).filter(|call| call.has_succeeded()).count();
-            let limit = if self.history.resent.contains(job) { successes } else { successes.min(1) };
-            if is_missing || count > limit {
+        let history = self.history;
+        let Some(effects) = &history.effects else { return };
+        // An effect has no time of its own, and belongs to the job's last call.
+        let time_of = |job| history.calls_of(job).last().map_or(history.latest, |call| call.began);
+        self.check_order_of("effect", &Vec::from_iter(effects.iter().map(|&job| (job, time_of(job)))));
+        for &job in history.jobs.keys() {
+            let count = effects.iter().filter(|it| **it == job).count();
+            let is_missing = count == 0 && history.outputs_of(job).next().is_some();
+            if is_missing || count > history.successes_of(job).min(history.copies_of(job)) {
                 self.report_at_end(Rule::OneEffect, &format!("job {job} took effect {count} times"));
             }
         }
     }
 
-    fn check_redeliveries(&mut self, job: u64) {
-        let calls = Vec::from_iter(self.history.calls_of(job));
-        for (&previous, &next) in calls.iter().zip(calls.iter().skip(1)) {
-            let Some((ended, outcome)) = previous.ended else { continue };
-            if outcome == Outcome::Succeeded {
-                let description =
-                    format!("job {job} ran again, although it succeeded in line {}", ended.line);
-                self.report(Rule::NoRepeat, next.began.line, &[previous, next], &description);
+    fn check_outputs(&mut self, job: u64) {
+        let history = self.history;
+        let successes = history.successes_of(job);
+        let mut done_millis = 0;
+        for (number, at) in (1..).zip(history.outputs_of(job)) {
+            let is_of_a_call = number <= successes;
+            let may_repeat = self.scenario.commit() == Commit::Plain || number <= history.copies_of(job);
+            if successes == 0 {
+                self.report(Rule::OneOutput, at, &format!("job {job} has an output, but no success"));
+            } else if !(is_of_a_call && may_repeat) {
+                let calls = Vec::from_iter(history.calls_of(job).filter(|call| call.began.line < at.line));
+                let sent_millis = history.sent_at[&job];
+                let touches = Observation { at, calls: &calls, sent_millis, done_millis }.touches(history);
+                let subject = if is_of_a_call { Subject::Job(job) } else { Subject::Output(job) };
+                let description = format!("the output of job {job} arrived {number} times");
+                self.report_unless_excused(Rule::OneOutput, subject, at, touches, &description);
             }
-            let (waited, delay) =
-                (next.began.millis.saturating_sub(ended.millis), self.delay_after(previous));
-            if waited < delay * MIN_DELAY_PERCENT / 100 {
-                let description = format!("job {job} waited {waited} ms instead of {delay}");
-                self.report(Rule::Schedule, next.began.line, &[previous, next], &description);
-            }
+            done_millis = at.millis;
         }
     }
 
-    /// Returns the least delay in milliseconds. A batch is split at once, and a circuit breaker times its own trials.
-    fn delay_after(&self, call: &Call) -> u64 {
-        if call.jobs.len() > 1 || self.scenario.has_circuit_breaker() {
-            return 0;
+    fn check_recurring_job(&mut self) {
+        let runs = &self.history.runs;
+        let mut occurrences = BTreeMap::<u64, Vec<&Call>>::new();
+        for (index, run) in runs.iter().enumerate() {
+            occurrences.entry(run.jobs[0]).or_default().push(run);
+            for running in runs[..index].iter().filter(|it| !it.has_ended_before(run.began.line)) {
+                self.report_overlap(Rule::OneRun, running, run);
+            }
         }
-        match call.outcome() {
-            Some(Outcome::Failed | Outcome::FailedInOutage) => self.scenario.policy.initial_delay_millis(),
-            Some(Outcome::Postponed) => POSTPONEMENT_MILLIS,
-            _ => 0,
+        for (occurrence, runs) in occurrences {
+            self.check_repeats(occurrence, &runs);
         }
+        self.check_waits_of_recurring_job();
     }
 }

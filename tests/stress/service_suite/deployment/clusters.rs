@@ -54,7 +54,7 @@ impl Cluster {
 
     fn nodes(&self, fault: Fault) -> Range<usize> {
         match fault {
-            Fault::Restart | Fault::Silence => 0..self.size,
+            Fault::Restart | Fault::Silence | Fault::Failover => 0..self.size,
             Fault::KillNode | Fault::FreezeNode => self.victim..self.victim + 1,
         }
     }
@@ -86,9 +86,9 @@ impl Deployment for Cluster {
         for node in self.nodes(fault) {
             match (&mut self.servers, fault) {
                 (Servers::Kafka(kafka), Fault::Restart | Fault::KillNode) => kafka.kill(node),
-                (Servers::Kafka(kafka), Fault::Silence | Fault::FreezeNode) => kafka.pause(node),
+                (Servers::Kafka(kafka), _) => kafka.pause(node),
                 (Servers::Nats(nats), Fault::Restart | Fault::KillNode) => nats.kill(node),
-                (Servers::Nats(nats), Fault::Silence | Fault::FreezeNode) => nats.pause(node),
+                (Servers::Nats(nats), _) => nats.pause(node),
             }
         }
     }
@@ -97,9 +97,9 @@ impl Deployment for Cluster {
         for node in self.nodes(fault) {
             match (&mut self.servers, fault) {
                 (Servers::Kafka(kafka), Fault::Restart | Fault::KillNode) => kafka.restart(node),
-                (Servers::Kafka(kafka), Fault::Silence | Fault::FreezeNode) => kafka.resume(node),
+                (Servers::Kafka(kafka), _) => kafka.resume(node),
                 (Servers::Nats(nats), Fault::Restart | Fault::KillNode) => nats.restart(node),
-                (Servers::Nats(nats), Fault::Silence | Fault::FreezeNode) => nats.resume(node),
+                (Servers::Nats(nats), _) => nats.resume(node),
             }
         }
         self.victim = (self.victim + 1) % self.size;

@@ -25,6 +25,8 @@ pub(crate) enum Fault {
     FreezeNode,
     /// No server answers, until the health of each instance says so.
     Silence,
+    /// After such a silence, a replica takes the place of the database.
+    Failover,
 }
 
 /// Servers that the scenarios of a test share. The methods block the test's own thread, and not the runtime's.

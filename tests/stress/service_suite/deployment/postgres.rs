@@ -89,7 +89,7 @@ impl Deployment for Replicated {
     }
 
     fn faults(&self) -> &'static [Fault] {
-        &[Fault::Silence]
+        &[Fault::Failover]
     }
 
     fn begin(&mut self, _: Fault) {
