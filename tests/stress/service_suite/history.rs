@@ -70,6 +70,8 @@ pub(super) enum Outcome {
     Failed,
     FailedInOutage,
     Postponed,
+    /// The call has postponed its job, and asked its listener to wait as long.
+    RateLimited,
     /// The call was cancelled, or has lost its process or its database connection.
     Interrupted,
 }

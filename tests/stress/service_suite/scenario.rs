@@ -318,6 +318,8 @@ pub(super) enum Act {
     Postpone(u64),
     /// Postpones until [`Step::Release`], like a tenant that has used up its quota.
     Throttle,
+    /// Holds back the listener for [`POSTPONEMENT_MILLIS`].
+    RateLimit(u64),
     Crash(u64),
     /// This many calls run until they are cancelled. All later ones fail.
     HangThenFail(u64),

@@ -143,11 +143,11 @@ impl Call {
             sleep(Duration::from_millis(100)).await;
         }
         self.outcome = act(&self.jobs).await;
+        let delay = Duration::from_millis(POSTPONEMENT_MILLIS);
         match self.outcome {
             Outcome::Succeeded => Ok(()),
-            Outcome::Postponed => {
-                Err(ListenerError::postpone(Duration::from_millis(POSTPONEMENT_MILLIS), "not ready"))
-            }
+            Outcome::Postponed => Err(ListenerError::postpone(delay, "not ready")),
+            Outcome::RateLimited => Err(ListenerError::rate_limited(delay, "too many requests")),
             _ => Err(ListenerError::redeliver("the job has failed")),
         }
     }
@@ -184,6 +184,10 @@ async fn act(jobs: &[Job]) -> Outcome {
             Act::Postpone(times) if acts < times => {
                 count();
                 return Outcome::Postponed;
+            }
+            Act::RateLimit(times) if acts < times => {
+                count();
+                return Outcome::RateLimited;
             }
             Act::Throttle if !Path::new(RELEASE_FILE).exists() => return Outcome::Postponed,
             Act::HangThenFail(times) if acts < times => {

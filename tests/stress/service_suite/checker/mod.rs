@@ -40,7 +40,7 @@ pub(super) enum Rule {
     OneOutput,
     /// A job that has succeeded does not run again.
     NoRepeat,
-    /// Each retry waits for the delay that the policy gives to its attempt.
+    /// Each retry waits for the delay that the policy gives to its attempt, and a listener waits for a rate limit.
     Schedule,
     /// Batches fill while jobs are waiting, and keep to their size.
     BatchSize,
@@ -88,6 +88,7 @@ pub(super) fn check(broker: Broker, scenario: &Scenario, history: &History) -> V
         waits.extend(checker.check_retries(job));
         checker.check_outputs(job);
     }
+    checker.check_rate_limits();
     checker.check_waits(&waits);
     checker.check_batches(&waits);
     checker.check_recurring_job();

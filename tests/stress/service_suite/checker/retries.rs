@@ -60,7 +60,9 @@ impl<'a> Checker<'a> {
     /// Returns the delay in milliseconds after a call of a job that had used `attempts` before.
     fn delay_after(&self, job: u64, call: Option<&Call>, attempts: usize) -> u64 {
         match call {
-            Some(call) if call.outcome() == Some(Outcome::Postponed) => POSTPONEMENT_MILLIS,
+            Some(call) if matches!(call.outcome(), Some(Outcome::Postponed | Outcome::RateLimited)) => {
+                POSTPONEMENT_MILLIS
+            }
             Some(call) if call.has_failed_alone() => {
                 self.scenario.policy.delay_millis(attempts + 1, self.blocks_listener(job))
             }
@@ -130,6 +132,24 @@ impl<'a> Checker<'a> {
         let limit = 2 * self.scenario.policy.attempts();
         if let Some(call) = calls.iter().filter(has_crashed).nth(limit) {
             self.report(Rule::MaxAttempts, call.began, &format!("job {job} ran again after {limit} crashes"));
+        }
+    }
+
+    /// After a rate limit, the instance waits. Its other workers may be past the point where they would learn of that.
+    pub(super) fn check_rate_limits(&mut self) {
+        let calls = &self.history.calls;
+        let racing_calls = 3 * (self.scenario.workers() - 1);
+        for limited in calls {
+            let Some((ended, Outcome::RateLimited)) = limited.ended else { continue };
+            let until = ended.millis + POSTPONEMENT_MILLIS * MIN_DELAY_PERCENT / 100;
+            let is_early = |call: &&Call| {
+                call.instance == limited.instance && ended.line < call.began.line && call.began.millis < until
+            };
+            if let Some(call) = calls.iter().filter(is_early).nth(racing_calls) {
+                let description =
+                    format!("jobs {:?} began despite the rate limit in line {}", call.jobs, ended.line);
+                self.report(Rule::Schedule, call.began, &description);
+            }
         }
     }
 

@@ -8,8 +8,8 @@ use std::ops::Range;
 
 use super::touch::RECOVERY_MILLIS;
 use super::{Checker, Rule};
-use crate::service_suite::history::{Call, Event, Incident, Moment};
-use crate::service_suite::scenario::Handler;
+use crate::service_suite::history::{Call, Event, Incident, Moment, Outcome};
+use crate::service_suite::scenario::{Handler, POSTPONEMENT_MILLIS};
 
 /// How long a job may wait while the service has room for it.
 const MAX_WAIT_MILLIS: u64 = 30_000;
@@ -115,17 +115,22 @@ impl Checker<'_> {
         turns
     }
 
-    /// Returns the times in which a failure holds back a whole listener, as its settings demand.
+    /// Returns the times in which a call holds back a whole listener, as its handler or its settings demand.
     fn holds_of_others(&self, job: u64, wait: &Range<u64>, waits: &[Wait<'_>]) -> Vec<Occupation> {
         let mut holds = Vec::new();
-        for call in self.history.calls.iter().filter(|call| call.has_failed()) {
-            let failed = call.jobs[0];
+        for call in &self.history.calls {
+            let other = call.jobs[0];
             let ended = call.ended_millis_or(wait.end);
-            let mut until = if self.scenario.has_circuit_breaker() { ended + OPEN_CIRCUIT_MILLIS } else { 0 };
-            if failed != job && self.blocks_listener(failed) {
-                let retry = waits.iter().find(|it| it.job == failed && it.since == ended);
-                until = until.max(retry.map_or(ended, |it| it.until.millis));
-            }
+            let until = if call.outcome() == Some(Outcome::RateLimited) {
+                ended + POSTPONEMENT_MILLIS
+            } else if call.has_failed() && other != job && self.blocks_listener(other) {
+                let retry = waits.iter().find(|it| it.job == other && it.since == ended);
+                retry.map_or(ended, |it| it.until.millis)
+            } else if call.has_failed() && self.scenario.has_circuit_breaker() {
+                ended + OPEN_CIRCUIT_MILLIS
+            } else {
+                continue;
+            };
             let millis = call.began.millis..until;
             if overlap(&millis, wait) {
                 holds.push(Occupation { instance: call.instance, workers: self.scenario.workers(), millis });

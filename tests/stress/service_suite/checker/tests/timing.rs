@@ -2,7 +2,7 @@
 
 use super::{Rule, SECOND, Script};
 use crate::service_suite::history::Event;
-use crate::service_suite::history::Outcome::{FailedInOutage, Postponed, Succeeded};
+use crate::service_suite::history::Outcome::{FailedInOutage, Postponed, RateLimited, Succeeded};
 use crate::service_suite::scenario::{Batch, Handler, POSTPONEMENT_MILLIS, Policy, Scenario};
 
 fn retried(policy: Policy, delays: &[u64]) -> Script {
@@ -54,6 +54,19 @@ fn postponement_lasts_as_long_as_the_handler_has_said() {
     postponed(POSTPONEMENT_MILLIS).passes();
     postponed(SECOND).breaks(Rule::Schedule);
     postponed(160 * SECOND).breaks(Rule::Progress);
+}
+
+#[test]
+fn rate_limit_holds_back_only_its_own_instance() {
+    let next_call = |millis, instance| {
+        let mut script = Script::new(Scenario::default());
+        script.send([1, 2]).call(&[1], RateLimited).wait(millis).on(instance).succeed([2]);
+        script.wait(POSTPONEMENT_MILLIS).succeed([1]);
+        script
+    };
+    next_call(POSTPONEMENT_MILLIS, 1).passes();
+    next_call(0, 2).passes();
+    next_call(0, 1).breaks(Rule::Schedule);
 }
 
 #[test]
