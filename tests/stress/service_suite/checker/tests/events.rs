@@ -164,7 +164,7 @@ fn kill_shortens_a_long_delay_only_where_the_process_keeps_it() {
     };
     kill_after(SECOND).passes();
     kill_after(HOUR / 2).passes_on(&[ActiveMq, RabbitMq]);
-    kill_after(HOUR / 2).breaks_on(&[Corriere, Postgres], Rule::Schedule);
+    kill_after(HOUR / 2).breaks_on(&[Corriere, Postgres, Kafka], Rule::Schedule);
 }
 
 #[test]
