@@ -10,6 +10,8 @@ use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
 const FILE: &str = "history";
+/// The time that a new instance may need to join its consumer group, as on a busy Kafka.
+const MAX_JOIN_MILLIS: u64 = 45_000;
 
 /// One line of the file. An instance is a process id, and a job is its id.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -222,7 +224,7 @@ pub(super) struct History {
     pub(super) dead_letters: BTreeMap<u64, Moment>,
     pub(super) effects: Option<Vec<u64>>,
     pub(super) health: BTreeMap<u32, Health>,
-    /// The milliseconds of each instance's first record.
+    /// The milliseconds of each instance's first call, or those from which it should have been able to make one.
     pub(super) started_at: BTreeMap<u32, u64>,
     pub(super) incidents: Vec<Incident>,
     pub(super) stall: Option<Stall>,
@@ -232,12 +234,7 @@ impl History {
     pub(super) fn push(&mut self, millis: u64, record: Record) {
         let now = Moment { line: self.latest.line + 1, millis };
         self.latest = now;
-        if let Record::Began { instance, .. }
-        | Record::BeganRun { instance, .. }
-        | Record::Health { instance, .. } = record
-        {
-            self.started_at.entry(instance).or_insert(millis);
-        }
+        self.note_sign_of_life(&record, millis);
         match record {
             Record::Sending { job, group } => {
                 self.jobs.insert(job, group);
@@ -294,6 +291,16 @@ impl History {
             }
             Record::Note(_) => {}
         }
+    }
+
+    fn note_sign_of_life(&mut self, record: &Record, millis: u64) {
+        let (instance, millis) = match *record {
+            Record::Began { instance, .. } | Record::BeganRun { instance, .. } => (instance, millis),
+            Record::Health { instance, .. } => (instance, millis + MAX_JOIN_MILLIS),
+            _ => return,
+        };
+        let started_at = self.started_at.entry(instance).or_insert(millis);
+        *started_at = millis.min(*started_at);
     }
 
     /// Ends the calls that a killed instance will probably not end itself. It runs a little beyond the kill's record.
