@@ -109,7 +109,7 @@ impl Suite<'_> {
             factory += "listener_containers.default.consumer_group = '{destination}.workers'";
         }
         let data_source = if scenario.needs_data_source() {
-            self.prepare_inbox(&scenario.name, &url)
+            self.prepare_data_source(&scenario, &url)
         } else {
             String::new()
         };
@@ -127,14 +127,17 @@ impl Suite<'_> {
     }
 
     /// Creates the table of effects, and returns the configuration of its data source.
-    fn prepare_inbox(&self, name: &str, broker_url: &str) -> String {
+    fn prepare_data_source(&self, scenario: &Scenario, broker_url: &str) -> String {
+        let name = &scenario.name;
         let url = match self.deployment.database() {
             Some(_) => broker_url.split('?').next().unwrap().to_owned(),
             None => self.spare_database.create(name),
         };
         self.database().execute(name, &format!("SET ROLE corriere; {EFFECTS_TABLE}"));
+        // The outbox repeats a send that is not confirmed within half of its lease, and a busy Kafka needs over 5 s.
+        let lease = if scenario.handler == Handler::Inbox { ", outbox_lease = '30s'" } else { "" };
         // Each instance reaches the broker under another address.
-        format!("data_sources.db = {{ url = '{url}', broker_id = 'suite' }}")
+        format!("data_sources.db = {{ url = '{url}', broker_id = 'suite'{lease} }}")
     }
 
     async fn inject(&mut self, fault: Fault, runs: &mut [Run]) {

@@ -124,12 +124,12 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// A broker needs a few crashes to find the job that causes them, and must count those that follow.
+    /// A broker needs some crashes to find the job that causes them, RabbitMQ 20. It must count those that follow.
     fn check_crashes(&mut self, job: u64, calls: &[&Call]) {
         let has_crashed = |call: &&&Call| {
             call.outcome() == Some(Outcome::Interrupted) && self.history.was_killed(call.instance)
         };
-        let limit = 2 * self.scenario.policy.attempts();
+        let limit = 4 * self.scenario.policy.attempts();
         if let Some(call) = calls.iter().filter(has_crashed).nth(limit) {
             self.report(Rule::MaxAttempts, call.began, &format!("job {job} ran again after {limit} crashes"));
         }

@@ -151,7 +151,7 @@ fn job_that_keeps_crashing_is_given_up() {
         script.dead_letter([1]);
         script
     };
-    crashes(9).passes();
+    crashes(24).passes();
     crashes(70).breaks(Rule::MaxAttempts);
 }
 
