@@ -268,7 +268,6 @@ impl Subscription {
         match &self.flow {
             // The broker may have a message that only a pull would bring.
             Flow::Pull(pull) => pull.has_found_nothing() || self.is_blocked(),
-            // The later messages of its group use up the broker's window while it is prefetched.
             Flow::Window { prefetch, .. } => self.prefetched < *prefetch as usize,
             Flow::Browser { .. } | Flow::BrokerManaged { .. } => true,
         }
@@ -282,7 +281,10 @@ impl Subscription {
                 let group = if self.is_listener() { entry.message.group_id() } else { None };
                 self.retries.delay(arrival, entry, group, due);
             }
-            None => _ = self.ready.insert(arrival),
+            None => {
+                self.retries.end_postponement(arrival, &entry.message, &mut self.ready);
+                self.ready.insert(arrival);
+            }
         }
     }
 
@@ -608,6 +610,13 @@ impl Subscription {
     /// them.
     fn untrack(&mut self, arrivals: &[u64]) -> Vec<AckRange> {
         let ranges = self.ranges(arrivals);
+        if self.retries.holds_groups() {
+            for &arrival in arrivals {
+                if let Some(entry) = self.unacked.get(arrival) {
+                    self.retries.end_postponement(arrival, &entry.message, &mut self.ready);
+                }
+            }
+        }
         for run in arrivals.chunk_by(|a, b| a + 1 == *b) {
             self.unacked.remove_where(run[0]..=run[run.len() - 1], |_, _| true);
         }

@@ -33,10 +33,21 @@ struct Delayed {
 
 #[derive(Debug, Default)]
 struct Group {
-    /// The number of its delayed messages, which is at least 1.
+    /// The number of its delayed messages.
     delayed: usize,
-    followers: Vec<u64>,
-    follower_bytes: usize,
+    /// Its postponed messages, until they are settled or fail. They are likely to be postponed again, so their followers keep
+    /// waiting here during their turns. In the prefetch buffer, the followers would leave the broker no room for other groups.
+    postponed: BTreeSet<u64>,
+    /// The messages that it holds back, each with its size.
+    followers: Vec<(u64, usize)>,
+}
+
+impl Group {
+    fn holds_back(&self, arrival: u64) -> bool {
+        let follows_postponed = self.postponed.first().is_some_and(|first| *first < arrival)
+            && !self.postponed.contains(&arrival);
+        self.delayed > 0 || follows_postponed
+    }
 }
 
 impl Retries {
@@ -63,11 +74,15 @@ impl Retries {
 
     /// Keeps a message until `due`, and holds back `group` meanwhile.
     pub(super) fn delay(&mut self, arrival: u64, entry: &UnackedMessage, group: Option<&str>, due: Instant) {
-        if let Some(group) = group {
-            self.groups.entry(group.to_owned()).or_default().delayed += 1;
+        let takes_turns = entry.postponed_until.is_some();
+        if let Some(id) = group {
+            let group = self.groups.entry(id.to_owned()).or_default();
+            group.delayed += 1;
+            if takes_turns {
+                group.postponed.insert(arrival);
+            }
         }
         let bytes = charge(&entry.message);
-        let takes_turns = entry.postponed_until.is_some();
         self.delayed.insert((due, arrival), Delayed { group: group.map(str::to_owned), bytes, takes_turns });
         self.count += 1;
         self.bytes += bytes;
@@ -75,13 +90,15 @@ impl Retries {
 
     /// Keeps a message if its group is held back. Returns `false` if it is not.
     pub(super) fn hold_back(&mut self, arrival: u64, message: &Message) -> bool {
-        if self.groups.is_empty() {
+        if !self.holds_groups() {
             return false;
         }
         let Some(group) = message.group_id().and_then(|id| self.groups.get_mut(id)) else { return false };
+        if !group.holds_back(arrival) {
+            return false;
+        }
         let bytes = charge(message);
-        group.followers.push(arrival);
-        group.follower_bytes += bytes;
+        group.followers.push((arrival, bytes));
         self.count += 1;
         self.bytes += bytes;
         true
@@ -113,17 +130,41 @@ impl Retries {
         self.count -= 1;
         self.bytes -= delayed.bytes;
         if let Some(id) = delayed.group {
-            self.end_hold(&id, ready);
+            self.groups.get_mut(&id).expect("a group stays until its last delay ends").delayed -= 1;
+            self.release_followers(&id, ready);
         }
     }
 
-    fn end_hold(&mut self, id: &str, ready: &mut BTreeSet<u64>) {
-        let group = self.groups.get_mut(id).expect("a group stays until its last delay ends");
-        group.delayed -= 1;
-        if group.delayed == 0 {
-            self.count -= group.followers.len();
-            self.bytes -= group.follower_bytes;
-            ready.extend(&group.followers);
+    /// Records that a message is settled or has failed. If it was postponed, the later ones of its group may continue.
+    pub(super) fn end_postponement(&mut self, arrival: u64, message: &Message, ready: &mut BTreeSet<u64>) {
+        if let Some(id) = message.group_id()
+            && let Some(group) = self.groups.get_mut(id)
+            && group.postponed.remove(&arrival)
+        {
+            self.release_followers(id, ready);
+        }
+    }
+
+    pub(super) fn holds_groups(&self) -> bool {
+        !self.groups.is_empty()
+    }
+
+    /// Makes the messages ready that the group `id` no longer holds back.
+    fn release_followers(&mut self, id: &str, ready: &mut BTreeSet<u64>) {
+        let Some(group) = self.groups.get_mut(id) else { return };
+        if group.delayed > 0 {
+            return;
+        }
+        for (arrival, bytes) in std::mem::take(&mut group.followers) {
+            if group.holds_back(arrival) {
+                group.followers.push((arrival, bytes));
+            } else {
+                self.count -= 1;
+                self.bytes -= bytes;
+                ready.insert(arrival);
+            }
+        }
+        if group.postponed.is_empty() {
             self.groups.remove(id);
         }
     }

@@ -213,3 +213,33 @@ fn redelivery_request_invalidates_messages_that_were_dispatched_before_it() {
     assert!(!subscription.is_stale(1));
     assert_eq!(delivered(&mut subscription), [(6, "4".to_owned(), 1, 2)]);
 }
+
+#[test]
+fn followers_keep_out_of_the_window_until_their_postponed_message_is_settled() {
+    let mut policy = RedeliveryPolicy::default();
+    policy.scope = RetryScope::Group;
+    let mut subscription =
+        new_subscription(Flow::Window { prefetch: 1, extension: None }, Redelivery::Client(policy));
+    let arrive_in_group = |subscription: &mut Subscription, number: i64| {
+        let mut message = Message::from_text(number.to_string());
+        message.set_property("JMSXGroupID", "tenant").unwrap();
+        subscription.push(id(number), message, 0, false);
+    };
+    let texts =
+        |subscription: &mut Subscription| Vec::from_iter(delivered(subscription).into_iter().map(|it| it.1));
+    arrive_in_group(&mut subscription, 1);
+    assert_eq!(texts(&mut subscription), ["1"]);
+    let postponed = failure().with_kind(corriere_core::provider::CauseKind::Postponed);
+    subscription.release(1, 1, Some(Duration::ZERO), &postponed, Instant::now());
+    assert_eq!(texts(&mut subscription), ["1"]);
+
+    // The postponed message is having its turn, and each follower must still make room for the next message.
+    subscription.extend_window();
+    for number in 2..=4 {
+        arrive_in_group(&mut subscription, number);
+        assert_eq!(texts(&mut subscription), [""; 0]);
+        assert!(subscription.extend_window().is_some() || number == 2, "no room after message {number}");
+    }
+    subscription.settle(2, 2);
+    assert_eq!(texts(&mut subscription), ["2", "3", "4"]);
+}
