@@ -131,6 +131,13 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
     let clock = &shared.settings.clock;
     let retry_in = next.map(|next| display::duration(next.delay));
     let retry_at = next.map(|next| display::time(clock.now().saturating_add(next.delay)));
+    // The message gets no further attempt if it expires first.
+    let expires_at = match (next, job.delivery.headers().expiration) {
+        (Some(next), Some(expiration)) if expiration.since(clock.now()) < next.delay => {
+            Some(display::time(expiration))
+        }
+        _ => None,
+    };
     let blocking = next.is_some_and(|next| next.blocks_worker).then_some(true);
     let chain = shared.chain();
     // An open circuit breaker postpones the messages that fail.
@@ -145,6 +152,7 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
                 reason,
                 retry_in,
                 retry_at,
+                expires_at,
                 held_until,
                 "message postponed; the listener is rate limited"
             ),
@@ -155,6 +163,7 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
                 reason,
                 retry_in,
                 retry_at,
+                expires_at,
                 blocking,
                 "message postponed"
             ),
@@ -182,6 +191,7 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
         outcome,
         retry_in,
         retry_at,
+        expires_at,
         blocking,
         server_may_override = attempt.is_some_and(|attempt| attempt.may_server_override).then_some(true),
         "listener failed"

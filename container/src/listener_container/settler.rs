@@ -86,7 +86,7 @@ impl<'a> Settler<'a> {
     #[inline]
     pub(super) fn finish(&self, ending: Ending, call: Option<Box<Call>>, reply: Option<Output>) -> bool {
         if matches!(ending, Ending::Succeeded { .. }) {
-            self.chain.rate_limited.on_success();
+            self.chain.rate_limited.on_progress();
         }
         let mut machine = self.window.lock();
         if let Some(reply) = reply {
@@ -317,8 +317,10 @@ impl<'a> Settler<'a> {
         };
         call.refusal = refusal;
         call.custody = failure.custody;
-        if let Disposition::RateLimited { delay } = failure.disposition {
-            self.chain.rate_limited.begin(delay, &failure.text);
+        match failure.disposition {
+            Disposition::RateLimited { delay } => self.chain.rate_limited.begin(delay, &failure.text),
+            Disposition::DeadLetter | Disposition::Discard => self.chain.rate_limited.on_progress(),
+            Disposition::Redeliver { .. } | Disposition::Postpone { .. } => {}
         }
         let is_suspended = self.shared.state() != ContainerState::Running;
         let resolution = Resolution { failure, is_settled: delivery.is_settled(), is_suspended };

@@ -72,9 +72,9 @@ impl RateLimited {
         latest.take().is_some()
     }
 
-    /// Records a successful call. One that was running when the hold began does not end it.
+    /// Records a call that has succeeded, or has given up its message for another reason. One that was running when the hold began does not end it.
     #[inline]
-    pub(crate) fn on_success(&self) {
+    pub(crate) fn on_progress(&self) {
         if !self.is_set() {
             return;
         }
