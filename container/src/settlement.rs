@@ -525,13 +525,19 @@ impl<M, O> Machine<M, O> {
         self.is_recovering || self.is_broken()
     }
 
-    /// Returns whether the oldest message's outputs have been refused for space, or have waited for the broker for `threshold`.
+    /// Returns whether the oldest message's outputs have been refused for space, and are being sent again.
     #[must_use]
-    pub fn has_blocked_output(&self, threshold: Duration, now: Duration) -> bool {
-        let is_sending =
-            self.window.front().is_some_and(|it| matches!(it.stage, Stage::Retained | Stage::Prepared));
-        let is_slow = self.pending.is_some_and(|pending| now.saturating_sub(pending.since) >= threshold);
-        !self.retry_delay.is_zero() || (is_sending && is_slow)
+    pub fn is_resending(&self) -> bool {
+        !self.retry_delay.is_zero()
+    }
+
+    /// Returns how long the oldest message has been waiting for the broker to answer its sends or its commit.
+    #[must_use]
+    pub fn time_unanswered(&self, now: Duration) -> Duration {
+        match (self.window.front().map(|oldest| &oldest.stage), self.pending) {
+            (Some(Stage::Retained | Stage::Prepared), Some(pending)) => now.saturating_sub(pending.since),
+            _ => Duration::ZERO,
+        }
     }
 
     /// Returns whether the worker may receive a message. `prefetch` is the consumer's present prefetch size.

@@ -15,8 +15,11 @@ use super::window::Window;
 use crate::hold::{Hold, HoldReason};
 use crate::middleware::Pause;
 
-/// How long a listener without a consumer may wait for one. A provider reports its trouble only to open consumers.
-const MAX_SUBSCRIBING_TIME: Duration = Duration::from_secs(10);
+/// How long a send must be unanswered until the status reports back pressure. Flow control does not tell the client.
+const BLOCKED_SEND_THRESHOLD: Duration = Duration::from_secs(1);
+/// How long a healthy listener may wait for the broker to answer a request. A provider reports its own trouble only to open
+/// consumers, and a waiting worker may have none.
+const MAX_ANSWER_TIME: Duration = Duration::from_secs(10);
 
 const FULL_OF_RETRIES: &str = "messages that wait for a retry have filled the provider's window, so healthy ones wait \
     behind them; repair what fails, or lower `redelivery.maximum_redeliveries` or its delays, or let those without a \
@@ -58,9 +61,9 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
         Some(ConsumerProblem::Degraded(reason)) => status.stuck = Some(with_failing_group(&reason, shared)),
         None => {}
     }
-    if status.subscribed == 0 && shared.pool().longest_wait_for_a_consumer() >= MAX_SUBSCRIBING_TIME {
+    if status.subscribed == 0 && shared.pool().longest_wait_for_a_consumer() >= MAX_ANSWER_TIME {
         let silence =
-            || format!("the broker has not opened the listener's consumer within {MAX_SUBSCRIBING_TIME:?}");
+            || format!("the broker has not opened the listener's consumer within {MAX_ANSWER_TIME:?}");
         status.connection_error.get_or_insert_with(silence);
     }
     status.stuck = status.stuck.or_else(|| shared.chain().long_waits.as_ref()?.problem());
@@ -78,13 +81,17 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
         holds.push(Hold::new(HoldReason::Disconnected, error).into_fault());
     }
     holds.extend(chain.rate_limited.hold(settings.options.stall_threshold));
-    if windows.iter().any(|window| window.has_blocked_send()) {
+    let unanswered = windows.iter().map(|window| window.time_unanswered()).max().unwrap_or_default();
+    if unanswered >= BLOCKED_SEND_THRESHOLD || windows.iter().any(|window| window.is_resending()) {
         let mut description =
-            "the broker does not accept the listener's sends; their destination may be full".to_owned();
+            "the broker has not accepted a send or a commit of the listener; a destination may be full, \
+            or the broker silent"
+                .to_owned();
         if let Some(destination) = &settings.send_to {
             description += &format!(" (`send_to` is `{destination}`)");
         }
-        holds.push(Hold { is_fault: status.stalled > 0, ..Hold::new(HoldReason::BackPressure, description) });
+        let is_fault = unanswered >= MAX_ANSWER_TIME || status.stalled > 0;
+        holds.push(Hold { is_fault, ..Hold::new(HoldReason::BackPressure, description) });
     }
     if let Some(pause) = chain.pause(&settings.clock) {
         holds.push(hold_of_pause(pause).ending_at(pause.until, &settings.clock));

@@ -27,8 +27,6 @@ use crate::settlement::{self, Arrival, Custody, Machine, Setup, Turn, Unsettled}
 
 /// How long a handler may block the worker's task while it waits for earlier messages, which that task must settle.
 const MAX_BLOCKED_WAIT: Duration = Duration::from_secs(5);
-/// How long a send must be unconfirmed until the status reports back pressure. Flow control does not tell the client.
-const BLOCKED_SEND_THRESHOLD: Duration = Duration::from_secs(1);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) type WorkerMachine = Machine<Job, Output>;
@@ -305,12 +303,18 @@ impl Window {
         self.machine.try_lock_for(STATUS_TIMEOUT)?.newest()?.awaited_limit()
     }
 
-    /// Returns whether the broker keeps an output, or a send that the handler awaits, waiting.
-    pub(super) fn has_blocked_send(&self) -> bool {
+    /// Returns whether an output has been refused for space, and is being sent again.
+    pub(super) fn is_resending(&self) -> bool {
+        self.machine.try_lock_for(STATUS_TIMEOUT).is_some_and(|machine| machine.is_resending())
+    }
+
+    /// Returns how long an output, a commit or a send that the handler awaits has been waiting for the broker's answer.
+    pub(super) fn time_unanswered(&self) -> Duration {
         let now = self.session.session().connection().clock().monotonic();
         let machine = self.machine.try_lock_for(STATUS_TIMEOUT);
-        machine.is_some_and(|machine| machine.has_blocked_output(BLOCKED_SEND_THRESHOLD, now))
-            || self.blocked_time.present_wait() >= BLOCKED_SEND_THRESHOLD
+        machine
+            .map_or(Duration::ZERO, |machine| machine.time_unanswered(now))
+            .max(self.blocked_time.present_wait())
     }
 
     /// Returns whether the provider reports that messages which wait for a retry have filled its window.

@@ -126,6 +126,10 @@ async fn full_destination_is_reported_as_back_pressure() {
                 container.status().hold.is_some_and(|hold| hold.reason == HoldReason::BackPressure)
             })
             .await;
+            if full_policy == "block" && listener.replies {
+                app.advance(secs(10));
+                assert!(container.status().problem().is_some(), "an unanswered send degrades the health");
+            }
         }
     }
 }
