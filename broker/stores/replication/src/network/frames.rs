@@ -6,6 +6,7 @@
 //!
 //! That byte is the time from the piece's header to its end, in milliseconds, from which the sender sizes the next
 //! piece. Unlike a round trip, this time does not grow with distance or with the queue that other traffic has built.
+//! But it is too short if the link delivers in bursts or the receiver reads late, so a growing round trip also stops growth.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -32,6 +33,8 @@ const MIN_PIECE_BYTES: usize = 16 << 10;
 const MAX_PIECE_BYTES: usize = 4 << 20;
 /// How long a piece may occupy the link.
 const PIECE_TIME: Duration = Duration::from_millis(40);
+/// By how much a piece's round trip may exceed the shortest one before pieces stop growing.
+const MAX_QUEUE_TIME: Duration = Duration::from_millis(160);
 /// How long a measurement of the link's speed is trusted.
 const PACE_LIFETIME: Duration = Duration::from_secs(1);
 /// How long a node keeps a connection on which no request arrives.
@@ -59,8 +62,7 @@ pub(crate) struct Connection {
 impl Connection {
     pub(crate) fn new(stream: Stream) -> io::Result<Self> {
         stream.set_nodelay(true)?;
-        let pace = Pace { bytes: MIN_PIECE_BYTES, measured: Instant::now() };
-        Ok(Self { stream: BufReader::new(stream), pace, patience: IDLE_TIMEOUT })
+        Ok(Self { stream: BufReader::new(stream), pace: Pace::new(), patience: IDLE_TIMEOUT })
     }
 
     pub(crate) async fn write(&mut self, value: &impl Serialize) -> io::Result<()> {
@@ -95,11 +97,12 @@ impl Connection {
         let flags = if is_last { 0 } else { CONTINUES };
         header[..4].copy_from_slice(&(data.len() as u32 | flags).to_le_bytes());
         header[4..].copy_from_slice(&crc32c::crc32c(data).to_le_bytes());
+        let began = Instant::now();
         self.stream.write_all(piece).await?;
         self.stream.flush().await?;
         if !is_last {
             let millis = self.stream.read_u8().await?;
-            self.pace.adapt(Duration::from_millis(millis.into()));
+            self.pace.adapt(Duration::from_millis(millis.into()), began.elapsed());
         }
         Ok(())
     }
@@ -176,22 +179,28 @@ fn join(pieces: Vec<Vec<u8>>) -> Vec<u8> {
 /// Chooses pieces that the link carries within [`PIECE_TIME`].
 struct Pace {
     bytes: usize,
+    shortest_round_trip: Duration,
     measured: Instant,
 }
 
 impl Pace {
+    fn new() -> Self {
+        Self { bytes: MIN_PIECE_BYTES, shortest_round_trip: Duration::MAX, measured: Instant::now() }
+    }
+
     fn piece_bytes(&mut self) -> usize {
         if self.measured.elapsed() > PACE_LIFETIME {
-            self.bytes = MIN_PIECE_BYTES;
+            *self = Self::new();
         }
         self.bytes
     }
 
-    /// Records for how long a full piece has occupied the link.
-    fn adapt(&mut self, occupied: Duration) {
+    /// Records for how long a full piece has occupied the link, and how long its acknowledgement took.
+    fn adapt(&mut self, occupied: Duration, round_trip: Duration) {
+        self.shortest_round_trip = self.shortest_round_trip.min(round_trip);
         if occupied > PIECE_TIME {
             self.bytes = MIN_PIECE_BYTES.max(self.bytes / 2);
-        } else if occupied < PIECE_TIME / 2 {
+        } else if occupied < PIECE_TIME / 2 && round_trip - self.shortest_round_trip < MAX_QUEUE_TIME {
             self.bytes = MAX_PIECE_BYTES.min(self.bytes * 2);
         }
         self.measured = Instant::now();
