@@ -30,6 +30,14 @@ const MAX_ABANDONED: usize = 1_024;
 /// The place of a postponed message among those that wait for their turn: its due time and its position.
 pub(super) type Turn = (Timestamp, Position);
 
+/// The postponed messages that are due. They stay delayed, and hold back their groups, until the dispatcher gives them a turn.
+#[derive(Debug, Default)]
+struct Turns {
+    waiting: BTreeSet<Turn>,
+    /// The first of those that have been added since the last dispatch. A lane may already have moved past it.
+    first_new: Option<Turn>,
+}
+
 /// A cursor for browsing a queue. It returns only the messages that were in the queue when the cursor was
 /// created and have not been removed since.
 #[derive(Clone, Copy, Debug)]
@@ -78,10 +86,8 @@ pub(crate) struct Backlog {
     /// Messages awaiting redelivery, either after a delay or to a specific consumer. Ordered by the time at
     /// which redelivery is due.
     scheduled: BTreeSet<(Timestamp, Position)>,
-    /// The postponed messages that are due. They stay delayed, and hold back their groups, until the dispatcher gives them a turn.
-    turns: BTreeSet<Turn>,
-    /// The first of the `turns` that have been added since the last dispatch. A lane may already have moved past it.
-    first_new_turn: Option<Turn>,
+    /// `None` until a postponed message comes due, which keeps an empty queue small.
+    turns: Option<Box<Turns>>,
     /// The scheduled jobs that are due, ordered by delivery time.
     due_jobs: BTreeSet<(Timestamp, Position)>,
     /// The key index of a last-value queue, or of a queue that has received a replace key. Such a queue never unloads its entries.
@@ -293,25 +299,27 @@ impl Backlog {
     /// Returns `true` if the dispatcher must re-examine messages that it has already scanned, because a
     /// message was requeued or a message group changed.
     pub(crate) fn needs_rescan(&self) -> bool {
-        !self.groups.rewinds.is_empty() || !self.requeued.is_empty() || self.first_new_turn.is_some()
+        !self.groups.rewinds.is_empty()
+            || !self.requeued.is_empty()
+            || self.turns.as_ref().is_some_and(|turns| turns.first_new.is_some())
     }
 
     /// Returns the first postponed message at or after `from` that waits for its turn.
     pub(super) fn next_turn(&self, from: Turn) -> Option<Turn> {
-        self.turns.range(from..).next().copied()
+        self.turns.as_ref()?.waiting.range(from..).next().copied()
     }
 
     #[inline]
     pub(crate) fn has_turns(&self) -> bool {
-        !self.turns.is_empty()
+        self.turns.as_ref().is_some_and(|turns| !turns.waiting.is_empty())
     }
 
     fn awaits_turn(&self, position: Position, entry: &Entry) -> bool {
-        self.turns.contains(&(entry.not_before, position))
+        self.turns.as_ref().is_some_and(|turns| turns.waiting.contains(&(entry.not_before, position)))
     }
 
     pub(super) fn take_first_new_turn(&mut self) -> Option<Turn> {
-        self.first_new_turn.take()
+        self.turns.as_mut()?.first_new.take()
     }
 
     /// Returns and clears the positions that the dispatcher must examine again. The first list holds ranges
@@ -463,7 +471,7 @@ impl Backlog {
         self.ready.clear();
         self.reserved.clear();
         self.scheduled.clear();
-        self.turns.clear();
+        self.turns = None;
         self.due_jobs.clear();
         self.dead_letter_causes.clear();
         if let Some(evictable) = &mut self.evictable {
@@ -580,7 +588,9 @@ impl Backlog {
             EntryState::Ready => _ = self.ready.remove(position),
             EntryState::Delayed | EntryState::Reserved => {
                 self.scheduled.remove(&(not_before, position));
-                self.turns.remove(&(not_before, position));
+                if let Some(turns) = &mut self.turns {
+                    turns.waiting.remove(&(not_before, position));
+                }
                 self.reserved.remove(&position);
             }
             EntryState::Due => _ = self.due_jobs.remove(&(not_before, position)),
@@ -643,8 +653,9 @@ impl Backlog {
             self.groups.postpone(group, position);
         }
         if is_due {
-            self.turns.insert(turn);
-            self.first_new_turn = Some(self.first_new_turn.map_or(turn, |first| first.min(turn)));
+            let turns = self.turns.get_or_insert_default();
+            turns.waiting.insert(turn);
+            turns.first_new = Some(turns.first_new.map_or(turn, |first| first.min(turn)));
         }
         is_due
     }
