@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 ///
 /// A handler that is still running after `shutdown_timeout` (default: 20 s) is aborted. A long one can instead save its
 /// progress and return [`ShuttingDown`]. Either way, the message is redelivered and the stop costs it no attempt, unless
-/// the broker counts one, as ActiveMQ and NATS do.
+/// the broker counts one, as ActiveMQ does for the first return of a message.
 ///
 /// ```
 /// use corriere::prelude::*;
