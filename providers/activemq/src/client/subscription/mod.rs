@@ -64,6 +64,8 @@ pub(super) struct Subscription {
     delivered_up_to: u64,
     /// The number of unsettled deliveries after that one.
     prefetched: usize,
+    /// The numbers of those among them that are the turns of postponed messages.
+    prefetched_turns: BTreeSet<u64>,
     /// Number of messages that the application has received and the broker still considers unacknowledged.
     in_progress: usize,
     /// The number of messages by which DELIVERED acks have extended the prefetch window on the broker.
@@ -164,6 +166,7 @@ impl Subscription {
             last_number: 0,
             delivered_up_to: 0,
             prefetched: 0,
+            prefetched_turns: BTreeSet::new(),
             in_progress: 0,
             extended: 0,
             has_overflowed: false,
@@ -218,6 +221,9 @@ impl Subscription {
         entry.not_before = None;
         self.is_postponed_next = entry.postponed_until.is_none() && self.retries.has_turns();
         self.numbers.insert(entry.number, arrival);
+        if entry.postponed_until.is_some() {
+            self.prefetched_turns.insert(entry.number);
+        }
         let is_last_attempt = match &self.redelivery {
             Redelivery::Client(policy) => policy.is_exhausted(entry.attempts.failures().saturating_add(1)),
             Redelivery::Broker => entry.is_last_attempt,
@@ -296,9 +302,11 @@ impl Subscription {
         matches!(&self.redelivery, Redelivery::Client(policy) if policy.orders_ungrouped())
     }
 
-    /// Returns the number of messages that wait for a retry, and must not use up a listener's window.
+    /// Returns the number of messages that wait for a retry, and must not use up a listener's window. That includes the
+    /// postponed ones in the prefetch buffer, which could otherwise fill the window for as long as they keep coming due.
     pub(super) fn waiting(&self) -> usize {
-        if self.is_listener() && !self.retries.is_full() { self.retries.peak() } else { 0 }
+        let waiting = self.retries.count() + self.prefetched_turns.len();
+        if self.is_listener() && !self.retries.is_full() { waiting } else { 0 }
     }
 
     /// Returns whether a listener's retries have used up their memory, if that has changed since the last call.
@@ -348,6 +356,9 @@ impl Subscription {
         self.delivered_up_to = number;
         self.in_progress += count;
         self.prefetched = self.prefetched.saturating_sub(count);
+        while self.prefetched_turns.first().is_some_and(|first| *first <= number) {
+            self.prefetched_turns.pop_first();
+        }
         count
     }
 
@@ -357,7 +368,6 @@ impl Subscription {
         let Flow::Window { prefetch, extension } = self.flow else { return None };
         let bound = extension.map_or(usize::MAX, |bound| usize::try_from(bound).unwrap_or(usize::MAX));
         let missing = (self.in_progress.min(bound) + self.waiting()).saturating_sub(self.extended);
-        self.retries.reset_peak();
         // Extend the window only by at least half the prefetch at a time, as ActiveMQ's client does.
         let is_due =
             missing > 0 && missing.saturating_mul(2) >= usize::try_from(prefetch).unwrap_or(usize::MAX);
@@ -599,6 +609,7 @@ impl Subscription {
                 self.in_progress = self.in_progress.saturating_sub(1);
             } else {
                 self.prefetched = self.prefetched.saturating_sub(1);
+                self.prefetched_turns.remove(&number);
             }
             true
         });

@@ -17,9 +17,6 @@ pub(super) struct Retries {
     turns: BTreeMap<(Instant, u64), Delayed>,
     groups: HashMap<String, Group>,
     count: usize,
-    /// The highest `count` since the prefetch window was last extended. A turn lowers `count` briefly, which must not prevent
-    /// the extension.
-    peak: usize,
     bytes: usize,
 }
 
@@ -53,14 +50,6 @@ impl Group {
 impl Retries {
     pub(super) fn count(&self) -> usize {
         self.count
-    }
-
-    pub(super) fn peak(&self) -> usize {
-        self.peak.max(self.count)
-    }
-
-    pub(super) fn reset_peak(&mut self) {
-        self.peak = 0;
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -121,7 +110,6 @@ impl Retries {
     /// Moves the postponed message that has been due the longest to `ready`, if one is due.
     pub(super) fn give_turn(&mut self, ready: &mut BTreeSet<u64>) {
         let Some(((_, arrival), delayed)) = self.turns.pop_first() else { return };
-        self.peak = self.peak();
         self.end_wait(arrival, delayed, ready);
     }
 

@@ -231,15 +231,17 @@ fn followers_keep_out_of_the_window_until_their_postponed_message_is_settled() {
     assert_eq!(texts(&mut subscription), ["1"]);
     let postponed = failure().with_kind(corriere_core::provider::CauseKind::Postponed);
     subscription.release(1, 1, Some(Duration::ZERO), &postponed, Instant::now());
-    assert_eq!(texts(&mut subscription), ["1"]);
+    assert!(subscription.next(Instant::now).is_some());
 
-    // The postponed message is having its turn, and each follower must still make room for the next message.
-    subscription.extend_window();
+    // The postponed message fills the prefetch buffer. The broker must still get room for each further message.
+    let mut window = 1 + subscription.extend_window().map_or(0, |(_, count)| count);
     for number in 2..=4 {
+        assert!(window >= number as usize, "no room for message {number}");
         arrive_in_group(&mut subscription, number);
-        assert_eq!(texts(&mut subscription), [""; 0]);
-        assert!(subscription.extend_window().is_some() || number == 2, "no room after message {number}");
+        assert!(subscription.next(Instant::now).is_none());
+        window += subscription.extend_window().map_or(0, |(_, count)| count);
     }
+    subscription.mark_delivered(2);
     subscription.settle(2, 2);
     assert_eq!(texts(&mut subscription), ["2", "3", "4"]);
 }
