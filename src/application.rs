@@ -5,7 +5,7 @@
 //!
 //! #[corriere::main]
 //! async fn main() -> Result<(), Error> {
-//!     let builder = Application::builder().set("broker.memory_limit", "64MiB");
+//!     let builder = Application::without_config().set("broker.memory_limit", "64MiB");
 //!     # let builder = builder.listeners([]);
 //!     println!("{}", builder.check()?);
 //!     let app = builder.start().await?;

@@ -6,7 +6,7 @@
 //!
 //! #[corriere::main]
 //! async fn main() -> Result<(), Error> {
-//!     let builder = Application::builder();
+//!     let builder = Application::without_config();
 //!     # let builder = builder.listeners([]);
 //!     let app = builder.start().await?;
 //!     app.template()?.convert_and_send_to("orders", &7).await?;

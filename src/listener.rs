@@ -12,7 +12,7 @@
 //!
 //! #[corriere::main]
 //! async fn main() -> Result<(), Error> {
-//!     let builder = Application::builder();
+//!     let builder = Application::without_config();
 //!     # let builder = builder.listeners([]);
 //!     let app = builder.start().await?;
 //!     app.listener_registry().register(ListenerDef::new("quote", on_quote).queue("quotes")).await?;

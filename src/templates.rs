@@ -19,7 +19,7 @@
 //!
 //! #[corriere::main]
 //! async fn main() -> Result<(), Error> {
-//!     let builder = Application::builder();
+//!     let builder = Application::without_config();
 //!     # let builder = builder.listeners([]);
 //!     let app = builder.start().await?;
 //!     let template = app.template()?;

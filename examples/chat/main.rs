@@ -22,7 +22,7 @@ async fn on_line(line: String, #[header("user")] user: String) {
 #[corriere::main]
 async fn main() -> anyhow::Result<()> {
     let url = env::args().nth(1).unwrap_or_else(|| "tcp://127.0.0.1:61616".to_owned());
-    let app = Application::from_env()?.url(url).start().await?;
+    let app = Application::builder().url(url).start().await?;
     let (template, user) = (app.template()?, env::var("CHAT_USER")?);
     let listener = app.listener_registry().get("on_line")?;
     let room = listener.settings().destination.clone();

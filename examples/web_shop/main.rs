@@ -75,7 +75,7 @@ impl Mailer {
 async fn main() -> anyhow::Result<()> {
     std::env::var("DATABASE_URL").context("set DATABASE_URL to `postgres://…`, or to `sqlite:shop.db`")?;
     let mailer = Mailer { directory: "target/web_shop/emails".into() };
-    let builder = Application::from_env()?.bean(mailer).before_listeners(async |beans| {
+    let builder = Application::builder().bean(mailer).before_listeners(async |beans| {
         let pool = beans.get::<AnyPool>()?;
         // If two instances create the table at the same moment, one fails, and then finds it.
         if sqlx::query(CREATE_TABLE).execute(&*pool).await.is_err() {

@@ -70,7 +70,7 @@ async fn each_driver_sends_only_if_its_transaction_commits() -> Result<()> {
         [("with_source", "data_sources.db.url"), ("only_queues", "connection_factories.default.url")]
     {
         let url = database.create(name);
-        let app = Application::builder().set(key, url.as_str()).start().await?;
+        let app = Application::without_config().set(key, url.as_str()).start().await?;
         let template = app.template()?.with_receive_timeout(secs(60));
         template.convert_and_send_to("orders", &("template", true)).await?;
         for commits in [false, true] {

@@ -143,6 +143,7 @@ async fn startup_hook_runs_before_the_first_message_is_processed(app: TestApp) {
     let app = app.start().await;
     app.idle().await.settled(listener).await.acked().times(2);
 
-    let failing = Application::builder().listeners([]).before_listeners(async |_| Err("no table".into()));
+    let failing =
+        Application::without_config().listeners([]).before_listeners(async |_| Err("no table".into()));
     assert_eq!(failing.start().await.unwrap_err().to_string(), "a `before_listeners` hook failed: no table");
 }

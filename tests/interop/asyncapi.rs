@@ -47,7 +47,7 @@ async fn audit(_event: WithoutSchema) {}
 
 fn document() -> Value {
     let raw = ListenerDef::new("raw", async |_: Message| {}).queue("raw");
-    let builder = Application::builder()
+    let builder = Application::without_config()
         .listeners([bill::DEF, archive::DEF, quote::DEF, audit::DEF, raw])
         .set("listeners.quote.queue", "configured.quotes")
         .set("listeners.quote.message_converter", "msgpack");

@@ -12,7 +12,7 @@ async fn java_client_connects_only_with_valid_passwords_and_certificates() {
     let files = Certificates::generate();
     let mut brokers = Vec::new();
     for certificate in ["valid", "expired", "untrusted", "other-host"] {
-        let builder = Application::builder()
+        let builder = Application::without_config()
             .set("broker.name", format!("tls-{certificate}"))
             .set(
                 "broker.listen",

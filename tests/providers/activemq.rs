@@ -29,7 +29,7 @@ async fn send_options_that_activemq_may_ignore_use_the_data_source_or_are_refuse
         "failover:({}?wireFormat.maxInactivityDuration=0)?backup=true&jms.useAsyncSend=true",
         peer.url()
     );
-    let builder = Application::builder()
+    let builder = Application::without_config()
         .set("connection_factories.main.url", pasted)
         .set("connection_factories.main.send_timeout", "2m")
         .set("data_sources.db.url", database.as_str());
@@ -63,8 +63,9 @@ async fn transacted_workers_have_connections_of_their_own_only_on_activemq() {
         });
         let listener =
             listener.queue(q.name()).set("ack", "transacted").set("concurrency", "4-4").set("prefetch", "0");
-        let app =
-            or_timeout(Application::builder().url(peer.url()).listeners([listener]).start()).await.unwrap();
+        let app = or_timeout(Application::without_config().url(peer.url()).listeners([listener]).start())
+            .await
+            .unwrap();
         peer.send_numbered(&q, 4).await;
         all_are_busy().await;
         or_timeout(app.stop()).await;
@@ -83,7 +84,7 @@ async fn row_from_before_the_first_connection_is_not_published_without_its_dupli
     let (q, proxy) = (peer.queue("q"), FaultProxy::start(&address).await);
     proxy.go_offline();
     let database = format!("sqlite://{}/db?mode=rwc", directory.path().display());
-    let builder = Application::builder()
+    let builder = Application::without_config()
         .set("connection_factories.main.url", proxy.url())
         .set("data_sources.db.url", database.as_str());
     let app = or_timeout(builder.listeners([]).start()).await.unwrap();

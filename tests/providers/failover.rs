@@ -238,7 +238,7 @@ async fn connection_switches_back_to_the_primary_broker_when_it_recovers() {
 async fn application_reports_degraded_health_and_can_stop_during_an_outage() {
     let peer = Peer::corriere().await;
     let proxy = FaultProxy::start(peer.url()).await;
-    let app = Application::builder().url(format!("failover:({})?maxReconnectDelay=20", proxy.url()));
+    let app = Application::without_config().url(format!("failover:({})?maxReconnectDelay=20", proxy.url()));
     let app =
         app.listeners([ListenerDef::new("work", async |_: Message| {}).queue("work")]).start().await.unwrap();
     for _ in 0..2 {
@@ -255,7 +255,8 @@ async fn application_reports_degraded_health_and_can_stop_during_an_outage() {
 async fn readiness_check_uses_the_backup_broker_if_the_primary_does_not_respond() {
     let (silent, backup) = (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), Peer::vm());
     let url = format!("failover:(tcp://{},{})?randomize=false", silent.local_addr().unwrap(), backup.url());
-    let app = Application::builder().url(url).listeners(Vec::<ListenerDef>::new()).start().await.unwrap();
+    let app =
+        Application::without_config().url(url).listeners(Vec::<ListenerDef>::new()).start().await.unwrap();
     let report = app.health().readiness().await;
     assert_eq!(report.components["connection_factories.default"].status, HealthStatus::Up, "{report:?}");
     or_timeout(app.stop()).await;

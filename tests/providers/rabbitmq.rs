@@ -26,7 +26,7 @@ use crate::peer::{
 const UNREACHABLE: &str = "rabbitmq://127.0.0.1:1";
 
 pub(crate) fn application(url: &str, listener: ListenerDef) -> ApplicationBuilder {
-    Application::builder().set("connection_factories.main.url", url).listeners([listener])
+    Application::without_config().set("connection_factories.main.url", url).listeners([listener])
 }
 
 pub(crate) fn double() -> ListenerDef {
@@ -179,7 +179,7 @@ async fn lag_metric_is_the_number_of_ready_messages() {
     let (q, session) = (peer.queue("q"), peer.session(Auto).await);
     peer.send_numbered(&q, 3).await;
     let _consumer = or_timeout(session.create_consumer_with_prefetch(&q, 0)).await.unwrap();
-    let builder = Application::builder().set("management.listen", "127.0.0.1:0").listeners([]);
+    let builder = Application::without_config().set("management.listen", "127.0.0.1:0").listeners([]);
     let app = builder.set("connection_factories.main.url", peer.url()).start().await.unwrap();
     let url = app.management_url().unwrap();
     let sample = format!("corriere_consumer_lag_messages{{destination=\"{q}\",subscription=\"\"}} 3");
@@ -513,7 +513,7 @@ async fn provider_reports_tls_errors_denied_access_and_resource_alarms() {
         or_timeout(next(&consumer).await.acknowledge()).await.unwrap();
     }
 
-    let builder = Application::builder().set("management.health_timeout", "60s").listeners([]);
+    let builder = Application::without_config().set("management.health_timeout", "60s").listeners([]);
     let url = format!("rabbitmq+ssl://127.0.0.1:{port}?tls.ca={ca}&tls.certificate={valid}");
     let app = builder.set("connection_factories.main.url", url).start().await.unwrap();
     let health =

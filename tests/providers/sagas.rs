@@ -39,7 +39,7 @@ impl Basket {
 async fn saga_receives_an_early_message_and_a_timeout(peer: &Peer) {
     let [opened, added, receipts] = ["opened", "added", "receipts"].map(|name| peer.queue(name));
     let directory = tempfile::tempdir().unwrap();
-    let builder = Application::builder()
+    let builder = Application::without_config()
         .listeners([
             Basket::OPENED.queue(opened.name()),
             Basket::ADDED.queue(added.name()),
@@ -74,7 +74,7 @@ impl Rumour {
 
 async fn saga_shares_its_subscription_or_names_virtual_topics(peer: &Peer) {
     let directory = tempfile::tempdir().unwrap();
-    let builder = Application::builder()
+    let builder = Application::without_config()
         .listeners([Rumour::DEF.topic(peer.topic("rumours").name())])
         .connection_factory("broker", peer.factory(""))
         .set("data_sources.db.url", format!("sqlite:{}/sagas.db", directory.path().display()));

@@ -85,7 +85,7 @@ pub(super) async fn first_page(directory: &Path, letters: u32) -> Result<Value> 
 
 async fn start(directory: &Path) -> Result<Application> {
     let listener = ListenerDef::new("on_order", async |_: String| {}).queue("orders");
-    let builder = Application::builder().data_directory(directory).listeners([listener]);
+    let builder = Application::without_config().data_directory(directory).listeners([listener]);
     Ok(builder.set("management.listen", "127.0.0.1:0").set("management.console", true).start().await?)
 }
 

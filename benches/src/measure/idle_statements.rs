@@ -21,7 +21,8 @@ pub(super) async fn measure(url: Option<String>) -> Result<Value> {
         let listener = ListenerDef::new(id, async || {}).queue(id).set("shared_concurrency", "4");
         listener.set("rate_limit.messages", "100").set("rate_limit.shared", "true")
     });
-    let mut builder = Application::builder().listeners(listeners).set("data_sources.db.url", database.url());
+    let mut builder =
+        Application::without_config().listeners(listeners).set("data_sources.db.url", database.url());
     if let Some(url) = url {
         builder = builder.url(url);
     }

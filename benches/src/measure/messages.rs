@@ -15,7 +15,7 @@ const PAGE_MESSAGES: usize = 50;
 pub(super) async fn measure(backlog: u64) -> Result<Value> {
     let database = Database::postgres();
     let listener = ListenerDef::new("orders", async || {}).queue("orders").set("auto_start", "false");
-    let app = Application::builder()
+    let app = Application::without_config()
         .listeners([listener])
         .set("data_sources.db.url", database.url())
         .start()

@@ -19,7 +19,7 @@ use crate::driver::Shape;
 pub(super) async fn measure(shape: &Shape, directory: &Path) -> Result<Value> {
     let database = Database::postgres();
     let start = || {
-        let builder = Application::builder().listeners([]).data_directory(directory);
+        let builder = Application::without_config().listeners([]).data_directory(directory);
         builder
             .set("data_sources.db.url", database.url())
             .set("data_sources.db.max_connections", shape.producers)

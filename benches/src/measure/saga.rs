@@ -71,7 +71,7 @@ pub(super) async fn measure(steps: &Steps, directory: &Path) -> Result<Value> {
     let &Steps { inbox, instances, messages, workers } = steps;
     let database = Database::postgres();
     let plain = ListenerDef::new("deposits", update).queue(DEPOSITS.name());
-    let builder = Application::builder()
+    let builder = Application::without_config()
         .listeners(if inbox { plain } else { Account::DEFS })
         .data_directory(directory)
         .set("data_sources.db.url", database.url())

@@ -29,7 +29,7 @@ async fn used_share(url: &str, listener: ListenerDef) -> Result<f64> {
     let mut apps = Vec::new();
     for _ in 0..3 {
         apps.push(
-            Application::builder()
+            Application::without_config()
                 .listeners([listener.clone()])
                 .set("data_sources.db.url", url)
                 .start()

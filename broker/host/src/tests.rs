@@ -44,7 +44,7 @@ impl Cluster for SimulatedMember {
 async fn application(name: &str) -> (Application, SimFileSystem, TempDir) {
     let (files, directory) = (SimFileSystem::new(), TempDir::new().expect("directory should be created"));
     let member: Arc<dyn Cluster> = Arc::new(SimulatedMember(files.clone()));
-    let builder = Application::builder()
+    let builder = Application::without_config()
         .set("broker.name", name)
         .set("broker.replication.node", "a")
         .data_directory(directory.path())

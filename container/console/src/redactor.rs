@@ -16,7 +16,7 @@ pub(crate) const MASK: &str = "[redacted]";
 /// use corriere::Application;
 /// use corriere::console::Redactor;
 ///
-/// let builder = Application::builder().bean(Redactor::fields(["password", "iban"]));
+/// let builder = Application::without_config().bean(Redactor::fields(["password", "iban"]));
 /// ```
 #[derive(Clone)]
 pub struct Redactor(Arc<dyn Fn(&mut Message) + Send + Sync>);

@@ -58,7 +58,7 @@ pub use settings::BeanSettings;
 /// #[corriere::main]
 /// async fn main() -> Result<(), Error> {
 ///     let quote = ListenerDef::new("quote", async |items: u64, prices: Bean<Prices>| items * prices.per_item);
-///     let builder = Application::builder().bean(Prices { per_item: 5 });
+///     let builder = Application::without_config().bean(Prices { per_item: 5 });
 ///     let app = builder.add_listener(quote.queue("quotes")).start().await?;
 ///
 ///     let total: u64 = app.template()?.to("quotes").convert_send_and_receive(&3).await?;

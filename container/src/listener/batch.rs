@@ -25,7 +25,7 @@ use super::{FromDelivery, Invocation, ListenerError};
 /// #[corriere::main]
 /// async fn main() -> Result<(), Error> {
 ///     let import = ListenerDef::new("import", async |rows: Batch<String>| println!("{} rows", rows.len()));
-///     let app = Application::builder().add_listener(import.queue("rows").set("batch.size", "50")).start().await?;
+///     let app = Application::without_config().add_listener(import.queue("rows").set("batch.size", "50")).start().await?;
 ///     app.template()?.to("rows").convert_and_send_batch(&["a", "b", "c"]).await?;
 ///     Ok(())
 /// }

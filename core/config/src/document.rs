@@ -132,6 +132,14 @@ impl Document {
         self.overrides.push((key.into(), Value::new(Some(&origin::code()), value.into().0)));
     }
 
+    /// Adds the keys that were given to `other` with [`Document::set`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_overrides_of(mut self, other: &Self) -> Self {
+        self.overrides.extend_from_slice(&other.overrides);
+        self
+    }
+
     /// Returns whether the key at `path`, such as `["broker", "listen"]`, is set explicitly by a file, an
     /// environment variable or [`Document::set`].
     #[must_use]

@@ -39,7 +39,7 @@ pub const PROTOBUF_CONTENT_TYPE: &str = "application/x-protobuf";
 ///
 /// #[corriere::main]
 /// async fn main() -> Result<(), Error> {
-///     let app = Application::builder().start().await?;
+///     let app = Application::without_config().start().await?;
 ///     let template = app.template()?;
 ///     template.convert_and_send_to(ORDER_IDS, &Proto(7)).await?;
 ///     assert_eq!(template.receive_and_convert_from(ORDER_IDS).await?, Some(Proto(7)));

@@ -48,7 +48,7 @@ use crate::converter::MessageConverter;
 ///
 /// #[corriere::main]
 /// async fn main() -> Result<(), Error> {
-///     let app = Application::builder().start().await?;
+///     let app = Application::without_config().start().await?;
 ///     let template = app.template()?;
 ///
 ///     template.convert_and_send_to("orders", "tea").await?;
@@ -209,7 +209,7 @@ impl JmsTemplate {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let builder = Application::builder().set("templates.jms_template.default_destination", "orders");
+    ///     let builder = Application::without_config().set("templates.jms_template.default_destination", "orders");
     ///     let app = builder.start().await?;
     ///     let template = app.template()?;
     ///
@@ -238,7 +238,7 @@ impl JmsTemplate {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let builder = Application::builder().set("templates.jms_template.default_destination", "orders");
+    ///     let builder = Application::without_config().set("templates.jms_template.default_destination", "orders");
     ///     let app = builder.start().await?;
     ///     let template = app.template()?;
     ///
@@ -263,7 +263,7 @@ impl JmsTemplate {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let app = Application::builder().start().await?;
+    ///     let app = Application::without_config().start().await?;
     ///     let template = app.template()?;
     ///
     ///     template.convert_and_send_to("orders", &7).await?;
@@ -313,7 +313,7 @@ impl JmsTemplate {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let builder = Application::builder().set("templates.jms_template.default_destination", "orders");
+    ///     let builder = Application::without_config().set("templates.jms_template.default_destination", "orders");
     ///     let app = builder.start().await?;
     ///     let template = app.template()?;
     ///
@@ -340,7 +340,7 @@ impl JmsTemplate {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let builder = Application::builder().set("templates.jms_template.default_destination", "orders");
+    ///     let builder = Application::without_config().set("templates.jms_template.default_destination", "orders");
     ///     let app = builder.start().await?;
     ///     let template = app.template()?;
     ///
@@ -364,7 +364,7 @@ impl JmsTemplate {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let app = Application::builder().start().await?;
+    ///     let app = Application::without_config().start().await?;
     ///     let template = app.template()?;
     ///
     ///     template.convert_and_send_to("orders", &7).await?;
@@ -391,7 +391,7 @@ impl JmsTemplate {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let app = Application::builder().start().await?;
+    ///     let app = Application::without_config().start().await?;
     ///     let template = app.template()?;
     ///
     ///     template.convert_and_send_to("orders", &7).await?;
@@ -445,7 +445,7 @@ impl JmsTemplate {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let app = Application::builder().start().await?;
+    ///     let app = Application::without_config().start().await?;
     ///     let template = app.template()?;
     ///
     ///     let orders = Destination::queue("orders")?;

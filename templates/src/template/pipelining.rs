@@ -43,7 +43,7 @@ impl<D> SendBuilder<'_, D> {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let app = Application::builder().start().await?;
+    ///     let app = Application::without_config().start().await?;
     ///     let template = app.template()?;
     ///
     ///     let ids = template.to("orders").convert_and_send_batch(&[1, 2, 3]).await?;
@@ -93,7 +93,7 @@ impl<D> SendBuilder<'_, D> {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let app = Application::builder().start().await?;
+    ///     let app = Application::without_config().start().await?;
     ///     let template = app.template()?;
     ///
     ///     let completion = template.to("orders").convert_and_send_async(&7).await?;

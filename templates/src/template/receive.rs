@@ -27,7 +27,7 @@ use crate::converter::ConversionError;
 ///
 /// #[corriere::main]
 /// async fn main() -> Result<(), Error> {
-///     let app = Application::builder().start().await?;
+///     let app = Application::without_config().start().await?;
 ///     let template = app.template()?;
 ///
 ///     template.to("orders").priority(2).convert_and_send(&1).await?;

@@ -73,7 +73,7 @@ impl<D> SendBuilder<'_, D> {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let app = Application::builder().start().await?;
+    ///     let app = Application::without_config().start().await?;
     ///     let template = app.template()?;
     ///
     ///     let responder = ListenerDef::new("length", async |text: String| text.len()).queue("lengths");

@@ -119,7 +119,7 @@ impl JmsTemplate {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let app = Application::builder().start().await?;
+    ///     let app = Application::without_config().start().await?;
     ///     let template = app.template()?;
     ///
     ///     let id = template.to("reminders").delay(Duration::from_secs(3600)).convert_and_send("call").await?;

@@ -39,7 +39,7 @@ pub(super) struct Prepared {
 ///
 /// #[corriere::main]
 /// async fn main() -> Result<(), Error> {
-///     let app = Application::builder().start().await?;
+///     let app = Application::without_config().start().await?;
 ///     let template = app.template()?;
 ///
 ///     template

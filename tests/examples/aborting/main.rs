@@ -25,7 +25,7 @@ async fn on_job(job: String, handled: Bean<File>) -> Result<(), ListenerError> {
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let [data, handled] = [1, 2].map(|index| std::env::args().nth(index).unwrap_or_default());
     let is_first = !std::path::Path::new(&data).exists();
-    let app = Application::builder()
+    let app = Application::without_config()
         .set("broker.name", "local")
         .set("broker.data_directory", data)
         .set("templates.jobs.default_destination", "jobs")

@@ -5,7 +5,7 @@ use corriere::config::Document;
 use corriere::prelude::*;
 
 fn unconfigured() -> corriere::ApplicationBuilder {
-    Application::builder().listeners([])
+    Application::without_config().listeners([])
 }
 
 fn with_variable(name: &str, value: &str) -> corriere::ApplicationBuilder {
@@ -75,8 +75,13 @@ async fn setting_whose_crate_is_missing_fails_startup_with_the_line_for_the_mani
         ("management.listen", "127.0.0.1:0", "prometheus"),
         ("management.console", "true", "console"),
     ] {
-        let error =
-            Application::builder().listeners([]).set(key, value).start().await.unwrap_err().to_string();
+        let error = Application::without_config()
+            .listeners([])
+            .set(key, value)
+            .start()
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(
             error.contains("Cargo.toml") && error.contains(&format!("features = [\"{feature}\"]")),
             "{error}"

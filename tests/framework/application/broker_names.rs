@@ -28,7 +28,7 @@ async fn setting_that_the_broker_cannot_follow_fails_startup() {
         ("dead_letter_queue", "claims", "it would receive its own dead letters"),
         ("dead_letter_queue", "failed.*", "must be a single queue"),
     ] {
-        let builder = Application::builder().set(format!("listeners.check_claim.{key}"), value);
+        let builder = Application::without_config().set(format!("listeners.check_claim.{key}"), value);
         let error = builder.listeners([check_claim::DEF]).start().await.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }

@@ -94,7 +94,7 @@ async fn messages_are_routed_to_methods_by_type_id_and_handled_in_order() {
 fn validation_fails_if_the_bean_of_a_listener_method_is_missing() {
     let discovered = ListenerDef::all().into_iter().filter(|listener| listener.id == "order_events");
     let discovered = discovered.map(|listener| listener.set("message_converter", "json"));
-    let error = Application::builder().listeners(discovered).check().unwrap_err().to_string();
+    let error = Application::without_config().listeners(discovered).check().unwrap_err().to_string();
     assert!(error.contains("OrderEvents") && error.contains("self"), "{error}");
 }
 

@@ -10,7 +10,7 @@ const MAIN: &str = "[connection_factories.main]\n";
 
 #[tokio::test]
 async fn configuration_keys_are_applied_to_the_connection_factory() {
-    let app = corriere::Application::builder()
+    let app = corriere::Application::without_config()
         .set("broker.name", "factory-keys")
         .set("connection_factories.main.url", "vm://factory-keys?jms.sendTimeout=100")
         .set("connection_factories.main.client_id", "counter 1 & 2 = 100%")

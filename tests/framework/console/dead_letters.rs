@@ -108,7 +108,7 @@ async fn long_retry_outlasts_its_request_shows_progress_and_can_be_stopped() {
             Ok(())
         }
     });
-    let (app, client) = start(Application::builder().listeners([slow.queue("slow")])).await;
+    let (app, client) = start(Application::without_config().listeners([slow.queue("slow")])).await;
     app.template().unwrap().to("slow").convert_and_send_batch(&Vec::from_iter(0..200_u32)).await.unwrap();
     wait_until("all have failed", || client.get("dead-letters")[0]["count"] == 200).await;
 

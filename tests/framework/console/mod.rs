@@ -24,7 +24,7 @@ async fn charge(payment: Value, outage: Bean<Outage>) -> anyhow::Result<Value> {
 
 /// Returns an application with the listener `charge`, whose gateway is down.
 fn payments() -> corriere::ApplicationBuilder {
-    Application::builder().listeners([charge::DEF]).bean(Outage(AtomicBool::new(true)))
+    Application::without_config().listeners([charge::DEF]).bean(Outage(AtomicBool::new(true)))
 }
 
 async fn start(builder: corriere::ApplicationBuilder) -> (Application, AdminClient) {

@@ -92,7 +92,8 @@ async fn ship(is_lost: bool, gate: Bean<Semaphore>) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn listener_shows_its_work_its_errors_its_retries_and_its_backlog() {
-    let (app, client) = start(Application::builder().listeners([ship::DEF]).bean(Semaphore::new(0))).await;
+    let (app, client) =
+        start(Application::without_config().listeners([ship::DEF]).bean(Semaphore::new(0))).await;
     let (template, listener) = (app.template().unwrap(), || client.get("listeners/ship"));
     let lost = template.convert_and_send_to("parcels", &true).await.unwrap().to_string();
     wait_until("it has failed", || listener()["failed"] == 1).await;
@@ -127,7 +128,7 @@ async fn backlog_on_a_remote_broker_is_counted_up_to_a_limit() {
     for (name, count) in [("short", 3), ("long", 1_000_u32)] {
         broker.template().unwrap().to(name).convert_and_send_batch(&Vec::from_iter(0..count)).await.unwrap();
     }
-    let builder = Application::builder().url(broker.listen_urls().remove(0));
+    let builder = Application::without_config().url(broker.listen_urls().remove(0));
     let (_app, client) = start(builder.listeners([stopped("short"), stopped("long")])).await;
     let backlog = |name: &str| client.get(&format!("listeners/{name}"))["backlog"].clone();
     let is_exact = |amount: Value| amount["count"] == 3 && amount["is_complete"] == true;
@@ -160,7 +161,10 @@ async fn job_runs_on_request_and_keeps_its_schedule() {
 
 async fn outbox_rows_are_listed_retried_and_discarded(url: &str) {
     let (app, client) = start(
-        Application::builder().listeners([]).set("broker.persistent", false).set("data_sources.db.url", url),
+        Application::without_config()
+            .listeners([])
+            .set("broker.persistent", false)
+            .set("data_sources.db.url", url),
     )
     .await;
     let (pool, template) = (app.bean::<AnyPool>("db").unwrap(), app.template().unwrap());

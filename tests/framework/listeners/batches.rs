@@ -46,10 +46,11 @@ async fn only_the_bad_messages_of_a_batch_are_dead_lettered() {
         [("auto", false), ("client", false), ("transacted", false), ("auto", true), ("transacted", true)]
     {
         let name = format!("batches-{mode}-{is_remote}");
-        let server = Application::builder().listeners([]).set("broker.name", name.as_str());
+        let server = Application::without_config().listeners([]).set("broker.name", name.as_str());
         let server = server.set("broker.listen", vec!["tcp://127.0.0.1:0"]).start().await.unwrap();
         let url = if is_remote { server.listen_urls().remove(0) } else { format!("vm://{name}") };
-        let app = Application::builder().set("connection_factories.main.url", url).listeners([bulk::DEF]);
+        let app =
+            Application::without_config().set("connection_factories.main.url", url).listeners([bulk::DEF]);
         let app =
             app.set("listeners.bulk.ack", mode).set("listeners.bulk.redelivery.maximum_redeliveries", 0);
         let app = app.bean(Log::default()).start().await.unwrap();

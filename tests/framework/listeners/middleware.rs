@@ -47,7 +47,7 @@ async fn application_middleware_runs_before_the_listeners_own_middleware(app: Te
 
 #[test]
 fn unknown_middleware_and_conflicting_options_fail_validation() {
-    let builder = Application::builder().listeners([layered::DEF]).bean(Log::default());
+    let builder = Application::without_config().listeners([layered::DEF]).bean(Log::default());
     let builder = builder.set("listeners.layered.batch.size", 5).set("listeners.layered.no_local", true);
     let builder = builder.set("listeners.layered.ack", "manual").set("listeners.layered.idempotent.key", "k");
     let error = builder.check().unwrap_err().to_string();

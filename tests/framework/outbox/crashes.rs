@@ -76,7 +76,7 @@ async fn on_order(mut inbox: Inbox) -> sqlx::Result<i64> {
 
 async fn start(url: &str, directory: &Path) -> Fixture {
     let name = url.split_once(':').unwrap().0;
-    let app = Application::builder()
+    let app = Application::without_config()
         .listeners([])
         .data_directory(directory)
         .set("broker.name", name)

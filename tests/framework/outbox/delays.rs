@@ -61,7 +61,10 @@ impl Interceptor for FailingCommits {
 
 fn builder(scheme: &str, broker: &TestBroker) -> ApplicationBuilder {
     let factory = ConnectionFactory::from_url(&format!("{scheme}://{}", broker.broker.name())).unwrap();
-    Application::builder().listeners([]).connection_factory("broker", factory).clock(broker.clock.clone())
+    Application::without_config()
+        .listeners([])
+        .connection_factory("broker", factory)
+        .clock(broker.clock.clone())
 }
 
 async fn start(broker: &TestBroker, url: &str) -> Fixture {

@@ -227,7 +227,8 @@ async fn shared_limit_needs_a_data_source() {
             .queue("work")
             .set("rate_limit.messages", "1")
             .set(key, value);
-        let error = Application::builder().listeners([listener]).start().await.unwrap_err().to_string();
+        let error =
+            Application::without_config().listeners([listener]).start().await.unwrap_err().to_string();
         assert!(error.contains("[data_sources.NAME]"), "{error}");
     }
 }

@@ -65,7 +65,7 @@ async fn search_page_and_delete(app: &Application) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn broker_offers_what_it_can_browse_and_refuses_the_rest() {
-    let builder = Application::builder().listeners(hooks().set("auto_start", "false"));
+    let builder = Application::without_config().listeners(hooks().set("auto_start", "false"));
     let app = builder.set("broker.name", "browsed-messages").start().await.unwrap();
     or_timeout(Box::pin(search_page_and_delete(&app))).await;
     assert_eq!(summary(&app.messages(), HOOKS).await.unwrap().count(State::Retrying), None);

@@ -206,7 +206,7 @@ async fn existing_pool_is_a_data_source(url: &str) {
     let pool = PgPoolOptions::new().max_connections(3).connect_with(options).await.unwrap();
     pool.execute("CREATE SCHEMA shop").await.unwrap();
     let echo = ListenerDef::new("echo", async |id: i64, _: Inbox<Postgres>| id).queue("orders");
-    let builder = Application::builder().listeners(echo.set("send_to", "booked"));
+    let builder = Application::without_config().listeners(echo.set("send_to", "booked"));
     let shop = Shop::start(builder.data_source("database", pool)).await;
     assert_eq!(shop.pool.options().get_max_connections(), 3);
     shop.order(1).await.unwrap();
@@ -374,7 +374,7 @@ async fn rotated_password_comes_from_the_pool_a_file_or_a_callback() {
         assert_eq!(shop.receive("booked").await, 1);
         shop.stop().await;
     };
-    let builder = || Application::builder().listeners(booking());
+    let builder = || Application::without_config().listeners(booking());
 
     let pool = PgPool::connect(&database.url()).await.unwrap();
     let shop = Shop::start(builder().data_source("database", pool.clone())).await;

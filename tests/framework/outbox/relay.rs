@@ -223,7 +223,7 @@ impl Interceptor for NoReminders {
 pub(crate) async fn rejecting_destination_does_not_starve_the_others(url: &str) {
     let broker = broker();
     let factory = ConnectionFactory::from_url(&format!("forbidding://{}", broker.name())).unwrap();
-    let builder = Application::builder().listeners([]).connection_factory("broker", factory);
+    let builder = Application::without_config().listeners([]).connection_factory("broker", factory);
     let builder = builder.set("data_sources.db.url", url).set("data_sources.db.outbox_lease", "1h");
     let fixture = Fixture::new(builder.start().await.unwrap(), broker).await;
     let mut transaction = fixture.pool.begin().await.unwrap();

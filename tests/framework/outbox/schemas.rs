@@ -43,7 +43,7 @@ async fn schema_is_installed_shared_and_upgraded() {
 }
 
 fn configured(url: &str) -> ApplicationBuilder {
-    Application::builder().listeners([]).set("data_sources.database.url", url)
+    Application::without_config().listeners([]).set("data_sources.database.url", url)
 }
 
 async fn service_starts_with_the_script_and_grants_of_the_guide(database: &Database) {

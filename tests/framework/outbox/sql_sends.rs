@@ -153,7 +153,7 @@ async fn same_call_follows_the_service_to_another_broker(url: &str) {
     fixture.app.stop().await;
 
     let on_nats =
-        Application::builder().listeners([]).url("nats://127.0.0.1:1").set("data_sources.db.url", url);
+        Application::without_config().listeners([]).url("nats://127.0.0.1:1").set("data_sources.db.url", url);
     on_nats.start().await.unwrap().stop().await;
     for (arguments, expected) in [
         ("'orders', '1', group_id => 'a'", "does not support the argument `group_id`"),

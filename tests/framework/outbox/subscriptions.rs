@@ -33,7 +33,7 @@ async fn refused_subscription_holds_back_only_its_own_rows() {
     let rival = vm_connection(&broker, "jms.clientID=shop").await;
     let listener =
         ListenerDef::new("echo", async |number: i64| number).topic("news.*").set("send_to", "seen");
-    let builder = Application::builder()
+    let builder = Application::without_config()
         .listeners(listener.set("subscription", "news"))
         .connection_factory("broker", vm_factory(&broker, "jms.clientID=shop"))
         .set("listener_containers.default.recovery_interval", "10ms")
@@ -64,7 +64,8 @@ fn inbox_without_a_durable_subscription_is_reported_on_a_persistent_broker() {
         ("connection_factories.default.url", "tcp://127.0.0.1:1", 1),
         ("broker.persistent", "false", 0),
     ] {
-        let builder = Application::builder().listeners([volatile.clone(), durable.clone()]).set(key, value);
+        let builder =
+            Application::without_config().listeners([volatile.clone(), durable.clone()]).set(key, value);
         let report = builder.set("data_sources.db.url", "sqlite:unused").check().unwrap().to_string();
         assert_eq!(
             report.matches("has an `Inbox` but no durable subscription").count(),

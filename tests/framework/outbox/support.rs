@@ -17,7 +17,7 @@ pub(crate) fn broker() -> Broker {
 }
 
 pub(crate) fn builder(broker: &Broker, url: &str) -> ApplicationBuilder {
-    Application::builder()
+    Application::without_config()
         .listeners([])
         .connection_factory("broker", vm_factory(broker, ""))
         .set("data_sources.db.url", url)

@@ -56,7 +56,7 @@ pub(super) async fn concurrent_starts_create_one_instance(url: &str) {
 
 pub(super) async fn parallel_messages_on_two_applications_lose_no_update_and_never_fail(url: &str) {
     let app = start(url).await;
-    let other = Application::builder()
+    let other = Application::without_config()
         .listeners(Tally::DEFS)
         .bean(Fault::default())
         .clock(app.clock().clone())

@@ -214,7 +214,8 @@ fn input_that_cannot_work_fails_startup() {
         (vec![Tally::ALARM_DEF.queue("other")], "the saga sends to this listener's queue"),
         (vec![Tally::ADDED.topic("entries")], "`topic = …` in the method's attribute"),
     ] {
-        let error = Application::builder().listeners(listeners).bean(Fault::default()).check().unwrap_err();
+        let error =
+            Application::without_config().listeners(listeners).bean(Fault::default()).check().unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
 }

@@ -145,7 +145,7 @@ async fn flow_shows_a_saga_as_one_node_without_its_private_queues() {
 
 #[test]
 fn asyncapi_document_has_the_messages_that_a_saga_receives_and_sends() {
-    let report = Application::builder().listeners(Tally::DEFS).bean(Fault::default()).check().unwrap();
+    let report = Application::without_config().listeners(Tally::DEFS).bean(Fault::default()).check().unwrap();
     let document = corriere::asyncapi::document("Tally", "1", &report.listeners);
     let operation = |id: &str| (&document["operations"][id]["action"], &document["operations"][id]["x-saga"]);
     assert_eq!(operation("tally_added"), (&json!("receive"), &json!("tally")));
@@ -170,7 +170,7 @@ impl Native {
 #[test]
 fn saga_needs_one_data_source_a_unique_name_and_a_plain_inbox() {
     let check = |listeners: &[ListenerDef], data_sources: &[&str]| {
-        let mut builder = Application::builder().listeners(listeners.to_vec()).bean(Fault::default());
+        let mut builder = Application::without_config().listeners(listeners.to_vec()).bean(Fault::default());
         builder = builder.set("broker.persistent", false);
         for name in data_sources {
             builder = builder.set(format!("data_sources.{name}.url"), "postgres://unused/shop");
@@ -191,7 +191,7 @@ fn saga_needs_one_data_source_a_unique_name_and_a_plain_inbox() {
 #[test]
 fn idempotent_is_rejected_because_it_would_skip_early_messages() {
     let listener = Tally::ADDED.set("idempotent.key", "id");
-    let builder = Application::builder().listeners([listener]).bean(Fault::default());
+    let builder = Application::without_config().listeners([listener]).bean(Fault::default());
     let error = builder.set("data_sources.db.url", "postgres://unused/shop").check().unwrap_err().to_string();
     assert!(error.contains("a saga's method with `idempotent`"), "{error}");
 }

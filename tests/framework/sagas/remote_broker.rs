@@ -52,7 +52,7 @@ async fn wait_for_history(app: &Application, key: &str, expected: &[&str]) {
 async fn console_lists_retries_and_aborts_instances() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker("saga-console", directory.path()).await;
-    let builder = with_console(Application::builder())
+    let builder = with_console(Application::without_config())
         .url(broker.listen_urls().remove(0))
         .set("data_sources.db.url", database_url(directory.path()));
     let app = builder.listeners(Tally::DEFS).bean(Fault(AtomicBool::new(true))).start().await.unwrap();
@@ -130,7 +130,7 @@ async fn each_step_happens_once_although_the_broker_restarts() {
     // The proxy keeps its port when the broker gets a new one.
     let proxy = Arc::new(FaultProxy::start(&broker.listen_urls()[0]).await);
     let (clock, has_begun) = (Clock::manual(Clock::system().now()), Arc::new(AtomicBool::new(false)));
-    let builder = Application::builder()
+    let builder = Application::without_config()
         .listeners([Tally::OPENED, Tally::ADDED.set("middleware", "outage"), Tally::ALARM_DEF])
         .named_middleware("outage", Outage { proxy: Arc::clone(&proxy), has_begun: Arc::clone(&has_begun) })
         .bean(Fault::default())

@@ -111,7 +111,7 @@ fn start_checkout_with(config: &str, environment: &[(&str, &str)]) -> Program {
 #[tokio::test(flavor = "multi_thread")]
 async fn instance_has_one_trace_and_its_steps_are_counted() {
     let collector = Collector::start().await;
-    let broker = Application::builder().listeners([]).set("broker.name", "checkout-trace");
+    let broker = Application::without_config().listeners([]).set("broker.name", "checkout-trace");
     let broker = broker.set("broker.listen", vec!["tcp://127.0.0.1:0"]).start().await.unwrap();
     // Without a warehouse, the order waits for the cancellation. Without a data source, it is stored in `sagas.db`.
     let config = format!(
@@ -177,7 +177,7 @@ async fn check_out_despite_kills_and_disorder(broker_name: &str, data: DataSet) 
     let seed = env_u64("CORRIERE_SEED").unwrap_or(33);
     println!("CORRIERE_SEED={seed}");
     let (mut random, orders, database) = (Random::new(seed), read_orders(data), Database::postgres());
-    let broker = Application::builder()
+    let broker = Application::without_config()
         .listeners([])
         .set("broker.name", broker_name)
         .set("broker.listen", vec!["tcp://127.0.0.1:0"])
@@ -259,7 +259,7 @@ async fn check_out_with(url: &str, database: &Database) {
         "connection_factories.default.url = '{url}'\ndata_sources.shop.url = '{}'",
         database.url()
     ));
-    let client = Application::builder().listeners([]).url(url).start().await.unwrap();
+    let client = Application::without_config().listeners([]).url(url).start().await.unwrap();
     for order in &orders {
         client.template().unwrap().convert_and_send_to("orders", order).await.unwrap();
     }

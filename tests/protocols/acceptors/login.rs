@@ -318,7 +318,7 @@ async fn failover_sender_and_listener_renew_their_tokens_without_losing_messages
             texts.lock().unwrap().insert(text(&message).to_owned());
             async {}
         });
-        let builder = Application::builder().connection_factory("default", receiver);
+        let builder = Application::without_config().connection_factory("default", receiver);
         let Ok(_client) = builder.listeners([listener.queue("q")]).start().await else { continue };
         let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
         let mut sent = 0;

@@ -7,7 +7,7 @@ use crate::openwire::peer::Peer;
 
 #[tokio::test]
 async fn connection_limit_applies_across_listen_addresses() {
-    let builder = Application::builder()
+    let builder = Application::without_config()
         .set("broker.name", "shared-limit")
         .set("broker.listen", vec!["tcp://127.0.0.1:0"; 2])
         .set("broker.max_connections", 1);
@@ -22,7 +22,7 @@ async fn connection_limit_applies_across_listen_addresses() {
 #[tokio::test]
 async fn peers_that_never_log_in_make_way_for_users_at_either_limit() {
     for (url, limit) in [("tcp://127.0.0.1:0", 4), ("tcp://127.0.0.1:0?maximumConnections=4", 100)] {
-        let builder = Application::builder()
+        let builder = Application::without_config()
             .set("broker.name", "crowded")
             .set("broker.listen", vec![url])
             .set("broker.max_connections", limit);

@@ -74,7 +74,7 @@ impl Shipment {
 
 /// Starts the application of the lane `saga`, with an SQLite database in `directory`.
 pub(super) async fn start_saga(directory: &Path, endpoints: &Endpoints) -> Application {
-    let builder = Application::builder()
+    let builder = Application::without_config()
         .listeners(Shipment::DEFS)
         .connection_factory("broker", factory(endpoints, "saga"))
         .set("data_sources.db.url", format!("sqlite:{}/sagas.db", directory.display()));

@@ -29,7 +29,7 @@ async fn errors_name_the_setting_that_a_pooler_lacks() {
     for (settings, missing) in [("", "ignore_startup_parameters"), (UNPREPARED, "max_prepared_statements")] {
         let pooler = PgBouncer::start(shared_postgres(), settings).unwrap();
         let builder =
-            ::corriere::Application::builder().listeners([]).set("data_sources.db.url", pooler.url());
+            ::corriere::Application::without_config().listeners([]).set("data_sources.db.url", pooler.url());
         let error = or_timeout(builder.start()).await.unwrap_err().to_string();
         assert!(error.contains(missing), "{error}");
     }

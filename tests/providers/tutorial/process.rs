@@ -18,7 +18,7 @@ async fn main() -> Result<(), Error> {
         let print = async |order: Order| tracing::info!("order {} is a dead letter", order.id);
         listeners.push(ListenerDef::new("print", print).queue("orders.failed"));
     }
-    let app = Application::from_env()?.listeners(listeners).start().await?;
+    let app = Application::builder().listeners(listeners).start().await?;
     if let Some((id, address)) = arguments.split_once(' ') {
         let order = Order { id: id.parse().unwrap(), address: address.to_owned() };
         app.template()?.convert_and_send_to("orders", &order).await?;

@@ -78,7 +78,7 @@ pub(super) async fn measure(options: &Options) -> Result<Value> {
     if scenario == Scenario::Idle {
         listeners.extend(IDLE_QUEUES.map(|name| ListenerDef::new(name, async |_: Order| {}).queue(name)));
     }
-    let app = Application::builder()
+    let app = Application::without_config()
         .listeners(listeners)
         .set("data_sources.db.url", url.as_str())
         .set("listeners.orders.concurrency", WORKERS.to_string())

@@ -85,5 +85,9 @@ impl Backlog {
 }
 
 async fn start(url: &str, listeners: Vec<ListenerDef>) -> Result<Application> {
-    Ok(Application::builder().set("connection_factories.main.url", url).listeners(listeners).start().await?)
+    Ok(Application::without_config()
+        .set("connection_factories.main.url", url)
+        .listeners(listeners)
+        .start()
+        .await?)
 }

@@ -54,7 +54,7 @@ impl Options {
             _ = arrivals.send(message);
             async {}
         });
-        let mut builder = Application::builder().url(&self.url).add_listener(listener.queue(&queue));
+        let mut builder = Application::without_config().url(&self.url).add_listener(listener.queue(&queue));
         if let Some((user, password)) = self.login.credentials()? {
             builder = builder
                 .set("connection_factories.default.user", user)

@@ -73,7 +73,7 @@ async fn exported_queues_and_subscriptions_can_be_imported_into_another_broker()
     let source = Server::start(directory.path(), "--in-memory");
     let listener = ListenerDef::new("audit", async |_: Message| {}).topic("prices");
     let listener = listener.set("client_id", "shop").set("subscription", "audit");
-    let app = Application::builder().url(&source.url).add_listener(listener).start().await.unwrap();
+    let app = Application::without_config().url(&source.url).add_listener(listener).start().await.unwrap();
     // A listener connects to a remote broker in the background.
     wait_until(|| source.json("subscriptions")[0]["active"] == true);
     source.run(&format!("connections delete {} --yes", source.json("connections")[0]["id"]), 0);

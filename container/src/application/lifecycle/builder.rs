@@ -50,7 +50,7 @@ use crate::service::Membership;
 ///     let greet = ListenerDef::new("greet", async |name: String, greeting: Bean<String>| {
 ///         println!("{}, {name}!", *greeting);
 ///     });
-///     let app = Application::builder()
+///     let app = Application::without_config()
 ///         .set("listeners.greet.concurrency", "2")
 ///         .named_bean("greeting", "Hello".to_owned())
 ///         .add_listener(greet.queue("names"))
@@ -64,6 +64,8 @@ use crate::service::Membership;
 #[must_use = "an application does nothing until `start` is called"]
 pub struct ApplicationBuilder {
     document: Document,
+    /// Whether the file and the environment are still to be read. Until then, `document` has only the keys set in code.
+    reads_environment: bool,
     factories: Vec<(String, ConnectionFactory)>,
     beans: Vec<ProvidedBean>,
     /// The listeners to start. `None` starts all listeners linked into the program.
@@ -117,6 +119,7 @@ impl ApplicationBuilder {
     pub(crate) fn new(document: Document) -> Self {
         Self {
             document,
+            reads_environment: false,
             factories: Vec::new(),
             beans: Vec::new(),
             listeners: None,
@@ -126,6 +129,10 @@ impl ApplicationBuilder {
             extension_arguments: Arguments::default(),
             hooks: StartupHooks::default(),
         }
+    }
+
+    pub(super) fn from_env() -> Self {
+        Self { reads_environment: true, ..Self::new(Document::new()) }
     }
 
     /// Supplies a value that an extension looks up by its type.
@@ -258,7 +265,7 @@ impl ApplicationBuilder {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let builder = Application::builder().before_listeners(async |beans| {
+    ///     let builder = Application::without_config().before_listeners(async |beans| {
     ///         beans.get::<JmsTemplate>()?.convert_and_send_to("audit", "starting").await?;
     ///         Ok(())
     ///     });
@@ -292,7 +299,7 @@ impl ApplicationBuilder {
     /// # Errors
     /// Returns all configuration errors, including unresolved references.
     pub fn check(&self) -> Result<ValidationReport, ConfigError> {
-        let (document, parsed, Plan { factories, beans, listeners, notices }) = self.plan()?;
+        let (document, parsed, Plan { factories, beans, listeners, notices }) = self.plan(&self.load()?)?;
         let mut configuration = document.list(&self.listener_ids())?;
         for factory in &factories {
             factory.update_defaults(&mut configuration, &parsed);
@@ -364,6 +371,7 @@ impl ApplicationBuilder {
 
     async fn launch(mut self, standby_entered: CancellationToken) -> Result<Application, Error> {
         logging::finish_bootstrap();
+        (self.document, self.reads_environment) = (self.load()?, false);
         if self.document.is_check_requested()? {
             let report = self.check();
             check::record(&report);
@@ -371,7 +379,7 @@ impl ApplicationBuilder {
             _ = writeln!(std::io::stdout(), "{}", report?);
             return Err(Error::CheckOnly);
         }
-        let (document, configuration, plan) = self.plan()?;
+        let (document, configuration, plan) = self.plan(&self.document)?;
         // Make the startup plan the only owner of the beans, so that they are dropped in reverse creation
         // order.
         self.beans.clear();
@@ -519,12 +527,21 @@ impl ApplicationBuilder {
         ListenerDef::all().iter().chain(explicit).map(|listener| listener.id).collect()
     }
 
-    /// Returns the configuration with the defaults of the extensions, its typed form, and the plan.
-    fn plan(&self) -> Result<(Document, Configuration, Plan), ConfigError> {
+    /// Returns the configuration from all of the builder's sources.
+    fn load(&self) -> Result<Document, ConfigError> {
+        if self.reads_environment {
+            Ok(Document::from_env()?.with_overrides_of(&self.document))
+        } else {
+            Ok(self.document.clone())
+        }
+    }
+
+    /// Returns `document` with the defaults of the extensions, its typed form, and the plan.
+    fn plan(&self, document: &Document) -> Result<(Document, Configuration, Plan), ConfigError> {
         let (listeners, listener_ids) = (&self.selected_listeners(), &self.listener_ids());
         let plannings = &extension::plannings();
         let mut draft = Draft {
-            document: self.document.with_listeners(listeners),
+            document: document.with_listeners(listeners),
             factories: self.factories.clone(),
             listeners,
             listener_ids,

@@ -51,7 +51,7 @@ const SERVICE_PHASE: i32 = 0;
 /// #[corriere::main]
 /// async fn main() -> Result<(), Error> {
 ///     let double = ListenerDef::new("double", async |number: u64| number * 2).queue("numbers");
-///     let app = Application::builder().add_listener(double).start().await?;
+///     let app = Application::without_config().add_listener(double).start().await?;
 ///
 ///     let answer: u64 = app.template()?.to("numbers").convert_send_and_receive(&21).await?;
 ///     assert_eq!(answer, 42);
@@ -78,7 +78,7 @@ pub struct Application {
 
 impl Application {
     /// Starts an application with all of the program's listeners. This method is short for
-    /// `Application::from_env()?.start()`.
+    /// `Application::builder().start()`.
     ///
     /// Without any configuration, the application gets an in-memory broker and a JSON [template](Self::template).
     ///
@@ -94,18 +94,29 @@ impl Application {
     /// ```
     ///
     /// # Errors
-    /// See [`Application::from_env`] and [`ApplicationBuilder::start`], which also describes cancellation.
+    /// See [`Application::builder`] and [`ApplicationBuilder::start`], which also describes cancellation.
     pub async fn start() -> Result<Self, Error> {
-        Self::from_env()?.start().await
+        Self::builder().start().await
     }
 
-    /// Creates a builder from environment variables and the configuration file, if there is one. The file is
-    /// named by `CORRIERE_CONFIG`, and defaults to `config.toml` in the current directory.
+    /// Creates a builder that reads environment variables and the configuration file, if there is one. The file is named
+    /// by `CORRIERE_CONFIG`, and defaults to `config.toml` in the current directory.
     ///
-    /// # Errors
-    /// Fails if the file is unreadable or is not valid TOML, or if `CORRIERE_CONFIG` names a missing file.
-    pub fn from_env() -> Result<ApplicationBuilder, Error> {
-        Ok(ApplicationBuilder::new(Document::from_env()?))
+    /// They are read by [`ApplicationBuilder::start`], which fails if the file is unreadable or is not valid TOML, or if
+    /// `CORRIERE_CONFIG` names a missing file.
+    ///
+    /// ```no_run
+    /// use corriere::prelude::*;
+    ///
+    /// struct Warehouse;
+    ///
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     Application::builder().bean(Warehouse).run().await
+    /// }
+    /// ```
+    pub fn builder() -> ApplicationBuilder {
+        ApplicationBuilder::from_env()
     }
 
     /// Validates an application without starting it. Checks the TOML configuration file, the environment
@@ -136,9 +147,10 @@ impl Application {
         ApplicationBuilder::new(document)
     }
 
-    /// Creates a builder with an empty configuration. Environment variables are ignored. Use
-    /// [`ApplicationBuilder::set`] to add settings.
-    pub fn builder() -> ApplicationBuilder {
+    /// Creates a builder that reads no file and no environment variable, so that a test or an example cannot reach real
+    /// queues. Its queues are in memory, unless [`ApplicationBuilder::set`] says otherwise. A service wants
+    /// [`Application::builder`].
+    pub fn without_config() -> ApplicationBuilder {
         ApplicationBuilder::new(Document::new())
     }
 
@@ -151,7 +163,7 @@ impl Application {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let app = Application::builder().named_bean("retries", 3_u32).start().await?;
+    ///     let app = Application::without_config().named_bean("retries", 3_u32).start().await?;
     ///     let retries: u32 = app.bean("retries")?;
     ///     assert_eq!(retries, 3);
     ///     Ok(())
@@ -183,7 +195,7 @@ impl Application {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let app = Application::builder().start().await?;
+    ///     let app = Application::without_config().start().await?;
     ///     app.template()?.convert_and_send_to("orders", &7).await?;
     ///     Ok(())
     /// }

@@ -35,7 +35,7 @@ const REMOTE_SUBSCRIPTION_WAIT: Duration = Duration::from_secs(5);
 ///
 /// #[corriere::main]
 /// async fn main() -> Result<(), Error> {
-///     let app = Application::builder().start().await?;
+///     let app = Application::without_config().start().await?;
 ///     let audit = ListenerDef::new("audit", async |line: String| println!("{line}")).queue("audit");
 ///     app.listener_registry().register(audit).await?;
 ///     app.listener_registry().pause("audit")?;

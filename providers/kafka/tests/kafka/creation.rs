@@ -45,7 +45,7 @@ async fn deleted_topic_is_left_to_its_owner() {
 async fn answer_creates_no_topic_even_through_the_outbox() {
     let directory = tempfile::tempdir().unwrap();
     let echo = ListenerDef::new("asked", async |number: u32, _inbox: Inbox| number);
-    let builder = Application::builder()
+    let builder = Application::without_config()
         .set("connection_factories.main.url", url("&kafka.group.id=asked"))
         .set("data_sources.db.url", format!("sqlite://{}/db?mode=rwc", directory.path().display()))
         .listeners([echo.queue("asked")]);

@@ -87,7 +87,7 @@ async fn listeners_share_a_group_and_an_instance_id() {
     };
     let listeners = [("a", topics[0]), ("b", topics[1]), ("c", topics[1])].map(listener);
     let url = url("&kafka.group.id=static&kafka.group.instance.id=pod");
-    let app = or_timeout(Application::builder().url(&url).listeners(listeners).start()).await.unwrap();
+    let app = or_timeout(Application::without_config().url(&url).listeners(listeners).start()).await.unwrap();
     for topic in topics {
         fill(topic, 0, [("key".to_owned(), 1)].into_iter());
     }

@@ -221,7 +221,8 @@ async fn listeners_of_one_topic_have_their_own_groups_and_starts() {
             ListenerDef::new(position, async move |number: u32| SEEN.lock().push((position, number)));
         listener.queue("events").set("consumer_group", "events.{listener}").set("start_position", position)
     });
-    let builder = Application::builder().set("connection_factories.main.url", url("")).listeners(listeners);
+    let builder =
+        Application::without_config().set("connection_factories.main.url", url("")).listeners(listeners);
     let app = or_timeout(builder.start()).await.unwrap();
     // Startup waits only briefly for a remote broker.
     or_timeout(app.listener_registry().get("latest").unwrap().ready()).await;
@@ -243,7 +244,7 @@ async fn subscriptions_that_would_divide_their_messages_fail_startup() {
             .set("subscription", name)
             .set("shared", "true")
     });
-    let builder = Application::builder()
+    let builder = Application::without_config()
         .set("connection_factories.main.url", "kafka://127.0.0.1:1")
         .set("listener_containers.default.consumer_group", "shop");
     let error = builder.listeners(listeners).start().await.unwrap_err().to_string();
@@ -253,7 +254,7 @@ async fn subscriptions_that_would_divide_their_messages_fail_startup() {
 #[tokio::test]
 async fn queue_without_a_group_fails_startup() {
     let check = |url: &str, listener: ListenerDef| {
-        Application::builder().set("connection_factories.main.url", url).listeners([listener]).check()
+        Application::without_config().set("connection_factories.main.url", url).listeners([listener]).check()
     };
     let listener = || ListenerDef::new("billing", async |_: u32| {});
     let error = check("kafka://127.0.0.1:1", listener().queue("orders")).unwrap_err().to_string();

@@ -96,7 +96,7 @@ async fn instances_of_a_team_work_within_its_prefix_and_create_nothing() {
             0 => Ok(number / 2),
             _ => Err(ListenerError::dead_letter("odd")),
         };
-        let builder = Application::builder()
+        let builder = Application::without_config()
             .set("connection_factories.main.url", url_of("team"))
             .set("templates.jms_template.reply_destination", "team.answers")
             .set("listener_containers.default.consumer_group", "team.{listener}")

@@ -50,7 +50,7 @@ async fn inbox_handles_each_record_that_kafka_streams_splits_off_and_skips_a_rep
     let directory = tempfile::tempdir().unwrap();
     let orders = ListenerDef::new("orders", async |order: Vec<u32>, _: Inbox| ORDERS.lock().push(order));
     let lines = ListenerDef::new("lines", async |line: u32, _: Inbox| LINES.lock().push(line));
-    let builder = Application::builder()
+    let builder = Application::without_config()
         .set("connection_factories.main.url", url("&kafka.group.id=splits&kafka.partitions=1"))
         .set("data_sources.db.url", format!("sqlite:{}", directory.path().join("db").display()))
         .listeners([orders.queue(ORDERS_TOPIC), lines.queue(LINES_TOPIC)]);

@@ -151,7 +151,8 @@ pub(crate) async fn start(url: &str, mut listener: ListenerDef) -> Application {
     if listener.setting("queue").is_some() && !has_group {
         listener = listener.set("consumer_group", "corriere.queue.{destination}");
     }
-    let builder = Application::builder().set("connection_factories.main.url", url).listeners([listener]);
+    let builder =
+        Application::without_config().set("connection_factories.main.url", url).listeners([listener]);
     let app = or_timeout(builder.start()).await.unwrap();
     // Startup does not wait for a queue's listener, which has to find or create its topics before the test uses them.
     for container in app.listener_registry().all() {

@@ -64,7 +64,7 @@ pub(crate) async fn publish_raw(nats: &Nats, subject: &[u8], headers: &[u8], pay
 }
 
 pub(crate) async fn start(url: &str, listeners: impl IntoIterator<Item = ListenerDef>) -> Application {
-    or_timeout(Application::builder().url(url).listeners(listeners).start()).await.unwrap()
+    or_timeout(Application::without_config().url(url).listeners(listeners).start()).await.unwrap()
 }
 
 /// Waits until the listener's readiness is `status`, and returns the report.

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 #[corriere::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let directory = std::env::args().nth(1).ok_or("expected a directory")?;
-    let builder = Application::builder()
+    let builder = Application::without_config()
         .set("broker.name", "chaos")
         .set("broker.listen", vec!["tcp://127.0.0.1:0"])
         .set("broker.data_directory", directory)
