@@ -12,5 +12,5 @@ pub use corriere_config::{
 };
 pub(crate) use corriere_config::{
     ConfigErrors, DEFAULT_CONTAINER, DEFAULT_TEMPLATE, ListenerDefaults, MASK, boolean, external_redaction,
-    known_names, mask_passwords, parse_list, setting_text, unknown_name,
+    known_names, mask_passwords, misplaced_table, parse_list, setting_text, unknown_name,
 };

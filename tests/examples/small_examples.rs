@@ -26,6 +26,19 @@ fn quickstart_finds_its_configuration_file() {
 }
 
 #[test]
+fn startup_names_the_missing_configuration_file_and_so_does_an_error_that_may_follow_from_it() {
+    let mut quickstart = Program::start("quickstart", [""; 0]);
+    quickstart.wait_until(|program| program.stderr().contains("do not survive a restart"));
+    assert!(quickstart.stderr().contains("there is no configuration file `/"), "{}", quickstart.stderr());
+
+    let environment = [("CORRIERE__LISTENERS__ON_GREETING__CONTAINER", "from_the_file")];
+    let output =
+        Program::start_with(tempfile::tempdir().unwrap(), "quickstart", [""; 0], &environment).wait();
+    assert_eq!(output.code, Some(1), "{output:?}");
+    assert!(output.stderr.contains("start the program in its directory"), "{output:?}");
+}
+
+#[test]
 fn orders_example_writes_one_email_and_exits() {
     let output = Program::start("orders", ["--once"]).wait();
     assert_eq!(output.code, Some(0), "{output:?}");

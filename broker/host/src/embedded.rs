@@ -119,7 +119,9 @@ impl EmbeddedBroker {
         };
         let broker = Broker::start(name, config, store, startup.clock.clone()).map_err(BrokerError::Start)?;
         match description {
-            None => tracing::info!("broker `{name}` started with an in-memory store"),
+            None => tracing::info!(
+                "broker `{name}` started with an in-memory store, so its messages do not survive a restart"
+            ),
             Some(description) => {
                 let backlogs = broker.destinations().into_iter().filter_map(|queue| {
                     let counts = broker.counts(&queue)?;

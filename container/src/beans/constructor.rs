@@ -33,7 +33,7 @@ impl ArgumentBeans {
     pub fn take<T: ?Sized + 'static>(&mut self) -> Result<Bean<T>, BeanBuildError> {
         let bean = self.0.pop_front().and_then(|bean| bean.downcast::<T>());
         let type_name = std::any::type_name::<T>();
-        Ok(bean.ok_or_else(|| BeanError::NoSuchType { type_name, known: Vec::new() })?)
+        Ok(bean.ok_or_else(|| BeanError::NoSuchType { type_name, known: Vec::new(), missing_file: None })?)
     }
 }
 

@@ -1,22 +1,27 @@
 //! Errors from looking up and creating beans.
 
 use std::error::Error as StdError;
+use std::path::Path;
 
 use corriere_core::nearest::did_you_mean_inline;
 use thiserror::Error;
+
+use crate::config::{ConfigError, misplaced_table};
 
 /// An error from looking up or registering a bean.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BeanError {
     /// No bean has the requested type.
-    #[error("no bean of type `{type_name}`; {}", beans(known))]
+    #[error("no bean of type `{type_name}`; {}{}", beans(known), file_note(missing_file.as_deref()))]
     #[non_exhaustive]
     NoSuchType {
         /// The requested type.
         type_name: &'static str,
         /// The available beans, as `name: type`.
         known: Vec<String>,
+        /// The configuration file that the application did not find, and that may define the bean.
+        missing_file: Option<Box<Path>>,
     },
     /// Several beans have the requested type.
     #[error(
@@ -33,9 +38,10 @@ pub enum BeanError {
     },
     /// No bean has the requested name.
     #[error(
-        "no bean named `{name}`{}; {}",
+        "no bean named `{name}`{}; {}{}",
         did_you_mean_inline(nearest.as_ref()),
-        beans(known)
+        beans(known),
+        file_note(missing_file.as_deref())
     )]
     #[non_exhaustive]
     NoSuchName {
@@ -45,6 +51,8 @@ pub enum BeanError {
         nearest: Option<String>,
         /// The available beans, as `name: type`.
         known: Vec<String>,
+        /// The configuration file that the application did not find, and that may define the bean.
+        missing_file: Option<Box<Path>>,
     },
     /// A bean with the requested name exists but does not have the requested type.
     #[error("bean `{name}` has type `{found}`, expected `{expected}`")]
@@ -99,7 +107,7 @@ pub enum BeanBuildError {
         reason: String,
     },
     /// The configuration contains settings for a bean type that accepts no settings.
-    #[error("unknown key `{key}`: this type takes no settings")]
+    #[error("unknown key `{key}`: {}", misplaced_table(key).as_deref().unwrap_or("this type takes no settings"))]
     NoSettings {
         /// The first unexpected key.
         key: String,
@@ -113,6 +121,20 @@ pub enum BeanBuildError {
     /// A dependency is missing.
     #[error(transparent)]
     Bean(#[from] BeanError),
+}
+
+impl BeanError {
+    /// Adds to an error about a missing bean that the configuration file at `path` does not exist.
+    pub(crate) fn with_missing_file(mut self, path: Option<&Path>) -> Self {
+        if let Self::NoSuchType { missing_file, .. } | Self::NoSuchName { missing_file, .. } = &mut self {
+            *missing_file = path.map(Box::from);
+        }
+        self
+    }
+}
+
+fn file_note(missing_file: Option<&Path>) -> String {
+    missing_file.map(|path| format!("; {}", ConfigError::missing_file(path))).unwrap_or_default()
 }
 
 fn beans(known: &[String]) -> String {

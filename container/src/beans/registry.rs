@@ -196,7 +196,9 @@ impl Beans {
         let matching = self.entries.iter().filter_map(|entry| Some((&*entry.name, extract(&entry.bean)?)));
         match choose(argument, matching) {
             Choice::One(bean) => Ok(bean),
-            Choice::None => Err(BeanError::NoSuchType { type_name, known: self.descriptions() }),
+            Choice::None => {
+                Err(BeanError::NoSuchType { type_name, known: self.descriptions(), missing_file: None })
+            }
             Choice::Ambiguous(names) => Err(BeanError::Ambiguous { type_name, names }),
         }
     }
@@ -207,6 +209,7 @@ impl Beans {
             name: name.to_owned(),
             nearest: nearest(name, self.entries.iter().map(|entry| &*entry.name)).map(str::to_owned),
             known: self.descriptions(),
+            missing_file: None,
         })
     }
 }

@@ -31,8 +31,8 @@ impl BeanSettings {
         }
     }
 
-    /// Deserializes the settings into `C`. Unknown keys are rejected only if `C` has
-    /// `#[serde(deny_unknown_fields)]`. String values, such as those from environment variables, are
+    /// Deserializes the settings into `C`. A key that is not a field of its struct is rejected, unless the struct has a
+    /// `#[serde(flatten)]` field. String values, such as those from environment variables, are
     /// converted to numbers and booleans as needed. A `Duration` is written with a unit, such as `"20s"`.
     ///
     /// # Errors

@@ -6,6 +6,7 @@ use corriere_core::nearest::{did_you_mean, did_you_mean_inline, nearest};
 use serde::de::{Error, Expected, Unexpected};
 
 use super::BeanBuildError;
+use crate::config::misplaced_table;
 
 /// A deserialization error with the path of the offending key.
 #[derive(Debug)]
@@ -70,9 +71,12 @@ impl fmt::Display for SettingsError {
                 if let Some(key) = key {
                     write!(f, "{key}: ")?;
                 }
-                write!(f, "unknown key `{field}`")?;
-                f.write_str(&did_you_mean_inline(nearest(field, known.iter().copied())))?;
-                write!(f, "; expected {}", one_of(known))
+                let nearest = nearest(field, known.iter().copied());
+                write!(f, "unknown key `{field}`{}; ", did_you_mean_inline(nearest))?;
+                match misplaced_table(field).filter(|_| nearest.is_none()) {
+                    Some(advice) => f.write_str(&advice),
+                    None => write!(f, "expected {}", one_of(known)),
+                }
             }
             (Reason::Duplicate(text) | Reason::Custom(text), Some(key)) => write!(f, "{key}: {text}"),
             (Reason::Duplicate(text) | Reason::Custom(text), None) => f.write_str(text),

@@ -31,6 +31,13 @@ impl SettingsReader {
     }
 }
 
+fn as_table(value: &Value) -> Option<&Map<String, Value>> {
+    match &value.kind {
+        ValueKind::Table(table) => Some(table),
+        _ => None,
+    }
+}
+
 /// A number, possibly parsed from a string.
 enum Number {
     Signed(i128),
@@ -190,6 +197,11 @@ impl<'de> Deserializer<'de> for SettingsReader {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, SettingsError> {
+        let unread =
+            as_table(&self.0).and_then(|table| table.keys().find(|key| !fields.contains(&key.as_str())));
+        if let Some(key) = unread {
+            return Err(SettingsError::unknown_field(key, fields));
+        }
         // Serde reads `std::time::Duration` as this struct.
         let is_duration = name == "Duration" && fields == ["secs", "nanos"];
         if !is_duration || matches!(self.0.kind, ValueKind::Table(_)) {
@@ -205,6 +217,23 @@ impl<'de> Deserializer<'de> for SettingsReader {
         })
     }
 
+    /// A map takes any key, and so does a struct with a flattened field. Only the keys that say where the queues are count
+    /// as mistakes there, since the service would otherwise run without them.
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, SettingsError> {
+        let has = |value: &Value, key| as_table(value).is_some_and(|table| table.contains_key(key));
+        let locates_queues = |(name, value): &(&String, &Value)| match name.as_str() {
+            "broker" => has(value, "data_directory"),
+            "connection_factories" | "data_sources" => {
+                as_table(value).is_some_and(|named| named.values().any(|it| has(it, "url")))
+            }
+            _ => false,
+        };
+        match as_table(&self.0).and_then(|table| table.iter().find(locates_queues)) {
+            Some((name, _)) => Err(SettingsError::unknown_field(name, &[])),
+            None => self.deserialize_any(visitor),
+        }
+    }
+
     numbers! {
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
@@ -214,7 +243,7 @@ impl<'de> Deserializer<'de> for SettingsReader {
     strings! { deserialize_char deserialize_str deserialize_string }
 
     forward_to_deserialize_any! {
-        bytes byte_buf unit unit_struct tuple tuple_struct map identifier ignored_any
+        bytes byte_buf unit unit_struct tuple tuple_struct identifier ignored_any
     }
 }
 
@@ -258,11 +287,44 @@ impl<'de> MapAccess<'de> for TableReader {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashMap;
     use std::time::Duration;
 
     use serde::Deserialize;
+    use serde::de::IgnoredAny;
 
     use super::*;
+    use crate::config::Document;
+
+    fn read<T: for<'de> Deserialize<'de>>(toml: &str) -> Result<T, String> {
+        let document =
+            Document::from_text("config.toml", &format!("[beans.it]\ntype = 'any'\n{toml}")).unwrap();
+        let settings = document.read(&[]).unwrap().beans.values().next().unwrap().settings.to_value();
+        T::deserialize(SettingsReader(settings)).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn struct_refuses_a_key_that_it_does_not_read() {
+        #[derive(Debug, Deserialize)]
+        struct Mailer {
+            #[serde(alias = "from")]
+            sender: Option<String>,
+        }
+        assert!(read::<Mailer>("from = 'shop'").unwrap().sender.is_some());
+        assert!(
+            read::<Mailer>("sendr = 'shop'")
+                .unwrap_err()
+                .contains("unknown key `sendr` (did you mean `sender`?)")
+        );
+    }
+
+    #[test]
+    fn map_takes_any_key_except_those_that_say_where_the_queues_are() {
+        type Settings = HashMap<String, IgnoredAny>;
+        assert_eq!(read::<Settings>("broker.host = 'mqtt'\ntemplates.welcome = 'Hello'").unwrap().len(), 2);
+        let error = read::<Settings>("connection_factories.default.url = 'nats://host'").unwrap_err();
+        assert!(error.contains("write its keys under `[connection_factories.NAME]`"), "{error}");
+    }
 
     #[test]
     fn duration_is_read_from_text_with_a_unit() {

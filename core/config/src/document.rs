@@ -28,6 +28,8 @@ pub struct Document {
     directory: PathBuf,
     /// The main file, if the document was loaded from one. Only such a document can have profile files.
     path: Option<PathBuf>,
+    /// The default file, if it was looked for and does not exist.
+    missing_file: Option<PathBuf>,
     environment: HashMap<String, String>,
     overrides: Vec<(String, Value)>,
     listeners: Vec<ListenerDefaults>,
@@ -69,7 +71,8 @@ impl Document {
             None if std::fs::symlink_metadata(DEFAULT_FILE)
                 .is_err_and(|error| error.kind() == ErrorKind::NotFound) =>
             {
-                Ok(Self::new().with_environment(process_environment()))
+                let path = std::path::absolute(DEFAULT_FILE).unwrap_or_else(|_| DEFAULT_FILE.into());
+                Ok(Self { missing_file: Some(path), ..Self::new() }.with_environment(process_environment()))
             }
             None => Self::from_file(DEFAULT_FILE),
         }
@@ -146,6 +149,20 @@ impl Document {
     pub fn contains(&self, path: &[&str]) -> bool {
         let tree = Value::from(self.values());
         path.iter().try_fold(tree, |value, name| value.into_table().ok()?.swap_remove(*name)).is_some()
+    }
+
+    /// Returns the absolute path of the main file, if the document was loaded from one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn path(&self) -> Option<&Path> {
+        self.path.as_deref()
+    }
+
+    /// Returns the absolute path of `config.toml`, if [`Document::from_env`] did not find it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn missing_file(&self) -> Option<&Path> {
+        self.missing_file.as_deref()
     }
 
     /// Returns the environment variable `name`, if the document reads the environment.

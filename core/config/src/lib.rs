@@ -63,7 +63,7 @@ pub use tables::{
     MessageConverterConfig, PrefetchConfig, QueueOrTopic, RateLimitSettings, ReplyConfig, TemplateConfig,
     UserKeys,
 };
-pub use unsupported::KeyAdvice;
+pub use unsupported::{KeyAdvice, misplaced_table};
 pub use value::{boolean, parse_duration};
 
 /// The name of the default template, which is created if the application defines none.

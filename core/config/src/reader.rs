@@ -214,10 +214,18 @@ impl<'a> ConfigReader<'a> {
             return self.report(ConfigError::Invalid { location: self.key_location(path), reason });
         }
         let name = path.last().copied().unwrap_or_default();
+        let nearest = nearest(name, known.iter().copied());
+        // Under `[destinations]`, such a line looks like the definition of a destination.
+        let table = if let ["destinations", destination, _] = path { destination } else { name };
+        if nearest.is_none()
+            && let Some(reason) = unsupported::misplaced_table(table)
+        {
+            return self.report(ConfigError::Invalid { location: self.key_location(path), reason });
+        }
         self.report(ConfigError::UnknownKey {
             location: self.key_location(path),
             known: known.iter().map(ToString::to_string).collect(),
-            nearest: nearest(name, known.iter().copied()).map(str::to_owned),
+            nearest: nearest.map(str::to_owned),
         });
     }
 }

@@ -3,7 +3,7 @@
 
 use corriere_core::cargo_feature;
 
-use crate::schema;
+use crate::schema::{self, Shape};
 
 /// Returns what to use instead of the unknown key at a path of an external table. Register it with `inventory::submit!`.
 #[derive(Debug)]
@@ -15,6 +15,21 @@ inventory::collect!(KeyAdvice);
 pub(crate) fn missing_feature(path: &[&str]) -> Option<String> {
     let is_missing = path == ["broker"] && schema::table("broker").is_none();
     is_missing.then(|| format!("the embedded broker {}", cargo_feature::required("embedded")))
+}
+
+/// Returns where a key belongs that is inside another table, if `name` is that of a top-level table. In TOML, a line such as
+/// `broker.data_directory = "data"` becomes part of the table above it.
+#[doc(hidden)]
+#[must_use]
+pub fn misplaced_table(name: &str) -> Option<String> {
+    let header = match schema::table(name)?.shape {
+        Shape::Single => format!("[{name}]"),
+        Shape::Named | Shape::Open => format!("[{name}.NAME]"),
+    };
+    Some(format!(
+        "`{name}` is a table of its own, but here it is inside the table above it; write its keys under `{header}`, \
+         or move the line to the top of the file"
+    ))
 }
 
 /// Returns the advice for the unknown key at `path`, if it is the name of such a setting.

@@ -57,6 +57,15 @@ fn configured_template_replaces_the_default_template() {
     assert_eq!(beans.iter().map(|bean| &bean.name).collect::<Vec<_>>(), ["default", "orders"]);
 }
 
+/// Only the first tier is built without PostgreSQL.
+#[cfg(not(feature = "extended"))]
+#[test]
+fn database_url_without_its_feature_is_named_as_the_reason_for_queues_in_memory() {
+    let notices = |url| with_variable("DATABASE_URL", url).check().unwrap().notices;
+    assert_eq!(notices("postgres://localhost/shop"), [ConfigNotice::DatabaseUrlWithoutFeature]);
+    assert_eq!(notices("mysql://localhost/shop"), [ConfigNotice::InMemoryBroker]);
+}
+
 /// Only the first tier is built without these features.
 #[cfg(not(feature = "extended"))]
 #[tokio::test]
@@ -87,4 +96,15 @@ async fn setting_whose_crate_is_missing_fails_startup_with_the_line_for_the_mani
             "{error}"
         );
     }
+}
+
+#[test]
+fn placeholder_with_an_empty_default_unsets_a_key_unless_it_belongs_to_a_bean() {
+    let file = "[connection_factories.main]\nurl = 'tcp://localhost:61616'\nuser = '${env:BROKER_USER:-}'\n\
+                [beans.mailer]\ntype = 'mailer'\nprefix = '${env:PREFIX:-}'";
+    let document = Document::from_text("config.toml", file).unwrap();
+    document.read(&[]).unwrap();
+    let user = ["connection_factories", "main", "user"];
+    assert!(!document.contains(&user) && document.contains(&["beans", "mailer", "prefix"]));
+    assert!(document.with_environment([("BROKER_USER", "ada")]).contains(&user));
 }

@@ -1,6 +1,7 @@
 //! Checks the README and the user guide. Their Rust snippets are compiled by `tests/src/docs.rs`.
 
 mod evolution;
+mod first_steps;
 mod outage_example;
 mod public_api;
 mod tenants_example;

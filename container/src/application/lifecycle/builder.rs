@@ -19,7 +19,7 @@ use super::registrar::Launcher;
 use super::signals::Signals;
 use super::{Application, longest_shutdown_timeout};
 use crate::application::plan::beans::ProvidedBean;
-use crate::application::plan::factories::{NamedFactory, StandIn};
+use crate::application::plan::factories::{NamedFactory, PlannedFactory, StandIn};
 use crate::application::plan::{Plan, PlanInputs};
 use crate::application::plan::{check, defaults, factories};
 use crate::application::{ConfigNotice, Error, ValidationReport};
@@ -383,6 +383,7 @@ impl ApplicationBuilder {
         // Make the startup plan the only owner of the beans, so that they are dropped in reverse creation
         // order.
         self.beans.clear();
+        log_wiring(&document, &plan.factories);
         for notice in &plan.notices {
             notice.log();
         }
@@ -570,7 +571,15 @@ impl ApplicationBuilder {
             && extension::add_default_provider(&mut configuration, &mut all_errors);
         let mut plan = Plan::new(&configuration, &inputs, &mut problems);
         if has_default_provider && configuration.local_provider.as_ref().is_some_and(|it| !it.is_persistent) {
-            plan.notices.push(ConfigNotice::InMemoryBroker);
+            // With the feature, such a URL would have defined a data source.
+            let is_postgres = |url: &str| url.starts_with("postgres://") || url.starts_with("postgresql://");
+            let is_unused = configuration.data_sources.is_empty()
+                && document.variable("DATABASE_URL").is_some_and(is_postgres);
+            plan.notices.push(if is_unused {
+                ConfigNotice::DatabaseUrlWithoutFeature
+            } else {
+                ConfigNotice::InMemoryBroker
+            });
         }
         plan.notices.extend(notices);
         let planned = Planned {
@@ -581,7 +590,26 @@ impl ApplicationBuilder {
         };
         extension::check(&planned, &mut problems);
         all_errors.add_later(problems);
+        if let Some(path) = document.missing_file() {
+            all_errors.add_missing_file(path);
+        }
         all_errors.into_result((document, configuration, plan))
+    }
+}
+
+/// Logs where the configuration came from, and where the queues are. An embedded broker logs its own store.
+fn log_wiring(document: &Document, factories: &[NamedFactory]) {
+    if let Some(path) = document.path() {
+        tracing::info!("read the configuration from `{}`", path.display());
+    } else if let Some(path) = document.missing_file() {
+        tracing::info!(
+            "there is no configuration file `{}`; using the environment and the defaults",
+            path.display()
+        );
+    }
+    for named in factories.iter().filter(|named| factories::vm_name(named.factory.url()).is_none()) {
+        let PlannedFactory { name, url } = named.summary();
+        tracing::info!("the queues of connection factory `{name}` are at {url}, and outlast this process");
     }
 }
 

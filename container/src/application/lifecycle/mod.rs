@@ -29,7 +29,7 @@ pub use run::{ShutdownSignal, termination_signal};
 use signals::Signals;
 
 use super::{Error, PlannedListener, ValidationReport};
-use crate::beans::Beans;
+use crate::beans::{BeanError, Beans};
 use crate::config::{DEFAULT_TEMPLATE, Destinations, Document, ListenerContainerConfig};
 use crate::dead_letters::{DeadLetters, RunningService};
 use crate::listener_container::{ContainerSet, ListenerContainer, StopReport, WeakContainerSet};
@@ -173,7 +173,7 @@ impl Application {
     /// # Errors
     /// Returns [`Error::Bean`] if the bean does not exist or has a different type.
     pub fn bean<T: Clone + 'static>(&self, name: &str) -> Result<T, Error> {
-        Ok(self.beans.cloned(name)?)
+        self.beans.cloned(name).map_err(|error| self.bean_error(error))
     }
 
     /// Returns a clone of the only bean of type `T`, or a shared handle if `T` is `Bean<_>`.
@@ -181,7 +181,7 @@ impl Application {
     /// # Errors
     /// Returns [`Error::Bean`] unless exactly one bean has that type.
     pub fn bean_by_type<T: Clone + 'static>(&self) -> Result<T, Error> {
-        Ok(self.beans.cloned_by_type()?)
+        self.beans.cloned_by_type().map_err(|error| self.bean_error(error))
     }
 
     /// Returns the application's template. If there are several templates, returns the one named
@@ -204,7 +204,13 @@ impl Application {
     /// # Errors
     /// Returns [`Error::Bean`] if no template matches.
     pub fn template(&self) -> Result<JmsTemplate, Error> {
-        Ok(JmsTemplate::clone(&*self.beans.for_argument(Some(DEFAULT_TEMPLATE))?))
+        let template =
+            self.beans.for_argument(Some(DEFAULT_TEMPLATE)).map_err(|error| self.bean_error(error))?;
+        Ok(JmsTemplate::clone(&template))
+    }
+
+    fn bean_error(&self, error: BeanError) -> Error {
+        error.with_missing_file(self.launcher.document.missing_file()).into()
     }
 
     /// Returns the bean registry.

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use corriere_core::cargo_feature;
+
 use crate::config::Location;
 
 /// A notice about a configuration that is valid but may not behave as expected.
@@ -18,6 +20,9 @@ pub enum ConfigNotice {
     },
     /// No broker is configured, so the application uses an embedded broker without a data directory.
     InMemoryBroker,
+    /// Like [`ConfigNotice::InMemoryBroker`], although `DATABASE_URL` names a PostgreSQL database. The program lacks the
+    /// `postgres` feature. This is no error, since the variable may be meant for another part of the program.
+    DatabaseUrlWithoutFeature,
     /// A listener with an `Inbox` has a non-durable subscription on a persistent or remote broker.
     #[non_exhaustive]
     InboxWithoutDurableSubscription {
@@ -48,7 +53,9 @@ impl ConfigNotice {
     pub(in super::super) fn log(&self) {
         match self {
             Self::ListenerDisabled { .. } | Self::DefaultSagaDatabase { .. } => tracing::info!("{self}"),
-            Self::InMemoryBroker | Self::InboxWithoutDurableSubscription { .. } => tracing::warn!("{self}"),
+            Self::InMemoryBroker
+            | Self::DatabaseUrlWithoutFeature
+            | Self::InboxWithoutDurableSubscription { .. } => tracing::warn!("{self}"),
         }
     }
 }
@@ -66,6 +73,12 @@ impl fmt::Display for ConfigNotice {
                 f,
                 "listener `{listener}` has an `Inbox` but no durable subscription, so it misses what is published while \
                  it is down; set `shared` and `subscription = \"NAME\"`"
+            ),
+            Self::DatabaseUrlWithoutFeature => write!(
+                f,
+                "messages are kept in memory and are lost on exit, because keeping them at `DATABASE_URL` {}; or set \
+                 `broker.data_directory` to store them in files",
+                cargo_feature::required("postgres")
             ),
             Self::InMemoryBroker => f.write_str(
                 "no broker is configured, so messages are kept in memory and are lost on exit; set \

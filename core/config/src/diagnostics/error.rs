@@ -14,6 +14,16 @@ use crate::destinations::UnknownDestination;
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ConfigError {
+    /// There is no `config.toml`. This is reported only beside an error about something that the file could define.
+    #[error(
+        "there is no configuration file `{}`; if you have one, start the program in its directory or set `CORRIERE_CONFIG`",
+        path.display()
+    )]
+    #[non_exhaustive]
+    MissingFile {
+        /// Where the file was looked for.
+        path: PathBuf,
+    },
     /// The file cannot be read.
     #[error("cannot read configuration file `{}`: {source}", path.display())]
     #[non_exhaustive]
@@ -346,6 +356,10 @@ impl ConfigError {
         Self::UnknownDestination { location, source }
     }
 
+    pub fn missing_file(path: impl Into<PathBuf>) -> Self {
+        Self::MissingFile { path: path.into() }
+    }
+
     pub fn duplicate_listener(id: String, modules: Vec<String>) -> Self {
         Self::DuplicateListener { id, modules }
     }
@@ -461,6 +475,13 @@ impl ConfigErrors {
             |error: &ConfigError| invalid_keys.iter().any(|invalid_key| error.may_follow_from(*invalid_key));
         let later: Vec<_> = later.0.into_iter().filter(|error| !follows(error)).collect();
         self.0.extend(later);
+    }
+
+    /// Reports that the file at `path` does not exist, if an error is about something that it could define.
+    pub fn add_missing_file(&mut self, path: impl Into<PathBuf>) {
+        if self.0.iter().any(|error| error.may_follow_from(None)) {
+            self.0.insert(0, ConfigError::missing_file(path));
+        }
     }
 
     /// Returns `value` if there are no errors.

@@ -12,6 +12,7 @@ use corriere_core::nearest::{did_you_mean, nearest};
 
 use crate::diagnostics::origin::{self, Substitution};
 use crate::key_path;
+use crate::schema::{self, Shape};
 
 /// A placeholder that cannot be resolved.
 #[derive(Debug, PartialEq, Eq)]
@@ -46,8 +47,27 @@ pub(crate) fn expand(
     let mut errors = Vec::new();
     for (key, value) in tree.iter_mut() {
         expander.walk(value, &mut vec![key.clone()], &mut errors);
+        // A bean may require a key whose value is empty.
+        if schema::table(key).is_some_and(|table| table.shape != Shape::Open) {
+            unset_empty_defaults(value, &original[key]);
+        }
     }
     errors
+}
+
+/// Removes the keys of which nothing is left, because they consist of a placeholder with an empty default.
+fn unset_empty_defaults(expanded: &mut Value, original: &Value) {
+    let (ValueKind::Table(expanded), ValueKind::Table(original)) = (&mut expanded.kind, &original.kind)
+    else {
+        return;
+    };
+    expanded.retain(|key, value| {
+        unset_empty_defaults(value, &original[key]);
+        !matches!(
+            (&value.kind, &original[key].kind),
+            (ValueKind::String(text), ValueKind::String(written)) if text.is_empty() && written.contains(":-}")
+        )
+    });
 }
 
 struct Expander<'a> {

@@ -1,0 +1,74 @@
+//! Applies the configuration snippets of the README and of Getting started as their texts say, and checks where the queues
+//! then are.
+
+use corriere::application::{ConfigNotice, ValidationReport};
+use corriere::config::{ConfigError, Document};
+use corriere::prelude::*;
+
+use super::snippets;
+
+#[derive(Deserialize)]
+struct Mailer {
+    #[serde(rename = "sender")]
+    _sender: String,
+}
+
+#[corriere::bean(type = "readme_mailer")]
+impl Mailer {
+    fn new(config: Mailer) -> Self {
+        config
+    }
+}
+
+fn configuration_snippets(page: &str) -> Vec<String> {
+    let all = snippets(page, "toml").into_iter().filter(|snippet| !snippet.starts_with("# Cargo.toml"));
+    // Other tests of this program have a bean type named `mailer`.
+    all.map(|snippet| snippet.replace("type = \"mailer\"", "type = \"readme_mailer\"")).collect()
+}
+
+fn check(file: &str) -> Result<ValidationReport, ConfigError> {
+    Application::from_document(Document::from_text("config.toml", file)?).listeners([]).check()
+}
+
+/// Returns the scheme of the broker's URL, `memory` or `journal`.
+fn place_of_queues(file: &str) -> String {
+    let report = check(file).unwrap_or_else(|error| panic!("{error}"));
+    let configuration = Document::from_text("config.toml", file).unwrap().read(&[]).unwrap();
+    if configuration.local_provider.is_some_and(|provider| provider.is_persistent) {
+        return "journal".to_owned();
+    }
+    if report.notices.contains(&ConfigNotice::InMemoryBroker) {
+        return "memory".to_owned();
+    }
+    report.connection_factories[0].url.split(':').next().unwrap().to_owned()
+}
+
+#[test]
+fn each_snippet_of_the_readme_works_when_it_is_appended_to_the_file() {
+    let mut additions = configuration_snippets("README.md");
+    let file = additions.remove(0);
+    assert_eq!(place_of_queues(&file), "memory");
+    let places: Vec<_> = additions.iter().map(|lines| place_of_queues(&format!("{file}{lines}"))).collect();
+    assert_eq!(places, ["kafka", "journal"]);
+}
+
+#[test]
+fn each_snippet_of_getting_started_works_as_the_whole_file() {
+    let files = configuration_snippets("docs/guide/getting-started.md");
+    let places: Vec<_> = files.iter().map(|file| place_of_queues(file)).collect();
+    assert_eq!(places, ["kafka", "tcp", "journal"]);
+}
+
+#[test]
+fn line_that_lands_in_the_table_above_it_is_refused_with_its_place() {
+    let readme = configuration_snippets("README.md").remove(0);
+    for file in [&readme, "[templates.orders]\n", "[management]\n", "[destinations]\n"] {
+        for (line, header) in [
+            ("broker.data_directory = 'data'", "`[broker]`"),
+            ("connection_factories.default.url = 'tcp://localhost:61616'", "`[connection_factories.NAME]`"),
+        ] {
+            let error = check(&format!("{file}{line}")).unwrap_err().to_string();
+            assert!(error.contains(&format!("write its keys under {header}")), "{error}");
+        }
+    }
+}
