@@ -217,9 +217,8 @@ impl<'a> ConfigReader<'a> {
         let nearest = nearest(name, known.iter().copied());
         // Under `[destinations]`, such a line looks like the definition of a destination.
         let table = if let ["destinations", destination, _] = path { destination } else { name };
-        if nearest.is_none()
-            && let Some(reason) = unsupported::misplaced_table(table)
-        {
+        if let Some(mut reason) = unsupported::misplaced_table(table) {
+            reason.extend(nearest.map(|nearest| format!("; or did you mean `{nearest}`?")));
             return self.report(ConfigError::Invalid { location: self.key_location(path), reason });
         }
         self.report(ConfigError::UnknownKey {
