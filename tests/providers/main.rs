@@ -48,6 +48,7 @@ mod redelivery;
 mod redelivery_policy;
 mod retry_order;
 mod routing;
+mod runtimes;
 mod sagas;
 mod scheduling;
 mod selection;

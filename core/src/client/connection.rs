@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tokio::task::JoinSet;
 
 use super::buffer::Sink;
 use super::{ConnectionFactory, SlowConsumer, validate_name};
@@ -395,7 +396,21 @@ impl ConnectionFactory {
             let reason = format!("invalid client id `{}`: {violation}", sanitize(id));
             return Err(JmsError::IllegalState { operation: "create_connection", reason });
         }
-        self.create_connection_to(&*self.provider()?).await
+        let (provider, runtime) = (self.provider()?, self.runtime());
+        if runtime.id() == Handle::current().id() {
+            return self.create_connection_to(&*provider).await;
+        }
+        // Unlike a `JoinHandle`, a set cancels the attempt when the caller gives up.
+        let (mut attempt, factory) = (JoinSet::new(), self.clone());
+        attempt.spawn_on(async move { factory.create_connection_to(&*provider).await }, &runtime);
+        match attempt.join_next().await {
+            Some(Ok(result)) => result,
+            Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            _ => Err(JmsError::IllegalState {
+                operation: "create_connection",
+                reason: "the runtime that started the application has ended".to_owned(),
+            }),
+        }
     }
 
     /// Opens a connection to `provider` instead of the provider that the URL names.

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 
 use super::delay_store::DelayStore;
 use super::exception_listener::ExceptionListener;
@@ -40,6 +41,8 @@ pub struct ConnectionFactory {
     /// factory.
     url: Arc<FactoryUrl>,
     pub(super) clock: Option<Clock>,
+    /// The runtime on which the connections live. Default: that of the task that opens one.
+    runtime: Option<Handle>,
     /// The client id for new connections. Defaults to the URL's `jms.clientID` option.
     client_id: Option<Arc<str>>,
     exception_listener: ExceptionListener,
@@ -84,6 +87,7 @@ impl ConnectionFactory {
             client_id: url.options.client_id.clone(),
             url,
             clock: None,
+            runtime: None,
             exception_listener: ExceptionListener::default(),
             delay_stores: Arc::default(),
             restricts_property_names: Arc::default(),
@@ -95,6 +99,21 @@ impl ConnectionFactory {
     #[must_use]
     pub fn with_clock(self, clock: Clock) -> Self {
         Self { clock: Some(clock), ..self }
+    }
+
+    /// Makes new connections live on `runtime`, whichever runtime opens them. A web server's worker may have a runtime of its
+    /// own, which ends before the application does.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_runtime(self, runtime: Handle) -> Self {
+        Self { runtime: Some(runtime), ..self }
+    }
+
+    /// Returns the runtime for the tasks that live as long as a connection. Must be called in a runtime.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn runtime(&self) -> Handle {
+        self.runtime.clone().unwrap_or_else(Handle::current)
     }
 
     /// Sets the client id, overriding the URL's `jms.clientID`. Only one connection can use a given client id

@@ -89,7 +89,7 @@ impl ReplyRouter {
         let (status, receiver) = watch::channel(Status::Starting);
         let task = ConsumerTask { waiters: Arc::clone(&self.waiters), status };
         let (sessions, fixed_queue) = (Arc::clone(&self.sessions), self.fixed_queue.clone());
-        tokio::spawn(async move {
+        self.sessions.factory().runtime().spawn(async move {
             tokio::select! {
                 () = task.status.closed() => {}
                 result = task.run(&sessions, fixed_queue) => {

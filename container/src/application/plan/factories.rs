@@ -163,6 +163,12 @@ pub(crate) fn factories(
             None => {}
         }
     }
+    // A check of the configuration needs no runtime.
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        for named in &mut factories {
+            named.factory = named.factory.clone().with_runtime(runtime.clone());
+        }
+    }
     factories
 }
 
