@@ -85,7 +85,14 @@ pub(crate) fn wire(nodes: &[Node], dependents: &[Dependent]) -> Result<Wiring, V
             .collect();
         bean_types.sort_unstable();
         let path = paths.chain_to(owner, dependency.injection_point.clone());
-        WiringError::Missing { path, type_name, bean_types }
+        let wraps = |provided: &&str| {
+            let inner =
+                ["alloc::boxed::Box<", "alloc::sync::Arc<"].iter().find_map(|it| provided.strip_prefix(it));
+            inner.and_then(|inner| inner.strip_suffix('>')) == Some(type_name)
+        };
+        let wrapped =
+            nodes.iter().flat_map(|node| &node.provided_types).map(|it| (it.type_name)()).find(wraps);
+        WiringError::Missing { path, type_name, bean_types, wrapped }
     }));
     let mut order = Vec::with_capacity(nodes.len());
     errors.extend(sort(nodes, &dependencies, &mut order));

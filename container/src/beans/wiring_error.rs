@@ -21,7 +21,7 @@ pub enum WiringError {
         path: Vec<WiringStep>,
     },
     /// No bean has the required type.
-    #[error("{}, but none is defined; {}", missing(path, type_name), remedy(type_name, bean_types))]
+    #[error("{}, but none is defined; {}", missing(path, type_name), remedy(type_name, bean_types, *wrapped))]
     Missing {
         /// The chain of dependencies that leads to the missing bean. The last entry is the component that
         /// requires the bean directly.
@@ -30,6 +30,8 @@ pub enum WiringError {
         type_name: &'static str,
         /// The values of `type` in a `[beans.NAME]` table that would define the missing bean.
         bean_types: Vec<&'static str>,
+        /// The type of a bean that holds the required type in a `Box` or an `Arc`, if there is one.
+        wrapped: Option<&'static str>,
     },
     /// Several beans have the required type, and none is selected by name.
     #[error(
@@ -238,7 +240,10 @@ fn missing(path: &[WiringStep], type_name: &str) -> String {
 }
 
 /// Suggests how to define a bean of the missing type.
-fn remedy(type_name: &str, bean_types: &[&str]) -> String {
+fn remedy(type_name: &str, bean_types: &[&str], wrapped: Option<&str>) -> String {
+    if let Some(wrapped) = wrapped {
+        return format!("there is a bean of type `{wrapped}`, so take `Bean<{wrapped}>`");
+    }
     let is = |request: BeanRequest| (request.type_name)() == type_name;
     if ["corriere_sql::", "corriere_database::", "sqlx_core::pool::"]
         .iter()

@@ -81,6 +81,20 @@ async fn all_bean_dependency_errors_are_reported_at_once_with_source_locations()
     );
 }
 
+#[test]
+fn error_about_a_missing_bean_names_a_boxed_or_shared_one() {
+    type Text = dyn std::fmt::Display + Send + Sync;
+    let check = |builder: corriere::ApplicationBuilder, listener: ListenerDef| {
+        builder.listeners([listener.queue("in")]).check().unwrap_err().to_string()
+    };
+    let shared = Application::without_config().bean(std::sync::Arc::new(7_u32));
+    let error = check(shared, ListenerDef::new("it", async |_: Bean<u32>| {}));
+    assert!(error.contains("take `Bean<alloc::sync::Arc<u32>>`"), "{error}");
+    let boxed = Application::without_config().named_bean::<Box<Text>>("text", Box::new(7));
+    let error = check(boxed, ListenerDef::new("it", async |_: Bean<Text>| {}));
+    assert!(error.contains("take `Bean<alloc::boxed::Box<dyn "), "{error}");
+}
+
 #[tokio::test]
 async fn configuration_check_reports_the_same_bean_dependency_errors_as_startup() {
     let text = "[beans.one]\ntype = \"first_half\"\n[beans.two]\ntype = \"second_half\"\n";
