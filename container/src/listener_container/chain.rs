@@ -64,7 +64,7 @@ impl Chain {
             layers.push(Arc::new(CircuitBreaker::new(breaker, destination.is_topic(), clock.clone())));
         }
         if let Some(timeout) = options.timeout {
-            layers.push(Arc::new(Timeout(timeout)));
+            layers.push(Arc::new(Timeout::new(timeout)));
         }
         let error_handler = match beans
             .named(options.error_handler.as_ref().map_or(DEFAULT_ERROR_HANDLER, |name| &name.value))

@@ -1,6 +1,8 @@
 //! Middleware that cancels a handler that runs for too long.
 
+use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Once;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,7 +19,37 @@ pub struct HandlerTimeout(Duration);
 
 /// Middleware that cancels a handler after a time limit. The limit is always measured in real time, because a
 /// manual test clock does not affect how long a handler runs.
-pub(crate) struct Timeout(pub(crate) Duration);
+pub(crate) struct Timeout {
+    limit: Duration,
+    blocking_warning: Once,
+}
+
+impl Timeout {
+    pub(crate) fn new(limit: Duration) -> Self {
+        Self { limit, blocking_warning: Once::new() }
+    }
+
+    /// Runs `handler`, and warns once if it keeps its thread for the whole limit. It cannot be cancelled meanwhile.
+    async fn watch_blocking(&self, handler: impl Future<Output = Outcome>) -> Outcome {
+        let mut handler = pin!(handler);
+        poll_fn(|context| {
+            let start = Instant::now();
+            let poll = handler.as_mut().poll(context);
+            let blocked = start.elapsed();
+            if blocked > self.limit {
+                self.blocking_warning.call_once(|| {
+                    tracing::warn!(
+                        "the handler blocked its thread for {blocked:.1?}, so its `timeout` of {:?} could not cancel it; \
+                         make the handler a plain `fn`, or move the blocking call into `tokio::task::spawn_blocking`",
+                        self.limit
+                    );
+                });
+            }
+            poll
+        })
+        .await
+    }
+}
 
 #[async_trait]
 impl Middleware for Timeout {
@@ -25,9 +57,9 @@ impl Middleware for Timeout {
         let blocked = BlockedTime::current().unwrap_or_default();
         let session = invocation.session().clone();
         let waited_before = blocked.total() + session.time_waited();
-        let mut handler = pin!(next.run(invocation));
+        let mut handler = pin!(self.watch_blocking(next.run(invocation)));
         let start = Instant::now();
-        let Some(mut deadline) = start.checked_add(self.0) else { return handler.await };
+        let Some(mut deadline) = start.checked_add(self.limit) else { return handler.await };
         loop {
             if let Ok(outcome) = timeout_at(deadline, handler.as_mut()).await {
                 return outcome;
@@ -35,10 +67,10 @@ impl Middleware for Timeout {
             // A message must not fail because its own send, or the output of an earlier message, is blocked.
             let waited = (blocked.total() + session.time_waited()).saturating_sub(waited_before);
             let used = start.elapsed().saturating_sub(waited);
-            if used >= self.0 {
-                return Outcome::Failed(HandlerTimeout(self.0).into());
+            if used >= self.limit {
+                return Outcome::Failed(HandlerTimeout(self.limit).into());
             }
-            deadline = Instant::now() + (self.0 - used);
+            deadline = Instant::now() + (self.limit - used);
         }
     }
 }

@@ -73,6 +73,19 @@ async fn timeout_cancels_the_handler_and_frees_its_worker(app: TestApp) {
     assert!(cause.contains("`timeout` of 20ms"), "{cause}");
 }
 
+#[corriere::test]
+async fn async_handler_that_blocks_past_its_timeout_causes_one_warning(app: TestApp) {
+    let log = corriere_tests::log_capture::LogCapture::global(tracing::Level::INFO);
+    let blocks =
+        ListenerDef::new("blocks", async || std::thread::sleep(std::time::Duration::from_millis(40)));
+    let app = app.listeners([blocks.queue("in").set("timeout", "17ms")]).start().await;
+    app.send("in", "first").await;
+    app.send("in", "second").await;
+    app.idle().await;
+    let warnings = log.lines_containing(&["`timeout` of 17ms could not cancel", "spawn_blocking"]);
+    assert!(matches!(&warnings[..], [only] if only.contains("blocks")), "{warnings:?}");
+}
+
 #[jms_listener(queue = "in", ack = "transacted", timeout = "500ms", redelivery(maximum_redeliveries = 0))]
 #[allow(clippy::needless_pass_by_value, reason = "listener arguments are owned")]
 fn timed_blocking(text: String, log: Bean<Log>, template: Bean<JmsTemplate>) {
