@@ -163,8 +163,11 @@ pub(crate) fn factories(
             None => {}
         }
     }
-    // A check of the configuration needs no runtime.
-    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+    // A check of the configuration needs no runtime. A fault test ends the runtime to simulate a crash, which the test's
+    // templates must outlast.
+    if inputs.stand_in.is_none()
+        && let Ok(runtime) = tokio::runtime::Handle::try_current()
+    {
         for named in &mut factories {
             named.factory = named.factory.clone().with_runtime(runtime.clone());
         }
