@@ -396,12 +396,14 @@ impl ConnectionFactory {
             let reason = format!("invalid client id `{}`: {violation}", sanitize(id));
             return Err(JmsError::IllegalState { operation: "create_connection", reason });
         }
-        let (provider, runtime) = (self.provider()?, self.runtime());
+        let provider = self.provider()?;
+        let runtime = self.runtime();
         if runtime.id() == Handle::current().id() {
             return self.create_connection_to(&*provider).await;
         }
+        let factory = self.clone();
         // Unlike a `JoinHandle`, a set cancels the attempt when the caller gives up.
-        let (mut attempt, factory) = (JoinSet::new(), self.clone());
+        let mut attempt = JoinSet::new();
         attempt.spawn_on(async move { factory.create_connection_to(&*provider).await }, &runtime);
         match attempt.join_next().await {
             Some(Ok(result)) => result,
