@@ -73,7 +73,7 @@ impl fmt::Display for SettingsError {
                 }
                 let nearest = nearest(field, known.iter().copied());
                 write!(f, "unknown key `{field}`{}; ", did_you_mean_inline(nearest))?;
-                match misplaced_table(field).filter(|_| nearest.is_none()) {
+                match misplaced_table(field) {
                     Some(advice) => f.write_str(&advice),
                     None => write!(f, "expected {}", one_of(known)),
                 }
