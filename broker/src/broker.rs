@@ -456,6 +456,10 @@ impl Provider for Broker {
         (!destination.is_wildcard()).then(|| destination.members().map(pending).sum())
     }
 
+    fn has_receiver(&self, destination: &Destination) -> Option<bool> {
+        Some(self.0.query(|machine| machine.has_receiver(destination)))
+    }
+
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
         self.0.query(|machine| machine.dead_letter_queues(source))
     }

@@ -20,6 +20,8 @@ pub mod middleware;
 pub mod observability;
 #[doc(hidden)]
 pub mod retry_table;
+#[doc(hidden)]
+pub mod sends;
 pub mod service;
 pub mod settlement;
 
@@ -43,8 +45,8 @@ pub mod __private {
     pub use crate::listener::{
         ArgumentKind, BoxFuture, DestinationConstant, FromDelivery, FromHeader, Handler, HandlerFn,
         IntoOutcome, Invocation, ListenerDef, ListenerError, ListenerRegistration, NoBody, NoContext,
-        Outcome, PlainReturn, Probe, ReturnKind, Returns, SelectReturn, SelectVia, call_blocking,
-        reject_type_id,
+        Outcome, PayloadRoute, PlainReturn, Probe, ReturnKind, Returns, SelectReturn, SelectVia,
+        call_blocking, reject_type_id,
     };
     pub use crate::middleware::{ErrorHandler, KeyStore, Middleware};
 }

@@ -8,4 +8,5 @@
 
 mod listeners;
 mod schema;
+mod send_only;
 mod templates;

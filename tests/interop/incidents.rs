@@ -104,8 +104,7 @@ async fn send(
 async fn operator_resolves_six_incidents_through_a_web_process() {
     let (postgres, directory) = (Database::postgres(), tempfile::tempdir().unwrap());
     let database = postgres.create("incidents");
-    let web =
-        shop(&database, directory.path().to_owned()).set("listener_containers.default.auto_start", false);
+    let web = shop(&database, directory.path().to_owned()).send_only();
     let web = with_console(web).start().await.unwrap();
     let mut command = Command::new(env::current_exe().unwrap());
     command.args(["--exact", "incidents::worker", "--nocapture"]).stdin(Stdio::piped());

@@ -57,4 +57,5 @@ mod temporary;
 mod transactions;
 mod tutorial;
 mod type_mismatch;
+mod unreceived;
 mod xa;

@@ -12,6 +12,9 @@ mod concepts {}
 #[doc = include_str!("../../docs/guide/tutorial.md")]
 mod tutorial {}
 
+#[doc = include_str!("../../docs/guide/existing-application.md")]
+mod existing_application {}
+
 #[doc = include_str!("../../docs/guide/features.md")]
 mod features {}
 

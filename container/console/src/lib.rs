@@ -8,7 +8,7 @@
 //! | `routes`, `access` | The page, and who may read and act |
 //! | `api` | One module of the HTTP API for each page |
 //! | `service` | What all consoles of one application share |
-//! | `meters`, `sends` | Rates and latencies, measured in this process |
+//! | `meters` | Rates and latencies, measured in this process |
 //! | `fleet` | The summaries of the other instances |
 //! | `view`, `redactor` | What is shown of a message |
 //! | `counts` | Backlogs and dead letters, asked of the broker while a console is open |
@@ -25,7 +25,6 @@ mod graph;
 mod meters;
 mod redactor;
 mod routes;
-mod sends;
 mod service;
 mod tasks;
 mod view;

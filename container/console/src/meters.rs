@@ -8,7 +8,7 @@ use corriere_container::listener_container::inspection::Measurement;
 use corriere_core::Timestamp;
 use serde::Serialize;
 
-use crate::sends::SendTable;
+use corriere_container::sends::SendTable;
 
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of intervals over which a rate is averaged.

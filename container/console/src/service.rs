@@ -8,12 +8,11 @@ use std::time::Instant;
 use corriere_container::application::{Application, ListenerRegistry};
 use corriere_container::dead_letters::DeadLetters;
 use corriere_container::messages::Messages;
+use corriere_container::sends::SendTable;
 use corriere_container::service::instance_name;
 use corriere_core::Clock;
 #[cfg(feature = "sql")]
 use corriere_sql::{Outbox, saga::SagaStore};
-use corriere_templates::JmsTemplate;
-use corriere_templates::send_middleware::SendObserver;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -22,7 +21,6 @@ use crate::counts::{Counter, Counts};
 use crate::fleet::Fleet;
 use crate::meters::{Meters, SAMPLE_INTERVAL};
 use crate::redactor::Redactor;
-use crate::sends::SendTable;
 use crate::tasks::Tasks;
 use crate::view::Viewer;
 
@@ -75,7 +73,7 @@ impl Service {
             controls: application.service(),
             fleet: tokio::sync::Mutex::default(),
             redactors: beans.all::<Redactor>().map(|bean| Redactor::clone(&bean)).collect(),
-            sends: Arc::new(SendTable::new()),
+            sends: application.sends(),
             meters: Mutex::default(),
             counter: Counter::new(),
             tasks: Tasks::default(),
@@ -89,9 +87,6 @@ impl Service {
             runtime,
             stopping: CancellationToken::new(),
         });
-        for template in beans.all::<JmsTemplate>() {
-            template.send_chain().observe(&service.observer());
-        }
         service.sample();
         service.spawn(Arc::clone(&service).keep_sampling());
         let counting = Arc::clone(&service);
@@ -140,10 +135,6 @@ impl Service {
         Viewer::new(&self.redactors, container.map(|it| Arc::clone(&it.settings().converter)))
     }
 
-    fn observer(&self) -> Arc<dyn SendObserver> {
-        Arc::clone(&self.sends) as _
-    }
-
     async fn keep_sampling(self: Arc<Self>) {
         loop {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
@@ -152,12 +143,7 @@ impl Service {
     }
 
     fn sample(&self) {
-        let (containers, observer) = (self.registry.all(), self.observer());
-        // A listener can be registered at any time.
-        for container in &containers {
-            container.settings().send_chain.observe(&observer);
-        }
-        self.meters.lock().sample(&containers, &self.sends, self.clock.now());
+        self.meters.lock().sample(&self.registry.all(), &self.sends, self.clock.now());
     }
 }
 

@@ -8,7 +8,7 @@ use corriere_container::messages::{
     Catalog, CatalogProvider, Count, MessagePage, Operation, Query, QueueSummary, QueuedMessage, Source,
     State,
 };
-use corriere_core::{ConnectionFactory, Value, dead_letter};
+use corriere_core::{ConnectionFactory, Destination, Value, dead_letter};
 use corriere_postgres::{MessageRow, QueueCounts, Queues, Selection};
 
 inventory::submit!(CatalogProvider(open));
@@ -51,6 +51,10 @@ impl Catalog for PostgresCatalog {
     async fn queues(&self, expected: &[String], is_watching: bool) -> Result<Vec<QueueSummary>> {
         let queues = self.0.counts(expected, is_watching).await?;
         Ok(queues.into_iter().map(|counts| self.summarize(counts)).collect())
+    }
+
+    async fn has_receiver(&self, destination: &Destination) -> Result<bool> {
+        Ok(self.0.has_receiver(destination).await?)
     }
 }
 

@@ -14,6 +14,22 @@ pub struct BeanArgument {
     pub requests: &'static [BeanRequest],
 }
 
+impl BeanArgument {
+    /// Returns the one of the named `candidates`, which have the requested type, that this argument gets.
+    pub(crate) fn select<'a, T>(
+        &self,
+        mut candidates: impl Iterator<Item = (&'a str, T)> + Clone,
+    ) -> Option<T> {
+        if let Some(wanted) = self.bean {
+            return candidates.find(|(name, _)| *name == wanted).map(|(_, candidate)| candidate);
+        }
+        match choose(self.name, candidates) {
+            Choice::One(candidate) => Some(candidate),
+            Choice::None | Choice::Ambiguous(_) => None,
+        }
+    }
+}
+
 /// The result of selecting a bean by type.
 pub(super) enum Choice<T> {
     None,

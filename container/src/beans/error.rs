@@ -54,6 +54,16 @@ pub enum BeanError {
         /// The configuration file that the application did not find, and that may define the bean.
         missing_file: Option<Box<Path>>,
     },
+    /// The bean was not created, because this process only sends and only listeners take the bean.
+    #[error(
+        "bean `{name}` was not created, because only listeners take it and `application.send_only` is set; to use it \
+         here too, take it as an argument of a bean that no listener takes"
+    )]
+    #[non_exhaustive]
+    OnlyForListeners {
+        /// The bean name.
+        name: String,
+    },
     /// A bean with the requested name exists but does not have the requested type.
     #[error("bean `{name}` has type `{found}`, expected `{expected}`")]
     #[non_exhaustive]

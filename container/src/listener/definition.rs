@@ -7,7 +7,9 @@ use std::panic::Location;
 
 use parking_lot::Mutex;
 
-use super::{BoxFuture, Handler, IntoHandler, Invocation, ListenerError, Outcome, PayloadTypes};
+use super::{
+    BoxFuture, Handler, IntoHandler, Invocation, ListenerError, Outcome, PayloadRoute, PayloadTypes,
+};
 use crate::beans::{BeanArgument, BeanRequest};
 use crate::config::{ConfigValue, ListenerDefaults, setting_text};
 
@@ -47,6 +49,12 @@ pub struct ListenerDef {
     /// Whether the handler has a [`Batch`](super::Batch) argument.
     #[doc(hidden)]
     pub batch: bool,
+    /// Whether the handler has an argument through which it can acknowledge its message.
+    #[doc(hidden)]
+    pub can_acknowledge: bool,
+    /// The `#[jms_handler]` methods that are selected by their payload type.
+    #[doc(hidden)]
+    pub routes: &'static [PayloadRoute],
     /// The name of the saga that the handler is a method of.
     #[doc(hidden)]
     pub saga: Option<&'static str>,
@@ -96,6 +104,8 @@ impl ListenerDef {
             replies: H::replies(),
             blocking: false,
             batch: H::IS_BATCH,
+            can_acknowledge: H::CAN_ACKNOWLEDGE,
+            routes: &[],
             saga: None,
             details: None,
             payload_types: PayloadTypes::default,
@@ -117,6 +127,8 @@ impl ListenerDef {
             replies: false,
             blocking: false,
             batch: false,
+            can_acknowledge: false,
+            routes: &[],
             saga: None,
             details: None,
             payload_types: PayloadTypes::default,

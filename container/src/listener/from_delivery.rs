@@ -3,7 +3,7 @@
 use std::any::Any;
 
 use corriere_core::{Body, Delivery, Headers, Message, NativeRecord, Properties, Session};
-use corriere_templates::{ConversionError, JmsTemplate};
+use corriere_templates::{ConversionError, JmsTemplate, MessageConverter};
 use serde::de::value::{Error as UnitError, UnitDeserializer};
 use serde::de::{DeserializeOwned, IntoDeserializer};
 
@@ -56,10 +56,14 @@ pub trait FromDelivery<Via = via::Context>: Sized {
     /// startup that these beans exist.
     const BEANS: &'static [BeanRequest] = &[];
 
-    /// Returns whether the message's type id matches this argument's payload type. A listener uses the result
-    /// to choose which `#[jms_handler]` method to call.
-    fn matches_type_id(_invocation: &Invocation) -> bool {
-        false
+    /// Whether a handler can acknowledge its message through this argument. A listener with `ack = "manual"` needs such an
+    /// argument. Default: `true`, because an extractor may keep the [`Delivery`].
+    const CAN_ACKNOWLEDGE: bool = true;
+
+    /// Returns the type id that `converter` gives this argument's payload type. A listener calls the `#[jms_handler]` method
+    /// whose payload has the type id of the message.
+    fn payload_type_id(_converter: &dyn MessageConverter) -> Option<&str> {
+        None
     }
 
     /// Extracts the argument for one invocation.
@@ -90,9 +94,10 @@ pub struct Payload<T>(pub T);
 #[diagnostic::do_not_recommend]
 impl<T: DeserializeOwned + Send> FromDelivery<via::Body> for T {
     const IS_PAYLOAD: bool = true;
+    const CAN_ACKNOWLEDGE: bool = false;
 
-    fn matches_type_id(invocation: &Invocation) -> bool {
-        invocation.converter().matches_type::<T>(invocation.message())
+    fn payload_type_id(converter: &dyn MessageConverter) -> Option<&str> {
+        converter.type_id_of::<T>()
     }
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
@@ -103,9 +108,10 @@ impl<T: DeserializeOwned + Send> FromDelivery<via::Body> for T {
 #[diagnostic::do_not_recommend]
 impl<T: DeserializeOwned + Send> FromDelivery for Payload<T> {
     const IS_PAYLOAD: bool = true;
+    const CAN_ACKNOWLEDGE: bool = false;
 
-    fn matches_type_id(invocation: &Invocation) -> bool {
-        invocation.converter().matches_type::<T>(invocation.message())
+    fn payload_type_id(converter: &dyn MessageConverter) -> Option<&str> {
+        converter.type_id_of::<T>()
     }
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
@@ -120,18 +126,24 @@ impl FromDelivery for Delivery {
 }
 
 impl FromDelivery for Message {
+    const CAN_ACKNOWLEDGE: bool = false;
+
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         Ok(invocation.message().clone())
     }
 }
 
 impl FromDelivery for Headers {
+    const CAN_ACKNOWLEDGE: bool = false;
+
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         Ok(invocation.message().headers().clone())
     }
 }
 
 impl FromDelivery for Properties {
+    const CAN_ACKNOWLEDGE: bool = false;
+
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         Ok(invocation.message().properties().clone())
     }
@@ -139,6 +151,8 @@ impl FromDelivery for Properties {
 
 #[diagnostic::do_not_recommend]
 impl FromDelivery for NativeRecord {
+    const CAN_ACKNOWLEDGE: bool = false;
+
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         Ok(Self::from(invocation.message()))
     }
@@ -146,6 +160,8 @@ impl FromDelivery for NativeRecord {
 
 #[diagnostic::do_not_recommend]
 impl FromDelivery for Shutdown {
+    const CAN_ACKNOWLEDGE: bool = false;
+
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         Ok(invocation.shutdown())
     }
@@ -161,6 +177,7 @@ impl FromDelivery for Session {
 
 impl<T: ?Sized + Send + Sync + 'static> FromDelivery for Bean<T> {
     const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<T>()];
+    const CAN_ACKNOWLEDGE: bool = false;
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         let bean = invocation.bean()?;

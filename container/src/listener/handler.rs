@@ -4,6 +4,8 @@ use std::any::TypeId;
 use std::fmt;
 use std::sync::Arc;
 
+use corriere_templates::MessageConverter;
+
 use super::{BoxFuture, FromDelivery, IntoOutcome, Invocation, ListenerError, Outcome};
 use crate::beans::BeanArgument;
 
@@ -24,6 +26,26 @@ pub enum Handler {
 impl fmt::Debug for Handler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Handler").finish_non_exhaustive()
+    }
+}
+
+/// A `#[jms_handler]` method that is selected by the type id of its payload.
+#[derive(Clone, Copy, Debug)]
+pub struct PayloadRoute {
+    /// The method's name.
+    pub method: &'static str,
+    /// Returns the type id that a converter gives the method's payload type.
+    pub type_id: fn(&dyn MessageConverter) -> Option<&str>,
+}
+
+impl PayloadRoute {
+    /// Returns whether the invocation's message has the type id of this method.
+    #[must_use]
+    pub fn matches(&self, invocation: &Invocation) -> bool {
+        let converter = &**invocation.converter();
+        converter
+            .message_type_id(invocation.message())
+            .is_some_and(|id| (self.type_id)(converter) == Some(id))
     }
 }
 
@@ -56,6 +78,9 @@ pub trait IntoHandler<Signature> {
     /// Whether the handler has a [`Batch`](super::Batch) argument.
     const IS_BATCH: bool;
 
+    /// Whether the handler has an argument through which it can acknowledge its message.
+    const CAN_ACKNOWLEDGE: bool;
+
     /// Returns whether the handler can return a reply.
     fn replies() -> bool;
 
@@ -77,6 +102,8 @@ macro_rules! into_handler {
                 &[$(BeanArgument { name: None, bean: None, requests: $argument::BEANS }),*];
 
             const IS_BATCH: bool = false $(|| $argument::IS_BATCH)*;
+
+            const CAN_ACKNOWLEDGE: bool = false $(|| $argument::CAN_ACKNOWLEDGE)*;
 
             fn replies() -> bool {
                 TypeId::of::<<Call::Output as IntoOutcome<Kind>>::Reply>() != TypeId::of::<()>()

@@ -31,7 +31,7 @@ pub use destination_constant::{DestinationConstant, PayloadOf, ReplyOf};
 pub use error::{IntoListenerError, ListenerError, OrListenerError, secs};
 pub use from_delivery::{FromDelivery, Payload, via};
 pub use futures_core::future::BoxFuture;
-pub use handler::{Handler, HandlerFn, IntoHandler, reject_type_id};
+pub use handler::{Handler, HandlerFn, IntoHandler, PayloadRoute, reject_type_id};
 pub use header::FromHeader;
 pub use invocation::{FailedDelivery, Invocation, Participant};
 pub use outcome::{IntoOutcome, Outcome};

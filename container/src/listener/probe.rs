@@ -31,6 +31,9 @@ impl<T: FromDelivery<via::Context>> Probe<T> {
 
     /// The beans that the extractor requires.
     pub const BEANS: &'static [BeanRequest] = T::BEANS;
+
+    /// Whether a handler can acknowledge its message through the argument.
+    pub const CAN_ACKNOWLEDGE: bool = T::CAN_ACKNOWLEDGE;
 }
 
 /// Provides the default `IS_BODY` constant for [`Probe`]. The compiler uses it if the argument type is not a
@@ -54,6 +57,9 @@ pub trait NoContext {
 
     /// Always empty, because the type requires no beans.
     const BEANS: &'static [BeanRequest] = &[];
+
+    /// Always `false`, because a payload has no access to its delivery.
+    const CAN_ACKNOWLEDGE: bool = false;
 }
 
 impl<T> NoBody for Probe<T> {}

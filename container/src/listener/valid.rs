@@ -2,6 +2,7 @@
 
 use std::ops::Deref;
 
+use corriere_templates::MessageConverter;
 use garde::{Report, Validate};
 use serde::de::DeserializeOwned;
 
@@ -26,9 +27,10 @@ impl<T> Deref for Valid<T> {
 #[diagnostic::do_not_recommend]
 impl<T: DeserializeOwned + Validate<Context: Default> + Send> FromDelivery for Valid<T> {
     const IS_PAYLOAD: bool = true;
+    const CAN_ACKNOWLEDGE: bool = false;
 
-    fn matches_type_id(invocation: &Invocation) -> bool {
-        invocation.converter().matches_type::<T>(invocation.message())
+    fn payload_type_id(converter: &dyn MessageConverter) -> Option<&str> {
+        converter.type_id_of::<T>()
     }
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {

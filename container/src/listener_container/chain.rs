@@ -76,6 +76,11 @@ impl Chain {
         Ok(Self { beans, layers, error_handler, rate_limited, long_waits })
     }
 
+    /// Returns the chain of a listener that never runs in this process, which may lack the beans of its middleware.
+    pub(super) fn without_middleware(settings: &ContainerSettings, beans: Arc<Beans>) -> Self {
+        Self { long_waits: LongWaits::of(settings, &beans).map(Arc::new), beans, ..Self::default() }
+    }
+
     /// Returns the pause that the middleware or a rate-limited handler requests, if any. If several layers request a pause, a
     /// pause caused by a fault (such as an open circuit breaker) takes precedence over rate limiting.
     #[inline]

@@ -1,10 +1,12 @@
 //! The public handle to a listener container.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use corriere_core::provider::Capability;
+use corriere_templates::MessageConverter;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -50,11 +52,18 @@ impl ListenerContainer {
         if let Some((found, expected)) = settings.conflict(&listener) {
             return Err(ContainerError::Conflict { listener: id(), found, expected });
         }
-        for argument in listener.beans {
-            let checked = settings.beans.check(argument);
-            checked.map_err(|source| ContainerError::Bean { listener: id(), source })?;
-        }
+        check_routes(&listener, &*settings.converter)?;
         let runtime = Handle::try_current().map_err(|_| ContainerError::NoRuntime { listener: id() })?;
+        let beans = std::mem::take(&mut settings.beans);
+        if settings.is_send_only {
+            let chain = Chain::without_middleware(&settings, beans);
+            return Ok(Self {
+                owner: Arc::new(Owner(Arc::new(Shared::new(listener, settings, chain, runtime)))),
+            });
+        }
+        for argument in listener.beans {
+            beans.check(argument).map_err(|source| ContainerError::Bean { listener: id(), source })?;
+        }
         if settings.acknowledge == AckMode::Transacted
             && settings.factory.provider().is_ok_and(|provider| !provider.has_atomic_transactions())
         {
@@ -64,7 +73,6 @@ impl ListenerContainer {
                  failure during a commit can duplicate the messages that the listener sends"
             );
         }
-        let beans = std::mem::take(&mut settings.beans);
         let chain = Chain::new(&settings, listener.batch, beans)
             .map_err(|source| ContainerError::Bean { listener: id(), source })?;
         let shared = Arc::new(Shared::new(listener, settings, chain, runtime));
@@ -84,8 +92,11 @@ impl ListenerContainer {
     /// # Errors
     /// Returns [`ContainerError::Stopped`] if the application is shutting down. Also returns this error if
     /// one of the container's own handlers calls this method while the container is stopping, because waiting
-    /// would deadlock.
+    /// would deadlock. Returns [`ContainerError::SendOnly`] in a process that only sends.
     pub async fn restart(&self) -> Result<(), ContainerError> {
+        if self.settings().is_send_only {
+            return Err(ContainerError::SendOnly { listener: self.listener().id.to_owned() });
+        }
         if !self.is_current() {
             let mut state = self.shared().state.subscribe();
             // The watch sender is owned by `self`, so the channel cannot close during this wait.
@@ -357,6 +368,26 @@ impl ListenerContainer {
         }
         Ok(())
     }
+}
+
+/// Checks that each `#[jms_handler]` method that is selected by its payload type can get a message.
+fn check_routes(listener: &ListenerDef, converter: &dyn MessageConverter) -> Result<(), ContainerError> {
+    let mut methods = HashMap::new();
+    for route in listener.routes {
+        let reason = match (route.type_id)(converter) {
+            None => "its payload type has no serde name from which to derive a type id".to_owned(),
+            Some(id) => match methods.insert(id, route.method) {
+                Some(other) => format!("method `{other}` already takes the type id {id:?}"),
+                None => continue,
+            },
+        };
+        return Err(ContainerError::UnreachableHandler {
+            listener: listener.id.to_owned(),
+            method: route.method,
+            reason,
+        });
+    }
+    Ok(())
 }
 
 fn check_bounds(

@@ -61,6 +61,27 @@ pub enum ContainerError {
         /// A description of a valid configuration to use instead.
         expected: &'static str,
     },
+    /// No message could reach one of the listener's `#[jms_handler]` methods.
+    #[error(
+        "listener `{listener}`: no message can reach method `{method}`, because {reason}; write \
+         `#[jms_handler(type_id = \"…\")]`, or give it a struct with a name of its own"
+    )]
+    #[non_exhaustive]
+    UnreachableHandler {
+        /// The listener's id.
+        listener: String,
+        /// The method's name.
+        method: &'static str,
+        /// Why the method has no type id of its own.
+        reason: String,
+    },
+    /// A listener was told to start in a process that only sends.
+    #[error("cannot start listener `{listener}`: this process only sends; remove `application.send_only`")]
+    #[non_exhaustive]
+    SendOnly {
+        /// The listener's id.
+        listener: String,
+    },
     /// Another listener is already registered with the same id.
     #[error(
         "the application already has a listener with id `{listener}`; unregister it or choose another id"

@@ -95,6 +95,8 @@ pub struct ContainerSettings {
     /// The data source in which long retries wait. Default: none.
     #[doc(hidden)]
     pub retry_data_source: Option<String>,
+    /// Whether the listener runs only in other processes, because this one only sends. Default: `false`.
+    pub is_send_only: bool,
 }
 
 impl ContainerSettings {
@@ -135,6 +137,7 @@ impl ContainerSettings {
             job: None,
             controls: None,
             retry_data_source: None,
+            is_send_only: false,
         }
     }
 
@@ -151,6 +154,11 @@ impl ContainerSettings {
             Some(("a batch listener with `ack = \"manual\"`", "another `ack` mode"))
         } else if self.options.idempotent.is_some() && is_manual {
             Some(("`idempotent` with `ack = \"manual\"`", "another `ack` mode"))
+        } else if is_manual && !listener.can_acknowledge {
+            Some((
+                "a listener with `ack = \"manual\"` whose handler cannot acknowledge",
+                "a `Delivery` argument, or another `ack` mode",
+            ))
         } else if self.options.no_local && self.subscription.is_shared() {
             Some(("`shared` with `no_local`", "only one of these settings"))
         } else if self.destination.members().any(|member| member.kind() != self.destination.kind()) {

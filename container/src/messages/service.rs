@@ -41,7 +41,7 @@ impl Service {
 
     /// Returns the key of the catalog of `factory`, if it has one.
     pub(super) fn add_catalog(&self, factory: &ConnectionFactory) -> Option<String> {
-        let catalog = inventory::iter::<CatalogProvider>().find_map(|provider| (provider.0)(factory))?;
+        let catalog = CatalogProvider::catalog_of(factory)?;
         Some(self.catalogs.lock().entry(catalog.key()).or_insert(catalog).key())
     }
 

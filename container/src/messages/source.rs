@@ -133,6 +133,9 @@ pub trait Catalog: Debug + Send + Sync {
 
     /// Returns the queues that are in use, and the `expected` ones. Unless somebody `is_watching`, older counts will do.
     async fn queues(&self, expected: &[String], is_watching: bool) -> Result<Vec<QueueSummary>>;
+
+    /// Returns whether a queue has ever had a consumer, or a topic has a subscription.
+    async fn has_receiver(&self, destination: &Destination) -> Result<bool>;
 }
 
 /// Returns the catalog of a factory that it knows, without connecting. Register it with `inventory::submit!`.
@@ -140,3 +143,9 @@ pub trait Catalog: Debug + Send + Sync {
 pub struct CatalogProvider(pub fn(&ConnectionFactory) -> Option<Arc<dyn Catalog>>);
 
 inventory::collect!(CatalogProvider);
+
+impl CatalogProvider {
+    pub(crate) fn catalog_of(factory: &ConnectionFactory) -> Option<Arc<dyn Catalog>> {
+        inventory::iter::<Self>().find_map(|provider| (provider.0)(factory))
+    }
+}

@@ -33,6 +33,8 @@ pub struct Document {
     environment: HashMap<String, String>,
     overrides: Vec<(String, Value)>,
     listeners: Vec<ListenerDefaults>,
+    /// The names of the `[beans.NAME]` tables that are neither validated nor returned.
+    omitted_beans: Vec<String>,
 }
 
 impl Document {
@@ -197,6 +199,12 @@ impl Document {
         Self { listeners: listeners.into_iter().map(Into::into).collect(), ..self.clone() }
     }
 
+    /// Leaves out the `[beans.NAME]` tables with these names, so that their placeholders need no values.
+    #[doc(hidden)]
+    pub fn omit_beans(&mut self, names: Vec<String>) {
+        self.omitted_beans = names;
+    }
+
     /// Validates the document and returns the typed configuration. `listeners` holds the ids that are valid
     /// in `[listeners.ID]`.
     ///
@@ -288,7 +296,13 @@ impl Document {
     ) -> (Configuration, T, ConfigErrors) {
         let (mut tree, problems) = self.merge_sources(listeners);
         // Continue past unresolved placeholders, so that one pass reports all errors.
-        let unresolved = placeholder::expand(&mut tree, &self.environment, &self.directory);
+        let mut unresolved = placeholder::expand(&mut tree, &self.environment, &self.directory);
+        if let Some(ValueKind::Table(beans)) = tree.get_mut("beans").map(|value| &mut value.kind) {
+            beans.retain(|name, _| !self.omitted_beans.contains(name));
+            unresolved.retain(|(path, _)| {
+                !matches!(path.as_slice(), [table, name, ..] if table == "beans" && self.omitted_beans.contains(name))
+            });
+        }
         let keys = unresolved.iter().map(|(path, _)| path.clone()).collect();
         let reader = ConfigReader::new(&tree, &self.files, &self.environment, keys, problems);
         for (path, error) in unresolved {

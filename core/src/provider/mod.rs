@@ -185,6 +185,12 @@ pub trait Provider: Debug + Send + Sync {
         None
     }
 
+    /// Returns whether a queue has ever had a consumer, or a topic has a subscription, if the provider knows it without I/O.
+    #[doc(hidden)]
+    fn has_receiver(&self, _destination: &Destination) -> Option<bool> {
+        None
+    }
+
     /// Describes the broker to the test kit, which applies these rules and those of the other methods without connecting.
     /// Returns `None` for Corriere's own broker.
     #[doc(hidden)]

@@ -18,6 +18,8 @@ pub(super) struct Handler<'a> {
     pub(super) functions: Vec<&'a Function>,
     /// The generated `HandlerFn` expression that calls the handler.
     pub(super) invoke: TokenStream,
+    /// The generated `PayloadRoute` of each `#[jms_handler]` method that is selected by its payload type.
+    pub(super) routes: Vec<TokenStream>,
     pub(super) saga: Option<SagaParts<'a>>,
 }
 
@@ -41,6 +43,7 @@ impl<'a> Handler<'a> {
             default_id: function.name.unraw().to_string(),
             functions: vec![function],
             invoke: invoke::function(function),
+            routes: Vec::new(),
             saga: None,
         }
     }
@@ -98,7 +101,8 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
     let all = || functions.iter().chain(handler.saga.map_or(&[][..], |saga| saga.timeouts));
     let arguments = all().flat_map(|function| &function.arguments).map(|(argument, _)| metadata(argument));
     let returned = all().map(|function| &function.returned.ty);
-    let extractors = functions.iter().flat_map(|function| function.extractors());
+    let extractors: Vec<_> = functions.iter().flat_map(|function| function.extractors()).collect();
+    let routes = &handler.routes;
     let payload_types = payload_types(functions);
     let (saga, input, step, sent) = match handler.saga {
         Some(SagaParts { name, beans, sent, input, .. }) => {
@@ -117,6 +121,8 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
             replies: #(#private::Returns::<#returned>::REPLIES)||*,
             blocking: #blocking,
             batch: false #(|| #private::Probe::<#extractors>::IS_BATCH)*,
+            can_acknowledge: false #(|| #private::Probe::<#extractors>::CAN_ACKNOWLEDGE)*,
+            routes: &[#(#routes),*],
             saga: ::core::option::Option::#saga,
             details: ::core::option::Option::#input,
             payload_types: #payload_types

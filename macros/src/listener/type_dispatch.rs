@@ -42,6 +42,11 @@ pub(super) fn expand(arguments: TokenStream, block: &mut ItemImpl) -> Result<Tok
         default_id: default_id(&block.self_ty),
         functions: methods.iter().map(|(_, function)| function).collect(),
         invoke: dispatcher(&methods),
+        routes: methods
+            .iter()
+            .filter(|(route, _)| *route == Route::PayloadType)
+            .map(|(_, function)| payload_route(function))
+            .collect(),
         saga: None,
     };
     Ok(emit::listeners(&block.self_ty, "DEF", &handler, &listeners))
@@ -101,8 +106,8 @@ fn dispatcher(methods: &[(Route, Function)]) -> TokenStream {
         let condition = match route {
             Route::PayloadType => {
                 branches.push(check_payload(function, &methods[..index]));
-                let extractors = function.extractors().map(extractor);
-                quote!(false #(|| #extractors::matches_type_id(#invocation))*)
+                let route = payload_route(function);
+                quote!((#route).matches(#invocation))
             }
             Route::TypeId(id) => {
                 quote!(#invocation.converter().message_type_id(#invocation.message()) == ::core::option::Option::Some(#id))
@@ -115,6 +120,17 @@ fn dispatcher(methods: &[(Route, Function)]) -> TokenStream {
         branches.push(quote!(if #condition { return (#invoke)(#invocation); }));
     }
     quote!(|#invocation| { #(#branches)* (#default)(#invocation) })
+}
+
+/// Generates the `PayloadRoute` of a method.
+fn payload_route(function: &Function) -> TokenStream {
+    let converter = Ident::new("converter", Span::mixed_site());
+    let method = function.name.to_string();
+    let extractors = function.extractors().map(extractor);
+    quote!(::corriere::__private::PayloadRoute {
+        method: #method,
+        type_id: |#converter| ::core::option::Option::None #(.or_else(|| #extractors::payload_type_id(#converter)))*,
+    })
 }
 
 /// Generates a compile-time assertion that an argument is not a `Batch`. A batch cannot be routed by type id,

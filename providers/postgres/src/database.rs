@@ -10,8 +10,10 @@ use corriere_core::provider::ConnectOptions;
 use parking_lot::Mutex;
 use sqlx::postgres::{PgArguments, PgConnectOptions, PgRow};
 use sqlx::{Arguments, Connection, Encode, PgConnection, Postgres, SqlStr, Type};
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::failure::Failure;
 use crate::settings::{Settings, for_queues};
@@ -60,6 +62,8 @@ impl Statement {
 
 pub(crate) struct Database {
     pub(crate) settings: Arc<Settings>,
+    /// The runtime that drives the connections, whichever one a caller is on.
+    pub(crate) runtime: Handle,
     /// The options of the connection factory, whose user and password replace those of the URL.
     login: ConnectOptions,
     /// The options of the application's pool, which replace both.
@@ -72,10 +76,11 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    pub(crate) fn new(settings: Arc<Settings>, login: ConnectOptions) -> Self {
+    pub(crate) fn new(settings: Arc<Settings>, login: ConnectOptions, runtime: Handle) -> Self {
         let permits = Semaphore::new(MAX_CONNECTIONS);
         Self {
             settings,
+            runtime,
             login,
             replacement: Mutex::default(),
             permits,
@@ -174,17 +179,8 @@ impl Database {
     /// Opens a session that can write, and that gives each statement a new snapshot.
     pub(crate) async fn connect(&self) -> Result<PgConnection, Failure> {
         let options = self.options().await?;
-        // On the heap, because every statement's future would otherwise have room for it.
-        if let Some(connection) = Box::pin(connect_if_read_committed(&options)).await? {
-            return Ok(connection);
-        }
-        // Not in the first attempt, because a pooler rejects or ignores this option.
-        let options = options.options([("default_transaction_isolation", "read committed")]);
-        Box::pin(connect_if_read_committed(&options)).await?.ok_or_else(|| {
-            let reason =
-                "the queues need `default_transaction_isolation = 'read committed'`; set it for their role";
-            Failure::Unusable(reason.to_owned())
-        })
+        let connecting = AbortOnDropHandle::new(self.runtime.spawn(connect_for_queues(options)));
+        connecting.await.map_err(|error| sqlx::Error::Io(error.into()))?
     }
 
     pub(crate) fn replace_options(&self, options: PgConnectOptions) {
@@ -211,6 +207,19 @@ impl Database {
 
 async fn is_alive(connection: &mut PgConnection) -> bool {
     matches!(timeout(TEST_TIMEOUT, connection.ping()).await, Ok(Ok(())))
+}
+
+async fn connect_for_queues(options: PgConnectOptions) -> Result<PgConnection, Failure> {
+    if let Some(connection) = connect_if_read_committed(&options).await? {
+        return Ok(connection);
+    }
+    // Not in the first attempt, because a pooler rejects or ignores this option.
+    let options = options.options([("default_transaction_isolation", "read committed")]);
+    connect_if_read_committed(&options).await?.ok_or_else(|| {
+        let reason =
+            "the queues need `default_transaction_isolation = 'read committed'`; set it for their role";
+        Failure::Unusable(reason.to_owned())
+    })
 }
 
 async fn connect_if_read_committed(options: &PgConnectOptions) -> Result<Option<PgConnection>, Failure> {

@@ -36,6 +36,7 @@ use async_trait::async_trait;
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{Destination, Message};
 use corriere_provider_kit::{Context, Driver, register_driver};
+use tokio::runtime::Handle;
 
 pub use self::census::QueueCounts;
 use self::instance::Instance;
@@ -88,6 +89,6 @@ impl Driver for PostgresDriver {
     }
 
     async fn connect(&self, context: Arc<Context>) -> Result<PostgresLink, ProviderError> {
-        PostgresLink::open(Instance::shared(&self.0, context.options()), context).await
+        PostgresLink::open(Instance::shared(&self.0, context.options(), Handle::current()), context).await
     }
 }

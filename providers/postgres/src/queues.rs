@@ -4,10 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use corriere_core::provider::{ConnectOptions, Provider, ProviderError};
-use corriere_core::{ConnectionFactory, Delivery, Message};
+use corriere_core::{ConnectionFactory, Delivery, Destination, Message};
 use parking_lot::Mutex;
 use sqlx::postgres::PgConnectOptions;
-use sqlx::{Any, AnyConnection, PgConnection, Postgres};
+use sqlx::{Any, AnyConnection, PgConnection, Postgres, Row};
 use thiserror::Error;
 
 use crate::census::{self, QueueCounts};
@@ -76,6 +76,7 @@ pub enum QueueError {
 pub struct Queues(Arc<Shared>);
 
 struct Shared {
+    factory: ConnectionFactory,
     provider: Arc<dyn Provider>,
     settings: Arc<Settings>,
     login: ConnectOptions,
@@ -92,6 +93,7 @@ impl Queues {
             return None;
         }
         Some(Self(Arc::new(Shared {
+            factory: factory.clone(),
             provider: factory.provider().ok()?,
             settings: Settings::of(&address).ok()?,
             login: factory.connect_options(),
@@ -249,14 +251,28 @@ impl Queues {
             .map_err(|failure| self.error(failure))
     }
 
+    /// Returns whether a queue has ever had a consumer, or a topic has a subscription. One member of a composite suffices.
+    ///
+    /// # Errors
+    /// Fails if the database is unreachable, or has no queues yet.
+    pub async fn has_receiver(&self, destination: &Destination) -> Result<bool, ProviderError> {
+        let database = &self.instance().database;
+        let members: Vec<_> = destination.members().map(|member| member.to_string()).collect();
+        let statement =
+            database.statement("SELECT bool_or(corriere.queue_has_receiver(name)) FROM unnest($1) AS name");
+        let row = database.fetch_one(statement.bind(members)).await;
+        row.and_then(|row| Ok(row.try_get(0)?)).map_err(|failure| self.error(failure))
+    }
+
     pub(crate) fn error(&self, failure: Failure) -> ProviderError {
         failure.into_connect_error(self.url())
     }
 
     pub(crate) fn instance(&self) -> Arc<Instance> {
+        let runtime = self.0.factory.runtime();
         let mut instance = self.0.instance.lock();
-        instance.take_if(|instance| !instance.is_in_this_runtime());
-        Arc::clone(instance.get_or_insert_with(|| Instance::shared(&self.0.settings, &self.0.login)))
+        instance.take_if(|instance| instance.database.runtime.id() != runtime.id());
+        Arc::clone(instance.get_or_insert_with(|| Instance::shared(&self.0.settings, &self.0.login, runtime)))
     }
 }
 

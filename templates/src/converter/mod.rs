@@ -45,7 +45,7 @@ use std::any::{Any, type_name};
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use corriere_core::Message;
+use corriere_core::{Body, Message};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -184,7 +184,16 @@ impl dyn MessageConverter {
             Some(json) => json.encode(value),
             None => self.to_message(&value),
         };
-        encoded.map_err(|error| error.with_source_type(type_name::<T>()))
+        let mut message = encoded.map_err(|error| error.with_source_type(type_name::<T>()))?;
+        // The converter cannot name a struct with a flattened field, because it does not know `T`.
+        let ids = self.type_ids();
+        if (ids.is_some() || matches!(message.body(), Body::Object(_)))
+            && let Some(name) = type_name::flattened_name(value)
+        {
+            let id = ids.and_then(|ids| ids.id_for(Some(name))).unwrap_or(name);
+            message.set_property(self.type_id_property(), id)?;
+        }
+        Ok(message)
     }
 
     /// Deserialises the body of `message` as `T`.

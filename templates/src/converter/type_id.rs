@@ -16,8 +16,8 @@ pub struct TypeIds {
     /// The name of the property that holds the type id. Default: `_type`.
     pub property: String,
     /// A map from serde type name to type id. The serde type name is the name of the struct or enum, unless
-    /// `#[serde(rename)]` overrides it. A type that is not in the map uses its serde type name as its type
-    /// id.
+    /// `#[serde(rename)]` overrides it; a struct with a flattened field cannot be renamed. A type that is not in the map
+    /// uses its serde type name as its type id.
     pub mappings: BTreeMap<String, String>,
     /// The type id to write for values that have no serde type name, such as strings, lists and maps. By
     /// default, such values are sent without a type id.

@@ -1,7 +1,11 @@
 //! Finds a type's serde name: the struct or enum name, or its `#[serde(rename)]` value. The name is captured
 //! by running a stub serializer or deserializer. Unlike `std::any::type_name`, the serde name is stable
 //! across compiler versions, so it is safe to put in messages.
+//!
+//! Serde presents a struct that has a `#[serde(flatten)]` field as a map, without its name. Such a struct goes by the
+//! name in its Rust declaration.
 
+use std::any::type_name;
 use std::cell::Cell;
 use std::fmt::Display;
 
@@ -28,33 +32,71 @@ impl de::Error for Stop {
 
 /// Returns the serde type name of `value`, or `None` for unnamed types such as numbers and lists.
 pub fn serialized_name<T: Serialize + ?Sized>(value: &T) -> Option<&'static str> {
-    let name = Cell::new(None);
+    match shape_of(value) {
+        Shape::Named(name) => Some(name),
+        Shape::Flattened | Shape::Unnamed => None,
+    }
+}
+
+/// Returns the name of `T` if `value` is a struct with a flattened field.
+pub(super) fn flattened_name<T: Serialize + ?Sized>(value: &T) -> Option<&'static str> {
+    (shape_of(value) == Shape::Flattened).then(declared_name::<T>)
+}
+
+fn shape_of<T: Serialize + ?Sized>(value: &T) -> Shape {
+    let shape = Cell::new(Shape::Unnamed);
     // The probe aborts at the first call, so the value is not traversed.
-    let _ = value.serialize(Probe(&name));
-    name.get()
+    let _ = value.serialize(Probe(&shape));
+    shape.get()
+}
+
+/// Returns the name in the declaration of `T`, looking through references and wrappers such as `Box` and `Option`.
+fn declared_name<T: ?Sized>() -> &'static str {
+    let paths = type_name::<T>().split(['<', '>', ',', '&', ' ']);
+    let mut own = paths
+        .filter(|path| path.contains("::") && !path.starts_with("alloc::") && !path.starts_with("core::"));
+    own.next().and_then(|path| path.rsplit("::").next()).unwrap_or_default()
 }
 
 /// Calls `visit` with a stub deserializer (`Probe`), and returns the first serde type name that the stub
 /// sees, if any.
 pub(super) fn deserialized_name(visit: impl FnOnce(Probe<'_>)) -> Option<&'static str> {
-    let name = Cell::new(None);
-    visit(Probe(&name));
-    name.get()
+    let shape = Cell::new(Shape::Unnamed);
+    visit(Probe(&shape));
+    match shape.get() {
+        Shape::Named(name) => Some(name),
+        Shape::Flattened | Shape::Unnamed => None,
+    }
 }
 
 /// Returns the serde type name that `T` is deserialised under, if it has one.
 pub(super) fn target_name<T: DeserializeOwned>() -> Option<&'static str> {
-    deserialized_name(|probe| drop(T::deserialize(probe)))
+    let shape = Cell::new(Shape::Unnamed);
+    drop(T::deserialize(Probe(&shape)));
+    match shape.get() {
+        Shape::Named(name) => Some(name),
+        Shape::Flattened => Some(declared_name::<T>()),
+        Shape::Unnamed => None,
+    }
+}
+
+/// What a probe has seen.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Shape {
+    Named(&'static str),
+    /// A struct with a `#[serde(flatten)]` field.
+    Flattened,
+    Unnamed,
 }
 
 /// A stub serializer and deserializer that records the first type name it sees. It then returns an error to
 /// stop the traversal.
 #[derive(Clone, Copy)]
-pub(super) struct Probe<'a>(&'a Cell<Option<&'static str>>);
+pub(super) struct Probe<'a>(&'a Cell<Shape>);
 
 impl Probe<'_> {
     fn found<T>(self, name: &'static str) -> Result<T, Stop> {
-        self.0.set(Some(name));
+        self.0.set(Shape::Named(name));
         Err(Stop)
     }
 }
@@ -100,7 +142,14 @@ impl Serializer for Probe<'_> {
         serialize_unit() -> ();
         serialize_seq(_len: Option<usize>) -> Self::SerializeSeq;
         serialize_tuple(_len: usize) -> Self::SerializeTuple;
-        serialize_map(_len: Option<usize>) -> Self::SerializeMap;
+    }
+
+    fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, Stop> {
+        // A real map knows its length.
+        if len.is_none() {
+            self.0.set(Shape::Flattened);
+        }
+        Err(Stop)
     }
 
     fn collect_str<T: Display + ?Sized>(self, _value: &T) -> Result<(), Stop> {
@@ -212,8 +261,16 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         self.found(name)
     }
 
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
+        // A real map expects "a map".
+        if (&visitor as &dyn de::Expected).to_string().starts_with("struct ") {
+            self.0.set(Shape::Flattened);
+        }
+        Err(Stop)
+    }
+
     forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf unit seq tuple map
+        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf unit seq tuple
         identifier ignored_any
     }
 }
@@ -234,6 +291,21 @@ mod tests {
     enum Event {
         Shipped(u8),
         Lost,
+    }
+
+    #[test]
+    fn struct_with_a_flattened_field_has_its_declared_name_and_a_map_has_none() {
+        #[derive(Serialize, Deserialize)]
+        struct Placed<T> {
+            #[serde(flatten)]
+            order: T,
+        }
+        let placed = Placed { order: Order { id: 1 } };
+        assert_eq!(flattened_name(&placed), Some("Placed"));
+        assert_eq!(flattened_name(&Some(Box::new(&placed))), Some("Placed"));
+        assert_eq!(target_name::<Option<Placed<Order>>>(), Some("Placed"));
+        assert_eq!(flattened_name(&serde_json::json!({ "id": 1 })), None);
+        assert_eq!(target_name::<std::collections::HashMap<String, u64>>(), None);
     }
 
     #[test]

@@ -55,8 +55,8 @@ impl SendChain {
     }
 
     /// Shows the later sends of this chain and its clones to `observer`. Does nothing if the chain already has one.
-    pub fn observe(&self, observer: &Arc<dyn SendObserver>) {
-        self.observer.get_or_init(|| Arc::clone(observer));
+    pub fn observe(&self, observer: Arc<dyn SendObserver>) {
+        self.observer.get_or_init(|| observer);
     }
 
     /// Returns the inputs of a handler of `deliveries`. They are copied only if there is middleware to read them.

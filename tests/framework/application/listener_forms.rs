@@ -2,6 +2,7 @@
 
 #![allow(clippy::unused_async, reason = "a listener without `async` would run on the blocking thread pool")]
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use corriere::prelude::*;
@@ -87,6 +88,73 @@ async fn messages_are_routed_to_methods_by_type_id_and_handled_in_order() {
         for reply in replies {
             assert_eq!(app.take_one::<String>("out").await, reply);
         }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Shipped {
+    #[serde(flatten)]
+    details: BTreeMap<String, u8>,
+}
+
+struct FlatEvents;
+
+#[jms_listener(queue = "events", send_to = "out", message_converter = "typed")]
+impl FlatEvents {
+    #[jms_handler]
+    async fn shipped(event: Shipped) -> String {
+        format!("shipped {}", event.details["parcels"])
+    }
+}
+
+#[tokio::test]
+async fn struct_with_a_flattened_field_is_routed_by_its_name() {
+    for keys in ["type = 'json'\ntype_id_mappings = { Shipped = 'com.acme.Shipped' }", "type = 'object'"] {
+        let config =
+            format!("[message_converters.typed]\n{keys}\n[templates.events]\nmessage_converter = 'typed'");
+        let app = TestApp::new().config(&config).listeners([FlatEvents::DEF]).start().await;
+        let events: JmsTemplate = app.bean("events");
+        events
+            .convert_and_send_to("events", &Shipped { details: [("parcels".to_owned(), 2)].into() })
+            .await
+            .unwrap();
+        app.settled(FlatEvents::DEF).await.acked().times(1);
+    }
+}
+
+struct NamelessEvents;
+
+#[jms_listener(queue = "events")]
+impl NamelessEvents {
+    #[jms_handler]
+    async fn anything(_event: BTreeMap<String, u8>) {}
+}
+
+struct AmbiguousEvents;
+
+#[jms_listener(queue = "events")]
+impl AmbiguousEvents {
+    #[jms_handler]
+    async fn placed(_event: Placed) {}
+
+    #[jms_handler]
+    async fn boxed(_event: Box<Placed>) {}
+}
+
+#[tokio::test]
+async fn listener_that_could_never_do_its_work_fails_startup() {
+    let manual = ListenerDef::new("manual", async |_: String, _: Headers| {}).queue("a").set("ack", "manual");
+    for (listener, expected) in [
+        (NamelessEvents::DEF, "method `anything`, because its payload type has no serde name"),
+        (
+            AmbiguousEvents::DEF,
+            "method `boxed`, because method `placed` already takes the type id \"Placed\"",
+        ),
+        (manual, "a `Delivery` argument"),
+    ] {
+        let error =
+            Application::without_config().listeners([listener]).start().await.unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
     }
 }
 

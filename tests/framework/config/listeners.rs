@@ -8,7 +8,7 @@ use corriere_container::listener::AckMode;
 use crate::first_lines;
 
 #[jms_listener(queue = "orders", ack = "client")]
-async fn on_order(_order: String) {}
+async fn on_order(_order: String, _delivery: Delivery) {}
 
 #[jms_listener(queue = "emails")]
 async fn on_email(_email: String) {}

@@ -60,6 +60,19 @@ fn each_snippet_of_getting_started_works_as_the_whole_file() {
 }
 
 #[test]
+fn each_command_with_a_database_url_puts_the_queues_there() {
+    for page in ["README.md", "docs/guide/getting-started.md"] {
+        let commands = snippets(page, "sh").concat();
+        let url = commands.split_once("DATABASE_URL=").unwrap().1.split(' ').next().unwrap();
+        let file = if page == "README.md" { configuration_snippets(page).remove(0) } else { String::new() };
+        let document =
+            Document::from_text("config.toml", &file).unwrap().with_environment([("DATABASE_URL", url)]);
+        let report = Application::from_document(document).listeners([]).check().unwrap();
+        assert!(report.connection_factories[0].url.starts_with("postgres://"), "{report}");
+    }
+}
+
+#[test]
 fn line_that_lands_in_the_table_above_it_is_refused_with_its_place() {
     let readme = configuration_snippets("README.md").remove(0);
     for file in [&readme, "[templates.orders]\n", "[management]\n", "[destinations]\n"] {

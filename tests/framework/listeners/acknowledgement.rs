@@ -31,7 +31,7 @@ async fn transacted(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
 }
 
 #[jms_listener(queue = "a", ack = "manual")]
-async fn manual(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
+async fn manual(text: String, _delivery: Delivery, log: Bean<Log>) -> Result<(), ListenerError> {
     work(text, log).await
 }
 

@@ -25,13 +25,18 @@ fn allow_no_retry(settings: &mut ContainerSettings) {
 }
 
 #[jms_listener(queue = "a")]
-async fn hangs(text: String, log: Bean<Log>) {
+async fn hangs(text: String, log: Bean<Log>, _delivery: Delivery) {
     log.add(text);
     std::future::pending::<()>().await;
 }
 
 #[jms_listener(queue = "a")]
-async fn awaits(text: String, shutdown: Shutdown, log: Bean<Log>) -> Result<(), ListenerError> {
+async fn awaits(
+    text: String,
+    shutdown: Shutdown,
+    log: Bean<Log>,
+    _delivery: Delivery,
+) -> Result<(), ListenerError> {
     log.add(text);
     shutdown.requested().await;
     Err(ShuttingDown.into())
@@ -39,7 +44,12 @@ async fn awaits(text: String, shutdown: Shutdown, log: Bean<Log>) -> Result<(), 
 
 #[jms_listener(queue = "a")]
 #[expect(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
-fn polls(text: String, shutdown: Shutdown, log: Bean<Log>) -> Result<(), Box<dyn std::error::Error>> {
+fn polls(
+    text: String,
+    shutdown: Shutdown,
+    log: Bean<Log>,
+    _delivery: Delivery,
+) -> Result<(), Box<dyn std::error::Error>> {
     log.add(text);
     while !log.gate.is_closed() {
         shutdown.check()?;
@@ -53,7 +63,7 @@ fn polls(text: String, shutdown: Shutdown, log: Bean<Log>) -> Result<(), Box<dyn
 struct Transparent(#[from] ShuttingDown);
 
 #[jms_listener(queue = "a")]
-async fn wraps(text: String, shutdown: Shutdown, log: Bean<Log>) -> anyhow::Result<()> {
+async fn wraps(text: String, shutdown: Shutdown, log: Bean<Log>, _delivery: Delivery) -> anyhow::Result<()> {
     log.add(text);
     shutdown.requested().await;
     let result = anyhow::Context::context(shutdown.check().map_err(Transparent), "cannot export");

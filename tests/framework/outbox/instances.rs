@@ -51,6 +51,11 @@ impl Deployment {
         builder(&self.broker, &self.url).add_listener(listener).start().await.unwrap()
     }
 
+    async fn start_web_role(&self) -> Application {
+        let listener = ListenerDef::new("work", async |_: u64, _: Bean<Calls>| {}).queue("work");
+        builder(&self.broker, &self.url).add_listener(listener).send_only().start().await.unwrap()
+    }
+
     async fn run(&self, app: &Application, count: u64, millis: u64) {
         for _ in 0..count {
             send(app, millis).await;
@@ -72,7 +77,7 @@ fn state(app: &Application) -> ContainerState {
 }
 
 async fn pause_reaches_all_instances_and_survives_them(service: Deployment) {
-    let (web, worker) = (service.start(&[("auto_start", "false")]).await, service.start(&[]).await);
+    let (web, worker) = (service.start_web_role().await, service.start(&[]).await);
     web.service().pause("work").await.unwrap();
     wait_until("the worker is paused", || state(&worker) == ContainerState::Paused).await;
     worker.stop().await;
@@ -101,7 +106,7 @@ async fn instances_share_their_rate(service: Deployment) {
 }
 
 async fn web_process_cancels_a_handler_and_has_its_letter_retried(service: Deployment) {
-    let (web, worker) = (service.start(&[("auto_start", "false")]).await, service.start(&[]).await);
+    let (web, worker) = (service.start_web_role().await, service.start(&[]).await);
     send(&web, 3_600_000).await;
     let id = or_timeout(async {
         loop {

@@ -21,7 +21,7 @@ async fn main() -> Result<(), Error> {
     let app = Application::builder().listeners(listeners).start().await?;
     if let Some((id, address)) = arguments.split_once(' ') {
         let order = Order { id: id.parse().unwrap(), address: address.to_owned() };
-        app.template()?.convert_and_send_to("orders", &order).await?;
+        app.template()?.convert_and_send_to(ORDERS, &order).await?;
         println!("order {id} is placed");
     }
     app.run_until_shutdown().await

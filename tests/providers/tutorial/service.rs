@@ -14,7 +14,10 @@ struct Email {
     to: String,
 }
 
-#[jms_listener(queue = "orders", ack = "transacted", send_to = "emails", dead_letter_queue = "orders.failed")]
+const ORDERS: Queue<Order> = Queue::new("orders");
+const EMAILS: Queue<Email> = Queue::new("emails");
+
+#[jms_listener(queue = ORDERS, ack = "transacted", send_to = EMAILS, dead_letter_queue = "orders.failed")]
 async fn on_order(order: Order) -> Result<Email, ListenerError> {
     if !order.address.contains('@') {
         return Err(ListenerError::dead_letter("invalid e-mail address"));
@@ -40,7 +43,7 @@ fn file_mailer() -> Box<dyn Mailer> {
     Box::new(FileMailer)
 }
 
-#[jms_listener(queue = "emails")]
+#[jms_listener(queue = EMAILS)]
 fn on_email(email: Email, mailer: Bean<Box<dyn Mailer>>) -> Result<(), io::Error> {
     mailer.send(&email)
 }
@@ -73,7 +76,7 @@ mod tests {
     async fn invalid_order_is_dead_lettered(app: TestApp) {
         let app = shop(app).start().await;
 
-        app.send("orders", &Order { id: 2, address: "nobody".into() }).await;
+        app.send(ORDERS, &Order { id: 2, address: "nobody".into() }).await;
         app.idle().await;
 
         app.settled(on_order::DEF).await.dead_lettered().times(1);
@@ -84,7 +87,7 @@ mod tests {
     async fn failed_email_is_retried_after_a_crash(app: TestApp) {
         let app = shop(app).start().await;
 
-        app.send("orders", &Order { id: 1, address: "ada@example.com".into() }).await;
+        app.send(ORDERS, &Order { id: 1, address: "ada@example.com".into() }).await;
         app.idle().await;
         app.settled(on_email::DEF).await.failed().times(1).delayed().times(1);
 

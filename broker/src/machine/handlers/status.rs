@@ -81,6 +81,17 @@ impl Machine {
             .collect()
     }
 
+    /// Returns whether a send to `destination` reaches a subscription, a dead-letter queue, or a queue that has had a consumer.
+    pub(crate) fn has_receiver(&self, destination: &Destination) -> bool {
+        let targets = self.destinations.recipients(destination).filter_map(|to| self.destinations.find(&to));
+        targets.flat_map(|target| self.destinations.queues_of(target)).any(|queue| {
+            queue.destination().is_topic()
+                || queue.policy().is_dlq
+                || queue.dispatcher().has_had_consumer()
+                || queue.lifetime_stats().acknowledged > 0
+        })
+    }
+
     /// Records the result of a probe. It affects only monitoring, so it needs no step.
     pub(crate) fn end_age_probe(&self, probe: &AgeProbe, sent: Option<Timestamp>) {
         if let Some(queue) = self.destinations.queue(probe.queue) {

@@ -155,6 +155,11 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
+    /// Returns whether a consumer has been added since the broker started. The first one creates the first lane.
+    pub(crate) fn has_had_consumer(&self) -> bool {
+        self.last_lane > 0
+    }
+
     pub(super) fn add(
         &mut self,
         key: ConsumerKey,

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use corriere_core::{Clock, ConnectionFactory};
-use corriere_templates::MessageConverter;
 use corriere_templates::send_middleware::{SendLayer, SendMiddleware};
+use corriere_templates::{JmsTemplate, MessageConverter};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -20,6 +20,7 @@ use super::signals::Signals;
 use super::{Application, longest_shutdown_timeout};
 use crate::application::plan::beans::ProvidedBean;
 use crate::application::plan::factories::{NamedFactory, PlannedFactory, StandIn};
+use crate::application::plan::worker_beans::worker_beans;
 use crate::application::plan::{Plan, PlanInputs};
 use crate::application::plan::{check, defaults, factories};
 use crate::application::{ConfigNotice, Error, ValidationReport};
@@ -32,6 +33,8 @@ use crate::listener_container::{ContainerSet, DeliveryObserver, WeakContainerSet
 use crate::messages::RunningMessages;
 use crate::middleware::{ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware};
 use crate::observability::{Components, Monitor, logging};
+use crate::sends::SendTable;
+use crate::sends::unreceived::ReceiverCheck;
 use crate::service::Membership;
 
 /// Builds an application from its configuration and from components registered in code.
@@ -160,6 +163,24 @@ impl ApplicationBuilder {
     /// `broker.data_directory`. Startup fails if the path is not valid Unicode.
     pub fn data_directory(self, directory: impl AsRef<Path>) -> Self {
         self.set("broker.data_directory", directory.as_ref())
+    }
+
+    /// Makes this process one that only sends, such as a web role or a command. It runs no listener and no job, and does
+    /// not need the beans that only listeners take. This method sets `application.send_only`.
+    ///
+    /// ```no_run
+    /// use corriere::prelude::*;
+    ///
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let app = Application::builder().send_only().start().await?;
+    ///     app.template()?.convert_and_send_to("reports", "monthly").await?;
+    ///     app.stop().await;
+    ///     Ok(())
+    /// }
+    /// ```
+    pub fn send_only(self) -> Self {
+        self.set("application.send_only", true)
     }
 
     /// Registers a bean named after its type in snake case: `SmtpMailer` becomes `smtp_mailer`.
@@ -299,7 +320,8 @@ impl ApplicationBuilder {
     /// # Errors
     /// Returns all configuration errors, including unresolved references.
     pub fn check(&self) -> Result<ValidationReport, ConfigError> {
-        let (document, parsed, Plan { factories, beans, listeners, notices }) = self.plan(&self.load()?)?;
+        let (document, parsed, Plan { factories, beans, listeners, notices, .. }) =
+            self.plan(&self.load()?)?;
         let mut configuration = document.list(&self.listener_ids())?;
         for factory in &factories {
             factory.update_defaults(&mut configuration, &parsed);
@@ -396,10 +418,14 @@ impl ApplicationBuilder {
             None => configuration.local_provider.map(|provider| provider.name),
         };
 
-        let Plan { factories, beans, mut listeners, .. } = plan;
+        let Plan { factories, beans, mut listeners, omitted_beans, .. } = plan;
         let close_timeout = longest_shutdown_timeout(&listeners);
         let beans = Arc::new(beans.instantiate(close_timeout).await?);
         report_asynchronous_failures(&factories, &beans);
+        let sends = Arc::<SendTable>::default();
+        for template in beans.all::<JmsTemplate>() {
+            sends.observe(template.send_chain(), template.connection_factory());
+        }
         for hook in std::mem::take(self.hooks.0.get_mut()) {
             if let Err(error) = hook(Arc::clone(&beans)).await {
                 beans.close(close_timeout).await;
@@ -428,6 +454,7 @@ impl ApplicationBuilder {
             local_name,
             started: CancellationToken::new(),
             jobs: JobTasks::default(),
+            sends: Arc::clone(&sends),
         });
         if let Err(error) = launcher.start_all(&mut listeners).await {
             // Stop the listeners that did start before their beans are closed.
@@ -438,7 +465,10 @@ impl ApplicationBuilder {
         let containers = launcher.containers.clone();
         let dead_letters = RunningService::start(WeakContainerSet::new(&containers), &beans);
         let mut messages = RunningMessages::new(WeakContainerSet::new(&containers), &connection_factories);
+        let mut receiver_check = None;
+        // A test reads the outputs of its listeners from queues that have no consumer.
         if self.harness.is_none() {
+            receiver_check = Some(ReceiverCheck::start(sends, WeakContainerSet::new(&containers)));
             messages.start();
             // Counting dead letters can burden a broker, so it needs somebody who reads the metrics.
             #[cfg(feature = "metrics")]
@@ -450,10 +480,12 @@ impl ApplicationBuilder {
         let app = Application {
             dead_letters,
             messages,
+            receiver_check,
             containers,
             launcher,
             listeners,
             beans,
+            omitted_beans,
             destinations: configuration.destinations,
             extensions,
             monitor,
@@ -553,8 +585,16 @@ impl ApplicationBuilder {
         for planning in plannings {
             planning.add_defaults(&mut draft);
         }
-        let Draft { document, factories: in_code, notices, problems: in_defaults, .. } = draft;
+        let Draft { mut document, factories: in_code, mut notices, problems: in_defaults, .. } = draft;
         let (mut configuration, mut all_errors) = document.read_partial(listener_ids);
+        let mut omitted_beans = Vec::new();
+        if configuration.application.send_only {
+            omitted_beans = worker_beans(&configuration, listeners);
+            let names: Vec<_> = omitted_beans.iter().map(|bean| bean.name.clone()).collect();
+            document.omit_beans(names.clone());
+            notices.push(ConfigNotice::SendOnly { omitted_beans: names });
+            (configuration, all_errors) = document.read_partial(listener_ids);
+        }
         all_errors.add_later(in_defaults);
         let mut problems = ConfigErrors::default();
         let inputs = PlanInputs {
@@ -582,6 +622,7 @@ impl ApplicationBuilder {
             });
         }
         plan.notices.extend(notices);
+        plan.omitted_beans = omitted_beans;
         let planned = Planned {
             configuration: &configuration,
             factories: if self.harness.is_some() { &[] } else { &plan.factories },

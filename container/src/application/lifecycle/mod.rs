@@ -28,6 +28,7 @@ pub use registrar::ListenerRegistry;
 pub use run::{ShutdownSignal, termination_signal};
 use signals::Signals;
 
+use super::plan::worker_beans::ConfiguredBean;
 use super::{Error, PlannedListener, ValidationReport};
 use crate::beans::{BeanError, Beans};
 use crate::config::{DEFAULT_TEMPLATE, Destinations, Document, ListenerContainerConfig};
@@ -35,6 +36,8 @@ use crate::dead_letters::{DeadLetters, RunningService};
 use crate::listener_container::{ContainerSet, ListenerContainer, StopReport, WeakContainerSet};
 use crate::messages::{Messages, RunningMessages};
 use crate::observability::{Health, Monitor};
+use crate::sends::SendTable;
+use crate::sends::unreceived::ReceiverCheck;
 use crate::service::Service;
 
 /// The phase of the service that [`Application::run_with`] runs. Listeners with a lower phase outlast the service.
@@ -65,9 +68,11 @@ pub struct Application {
     containers: ContainerSet,
     dead_letters: RunningService,
     messages: RunningMessages,
+    receiver_check: Option<ReceiverCheck>,
     launcher: Arc<Launcher>,
     listeners: Vec<PlannedListener>,
     beans: Arc<Beans>,
+    omitted_beans: Vec<ConfiguredBean>,
     destinations: Destinations,
     extensions: Extensions,
     monitor: Monitor,
@@ -210,6 +215,15 @@ impl Application {
     }
 
     fn bean_error(&self, error: BeanError) -> Error {
+        let omitted = self.omitted_beans.iter().find(|bean| match &error {
+            BeanError::NoSuchName { name, .. } => bean.name == *name,
+            // The request can also be for `Bean<T>`.
+            BeanError::NoSuchType { type_name, .. } => type_name.contains((bean.bean_type.bean.type_name)()),
+            _ => false,
+        });
+        if let Some(bean) = omitted {
+            return BeanError::OnlyForListeners { name: bean.name.clone() }.into();
+        }
         error.with_missing_file(self.launcher.document.missing_file()).into()
     }
 
@@ -263,6 +277,13 @@ impl Application {
     #[must_use]
     pub fn extension<T: RunningExtension>(&self) -> Option<&T> {
         self.extensions.get()
+    }
+
+    /// Returns the destinations that this process has sent to, for the console.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sends(&self) -> Arc<SendTable> {
+        Arc::clone(&self.launcher.sends)
     }
 
     /// Returns a handle for liveness and readiness checks.
@@ -364,6 +385,9 @@ impl Application {
         let report = self.stop_listeners(deadline, &service_ended).await;
         service_ended.cancelled().await;
         drop(self.messages);
+        if let Some(check) = self.receiver_check {
+            check.stop().await;
+        }
         self.dead_letters.stop(deadline.left_for_closing()).await;
         self.launcher.membership.leave(deadline.left_for_closing()).await;
         self.beans.close(deadline.left_for_closing()).await;
@@ -429,9 +453,11 @@ mod tests {
                 &Beans::default(),
             ),
             messages: RunningMessages::new(WeakContainerSet::new(&ContainerSet::default()), &[]),
+            receiver_check: None,
             launcher: Arc::default(),
             listeners: Vec::new(),
             beans: Arc::default(),
+            omitted_beans: Vec::new(),
             destinations: Destinations::default(),
             extensions: Extensions(vec![Box::new(FailsWhileStopping::default())]),
             monitor: Monitor::default(),

@@ -22,6 +22,7 @@ use crate::listener::ListenerDef;
 use crate::listener_container::{
     ContainerError, ContainerSet, DeliveryObserver, ListenerContainer, StopReport, WeakContainerSet,
 };
+use crate::sends::SendTable;
 use crate::service::Membership;
 
 /// How long startup waits for a remote broker that neither accepts nor refuses a subscription.
@@ -158,6 +159,7 @@ pub(super) struct Launcher {
     /// Cancelled when the first listeners have subscribed. No handler runs earlier.
     pub(super) started: CancellationToken,
     pub(super) jobs: JobTasks,
+    pub(super) sends: Arc<SendTable>,
     pub(super) membership: Membership,
 }
 
@@ -205,6 +207,7 @@ impl Launcher {
         if let Some(name) = &planned.message_converter {
             settings.converter = self.beans.named::<dyn MessageConverter>(name)?.into_arc();
         }
+        self.sends.observe(&settings.send_chain, &settings.factory);
         self.membership.equip(planned.listener.id, settings);
         if let Some(job) = &planned.job {
             settings.job = Some(create_job(planned.listener.id, job, settings)?);

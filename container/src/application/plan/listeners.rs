@@ -296,6 +296,7 @@ impl Planner<'_> {
         settings.recovery_interval = config.recovery_interval;
         settings.maximum_recovery_interval = config.maximum_recovery_interval;
         settings.options = config.options.clone();
+        settings.is_send_only = self.configuration.application.send_only;
         self.resolve_broker_names(listener, table, &mut settings);
         Some(PlannedListener {
             listener: listener.clone(),

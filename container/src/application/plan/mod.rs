@@ -19,11 +19,12 @@ mod subscriptions;
 #[cfg(test)]
 mod tests;
 mod type_names;
+pub(super) mod worker_beans;
 
 use std::sync::Arc;
 
 use corriere_core::{Clock, ConnectionFactory, Destination, SendOptions};
-use corriere_templates::{ConverterType, JmsTemplate, JmsTemplateBuilder, JsonConverter};
+use corriere_templates::{ConverterType, JmsTemplate, JmsTemplateBuilder, JsonConverter, MessageConverter};
 pub use listeners::PlannedListener;
 pub use notice::ConfigNotice;
 
@@ -32,7 +33,8 @@ use self::converters::{COMPOSITE, ConverterSettings, ExternalConverter, missing_
 use self::factories::{NamedFactory, StandIn, factories};
 use self::planning::{Arguments, DataSourcePlan, ListenerPlans, Planning};
 use self::type_names::{check_type_name, converter_types};
-use crate::beans::{BeanOwner, BeanType, Dependent};
+use self::worker_beans::ConfiguredBean;
+use crate::beans::{BeanOwner, BeanRequest, BeanType, Dependent};
 use crate::config::{
     ConfigError, ConfigErrors, Configuration, Location, MessageConverterConfig, Setting, TemplateConfig,
     UnknownDestination, known_names, unknown_name,
@@ -46,6 +48,8 @@ pub(super) struct Plan {
     pub(super) beans: WiredBeans,
     pub(super) listeners: Vec<PlannedListener>,
     pub(super) notices: Vec<ConfigNotice>,
+    /// The configured beans that are left out, because the process only sends.
+    pub(super) omitted_beans: Vec<ConfiguredBean>,
 }
 
 /// The components and overrides that are supplied in code. They are combined with the configuration to build
@@ -86,7 +90,7 @@ impl Plan {
         planner.check_consumer_groups(&listeners);
         let Planner { factories, beans, problems, notices, .. } = planner;
         let beans = beans.wire(&dependents, problems).unwrap_or_default();
-        Self { factories, beans, listeners, notices }
+        Self { factories, beans, listeners, notices, omitted_beans: Vec::new() }
     }
 }
 
@@ -233,6 +237,12 @@ impl Planner<'_> {
             BeanOwner::Listener { id } => !plans.conflicting.contains(&id.as_str()),
             _ => true,
         });
+        if self.configuration.application.send_only {
+            // The console still decodes the listeners' messages, so only their converters are needed.
+            for dependent in &mut dependents {
+                dependent.dependencies.retain(|it| it.request == BeanRequest::of::<dyn MessageConverter>());
+            }
+        }
         (dependents, listeners)
     }
 

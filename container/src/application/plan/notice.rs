@@ -18,6 +18,12 @@ pub enum ConfigNotice {
         /// The location of the configuration key that disables the listener.
         location: Location,
     },
+    /// The process only sends, because `application.send_only` is set.
+    #[non_exhaustive]
+    SendOnly {
+        /// The names of the `[beans.NAME]` tables that only listeners take, and that are not created.
+        omitted_beans: Vec<String>,
+    },
     /// No broker is configured, so the application uses an embedded broker without a data directory.
     InMemoryBroker,
     /// Like [`ConfigNotice::InMemoryBroker`], although `DATABASE_URL` names a PostgreSQL database. The program lacks the
@@ -52,7 +58,9 @@ impl ConfigNotice {
 
     pub(in super::super) fn log(&self) {
         match self {
-            Self::ListenerDisabled { .. } | Self::DefaultSagaDatabase { .. } => tracing::info!("{self}"),
+            Self::ListenerDisabled { .. } | Self::SendOnly { .. } | Self::DefaultSagaDatabase { .. } => {
+                tracing::info!("{self}")
+            }
             Self::InMemoryBroker
             | Self::DatabaseUrlWithoutFeature
             | Self::InboxWithoutDurableSubscription { .. } => tracing::warn!("{self}"),
@@ -65,6 +73,13 @@ impl fmt::Display for ConfigNotice {
         match self {
             Self::ListenerDisabled { listener, location } => {
                 write!(f, "listener `{listener}` is disabled by {location}")
+            }
+            Self::SendOnly { omitted_beans } => {
+                f.write_str("this process only sends (`application.send_only`), so it runs no listener or job")?;
+                if !omitted_beans.is_empty() {
+                    write!(f, ", and does not create their beans `{}`", omitted_beans.join("`, `"))?;
+                }
+                Ok(())
             }
             Self::DefaultSagaDatabase { url } => {
                 write!(f, "sagas are stored in `{url}`; set `data_sources.sagas.url` to use another database")

@@ -16,6 +16,10 @@ pub struct ApplicationConfig {
     /// already have them. Accepts property names, `JMSCorrelationID` and `JMSXGroupID`.
     #[key(expects = "a list of header names")]
     pub propagate_headers: Option<Setting<Vec<String>>>,
+    /// Whether this process only sends, as a web role or a command does. It runs no listener and no job, and does not
+    /// create the `[beans.NAME]` that only listeners take. Its console still shows and controls the workers.
+    #[key(default = false)]
+    pub send_only: bool,
     /// The release that the console shows for this instance.
     #[key(expects = "a text such as \"1.4.2\"")]
     pub version: Option<String>,

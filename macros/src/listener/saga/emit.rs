@@ -86,7 +86,7 @@ impl Listeners<'_> {
         let parts = SagaParts { name, beans, sent, input: &kind, timeouts: &timeouts };
         let methods = input.routes.iter().flat_map(|route| &route.methods);
         let functions = methods.map(|method| &method.function).collect();
-        let handler = Handler { default_id, functions, invoke, saga: Some(parts) };
+        let handler = Handler { default_id, functions, invoke, routes: Vec::new(), saga: Some(parts) };
         self.define(&constant, &handler, input.listener.clone());
         if !is_topic {
             return;
@@ -98,6 +98,7 @@ impl Listeners<'_> {
             default_id: format!("{}_held", listener.id.take().as_deref().unwrap_or(&handler.default_id)),
             functions: handler.functions,
             invoke: quote!(|#invocation| <#owner>::#main.invoke(#invocation)),
+            routes: Vec::new(),
             saga: Some(SagaParts { sent: &[], input: &kind, ..parts }),
         };
         self.define(&format!("{constant}_HELD"), &handler, listener);
@@ -119,6 +120,7 @@ impl Listeners<'_> {
             default_id: format!("{name}_{}", method.name()),
             functions: vec![&method.function],
             invoke: self.calls.handler(&[], &[method]),
+            routes: Vec::new(),
             saga: Some(SagaParts { name, beans, sent: &[], input: &kind, timeouts: &[] }),
         };
         self.define(&format!("{}_DEF", constant_name(&method.name())), &handler, on_queue(listener, &queue));

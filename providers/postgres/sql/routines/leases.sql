@@ -42,6 +42,8 @@ BEGIN
             UPDATE corriere.queue_subscriptions
             SET queue = source, topic = p_destination, pattern = p_pattern, filter = p_filter WHERE name = p_name;
         END IF;
+    ELSIF p_destination LIKE 'queue:%' THEN
+        INSERT INTO corriere.queue_consumed VALUES (p_destination) ON CONFLICT DO NOTHING;
     END IF;
     INSERT INTO corriere.queue_consumers (client, request, queue, is_exclusive, is_ordered)
     VALUES (p_client, p_request, source, p_is_exclusive, p_is_ordered)

@@ -64,6 +64,12 @@ BEGIN
         OR EXISTS (SELECT FROM corriere.queue_subscriptions WHERE queue = p_queue);
 END $$;
 
+-- Returns whether a queue has ever had a consumer, or a topic has a subscription.
+CREATE OR REPLACE FUNCTION corriere.queue_has_receiver(p_destination text) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT EXISTS (SELECT FROM corriere.queue_consumed WHERE queue = p_destination)
+        OR EXISTS (SELECT FROM corriere.queue_subscriptions WHERE topic = p_destination OR p_destination ~ pattern)
+$$;
+
 CREATE OR REPLACE FUNCTION corriere.queue_fan_out(
     p_topic text, p_headers text, p_body bytea, p_priority bigint, p_group_key bigint
 ) RETURNS boolean LANGUAGE plpgsql AS $$

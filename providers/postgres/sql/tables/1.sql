@@ -47,6 +47,9 @@ CREATE TABLE corriere.queue_consumers (
 CREATE INDEX ON corriere.queue_consumers (queue);
 CREATE UNIQUE INDEX ON corriere.queue_consumers (client, request);
 
+-- The queues that have ever had a consumer. A send to any other queue is probably a mistake, and gets a warning.
+CREATE TABLE corriere.queue_consumed (queue text COLLATE "C" PRIMARY KEY);
+
 -- A subscription is a queue that gets a copy of each message of its topic. A new one never reuses a queue.
 CREATE TABLE corriere.queue_subscriptions (
     name text COLLATE "C" PRIMARY KEY,

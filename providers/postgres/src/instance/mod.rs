@@ -18,7 +18,7 @@ use corriere_core::{ConnectionId, Destination};
 use corriere_provider_kit::Context;
 use parking_lot::Mutex;
 use sqlx::{Connection, Row};
-use tokio::runtime::{Handle, Id};
+use tokio::runtime::Handle;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use tokio::time::timeout;
 
@@ -37,8 +37,6 @@ static INSTANCES: Mutex<Vec<Weak<Instance>>> = Mutex::new(Vec::new());
 
 pub(crate) struct Instance {
     pub(crate) database: Database,
-    /// Sockets and tasks end with their runtime, so each runtime has its own instance.
-    runtime: Id,
     /// A random number that tells this instance from all others. Never 0.
     process: i64,
     /// Whether the schema has been checked since the last outage.
@@ -63,19 +61,19 @@ struct Clients {
 }
 
 impl Instance {
-    /// Returns the instance for a database and a login. Must be called in a runtime.
-    pub(crate) fn shared(settings: &Arc<Settings>, login: &ConnectOptions) -> Arc<Self> {
+    /// Returns the instance for a database and a login. Sockets and tasks end with their runtime, so each runtime has
+    /// its own instance.
+    pub(crate) fn shared(settings: &Arc<Settings>, login: &ConnectOptions, runtime: Handle) -> Arc<Self> {
         let mut instances = INSTANCES.lock();
         instances.retain(|instance| instance.strong_count() > 0);
         let mut known = instances.iter().filter_map(Weak::upgrade);
         if let Some(instance) =
-            known.find(|it| it.is_in_this_runtime() && it.database.is_for(settings, login))
+            known.find(|it| it.database.runtime.id() == runtime.id() && it.database.is_for(settings, login))
         {
             return instance;
         }
         let instance = Arc::new(Self {
-            database: Database::new(Arc::clone(settings), login.clone()),
-            runtime: Handle::current().id(),
+            database: Database::new(Arc::clone(settings), login.clone(), runtime),
             process: RandomState::new().hash_one(ConnectionId::unique()).cast_signed() | 1,
             is_migrated: AtomicBool::new(false),
             migrating: AsyncMutex::new(()),
@@ -89,10 +87,6 @@ impl Instance {
         });
         instances.push(Arc::downgrade(&instance));
         instance
-    }
-
-    pub(crate) fn is_in_this_runtime(&self) -> bool {
-        self.runtime == Handle::current().id()
     }
 
     pub(crate) fn settings(&self) -> &Settings {
@@ -157,7 +151,7 @@ impl Instance {
         if !std::mem::replace(&mut clients.has_upkeep, true) {
             *self.lease.lock() = Lease::new(self.settings().lease, Instant::now());
             self.final_id.store(0, Ordering::Release);
-            tokio::spawn(Arc::clone(self).keep_up());
+            self.database.runtime.spawn(Arc::clone(self).keep_up());
         }
         Ok(client)
     }
