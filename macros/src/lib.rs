@@ -172,7 +172,8 @@ pub fn scheduled(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// The constructor takes these arguments, in any order:
 ///
 /// - At most one `DeserializeOwned` configuration, read from the other keys of the bean's table. A key that the
-///   type does not read fails startup, unless the type is a map or has a `#[serde(flatten)]` field.
+///   type does not read fails startup, unless the type is a map, a tagged or untagged enum, or has a
+///   `#[serde(flatten)]` field.
 /// - Any number of `Bean<T>` dependencies. They are resolved by type, then by argument name if several match,
 ///   or explicitly with `#[bean("name")]`. `Bean<JmsTemplate>`, `Bean<ConnectionFactory>` and
 ///   `Bean<dyn MessageConverter>` are also available.

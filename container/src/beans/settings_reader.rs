@@ -129,7 +129,10 @@ impl<'de> Deserializer<'de> for SettingsReader {
             ValueKind::Array(values) => {
                 visitor.visit_seq(SeqDeserializer::new(values.into_iter().map(SettingsReader)))
             }
-            ValueKind::Table(table) => visitor.visit_map(TableReader::new(table)),
+            ValueKind::Table(table) => {
+                refuse_place_of_queues(&table)?;
+                visitor.visit_map(TableReader::new(table))
+            }
             _ => number(&value, &visitor)?.visit(visitor),
         })
     }
@@ -204,7 +207,11 @@ impl<'de> Deserializer<'de> for SettingsReader {
         }
         // Serde reads `std::time::Duration` as this struct.
         let is_duration = name == "Duration" && fields == ["secs", "nanos"];
-        if !is_duration || matches!(self.0.kind, ValueKind::Table(_)) {
+        if let ValueKind::Table(_) = self.0.kind {
+            return self
+                .read(|value| visitor.visit_map(TableReader::new(value.into_table().unwrap_or_default())));
+        }
+        if !is_duration {
             return self.deserialize_any(visitor);
         }
         self.read(|value| {
@@ -217,23 +224,6 @@ impl<'de> Deserializer<'de> for SettingsReader {
         })
     }
 
-    /// A map takes any key, and so does a struct with a flattened field. Only the keys that say where the queues are count
-    /// as mistakes there, since the service would otherwise run without them.
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, SettingsError> {
-        let has = |value: &Value, key| as_table(value).is_some_and(|table| table.contains_key(key));
-        let locates_queues = |(name, value): &(&String, &Value)| match name.as_str() {
-            "broker" => has(value, "data_directory"),
-            "connection_factories" | "data_sources" => {
-                as_table(value).is_some_and(|named| named.values().any(|it| has(it, "url")))
-            }
-            _ => false,
-        };
-        match as_table(&self.0).and_then(|table| table.iter().find(locates_queues)) {
-            Some((name, _)) => Err(SettingsError::unknown_field(name, &[])),
-            None => self.deserialize_any(visitor),
-        }
-    }
-
     numbers! {
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
@@ -243,7 +233,24 @@ impl<'de> Deserializer<'de> for SettingsReader {
     strings! { deserialize_char deserialize_str deserialize_string }
 
     forward_to_deserialize_any! {
-        bytes byte_buf unit unit_struct tuple tuple_struct identifier ignored_any
+        bytes byte_buf unit unit_struct tuple tuple_struct map identifier ignored_any
+    }
+}
+
+/// A map takes any key, and serde reads a tagged enum or a struct with a flattened field like a map. Only the keys that say
+/// where the queues are count as mistakes there, since the service would otherwise run without them.
+fn refuse_place_of_queues(table: &Map<String, Value>) -> Result<(), SettingsError> {
+    let has = |value: &Value, key| as_table(value).is_some_and(|table| table.contains_key(key));
+    let locates_queues = |(name, value): &(&String, &Value)| match name.as_str() {
+        "broker" => has(value, "data_directory"),
+        "connection_factories" | "data_sources" => {
+            as_table(value).is_some_and(|named| named.values().any(|it| has(it, "url")))
+        }
+        _ => false,
+    };
+    match table.iter().find(locates_queues) {
+        Some((name, _)) => Err(SettingsError::unknown_field(name, &[])),
+        None => Ok(()),
     }
 }
 

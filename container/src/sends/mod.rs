@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use crate::listener::current::ContainerId;
 
 const SLOTS: usize = 2_048;
-/// The number of slots that a route may try. If others have them all, the route is not shown.
+/// The number of slots that a route may try. If others have them all, the route is neither shown nor checked.
 const MAX_PROBES: usize = 8;
 
 /// A hash table of routes that only grows, so that a send takes no lock.

@@ -7,7 +7,6 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::Destination;
 use corriere_core::nearest::nearest;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -21,8 +20,9 @@ use crate::messages::CatalogProvider;
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The longest time for which the last check delays a shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Names that a program computes, such as a topic for each order, must not fill the log.
-const MAX_WARNINGS: usize = 20;
+/// Names that a program computes, such as a topic for each order, must not fill the log. The limit applies separately to the
+/// names that resemble a listener's, so that the others cannot hide a typo.
+const MAX_WARNINGS: usize = 10;
 
 /// The task that checks the destinations. Dropping this value aborts it.
 #[derive(Debug)]
@@ -47,13 +47,14 @@ impl ReceiverCheck {
 
 async fn keep_checking(sends: Arc<SendTable>, listeners: WeakContainerSet, stopping: CancellationToken) {
     let mut checked = HashSet::new();
-    let mut warnings = 0;
+    let mut warnings = Warnings::default();
     loop {
         stopping.run_until_cancelled(sends.route_added.notified()).await;
         let is_last_round = stopping.is_cancelled();
         let mut suspects = Vec::new();
         for (_, route) in sends.routes() {
-            if checked.insert(&route.destination) && lacks_receiver(route, &listeners).await {
+            let is_new = checked.insert((route.factory.url(), &route.destination));
+            if is_new && lacks_receiver(route, &listeners).await {
                 suspects.push(route);
             }
         }
@@ -61,12 +62,11 @@ async fn keep_checking(sends: Arc<SendTable>, listeners: WeakContainerSet, stopp
             stopping.run_until_cancelled(sleep(GRACE_PERIOD)).await;
         }
         for route in suspects {
-            if warnings < MAX_WARNINGS && lacks_receiver(route, &listeners).await {
-                warn(&route.destination, &listeners.all());
-                warnings += 1;
+            if lacks_receiver(route, &listeners).await {
+                warnings.log(route, &listeners.all());
             }
         }
-        if is_last_round || warnings == MAX_WARNINGS {
+        if is_last_round {
             return;
         }
     }
@@ -81,7 +81,9 @@ async fn lacks_receiver(route: &Route, listeners: &WeakContainerSet) -> bool {
     }
     for container in listeners.all() {
         let settings = container.settings();
-        let is_its_own = settings.destination.overlaps(destination)
+        // A topic keeps nothing for a listener that runs elsewhere and has not subscribed.
+        let will_receive = !(settings.is_send_only && destination.is_topic());
+        let is_its_own = (will_receive && settings.destination.overlaps(destination))
             || settings.dead_letter_queue.as_ref() == Some(destination);
         if is_its_own && settings.factory.url() == factory.url() {
             return false;
@@ -94,26 +96,46 @@ async fn lacks_receiver(route: &Route, listeners: &WeakContainerSet) -> bool {
     has_receiver == Some(false)
 }
 
-fn warn(destination: &Destination, listeners: &[ListenerContainer]) {
-    let consequence = if destination.is_topic() {
-        "has no subscription, so its messages are discarded"
-    } else {
-        "has never had a consumer, so its messages will wait there"
-    };
-    let names = listeners.iter().map(|container| container.settings().destination.name());
-    let nearest_name = nearest(destination.name(), names);
-    let nearest_listener =
-        listeners.iter().find(|container| Some(container.settings().destination.name()) == nearest_name);
-    let advice = match nearest_listener {
-        Some(container) => format!(
-            "did you mean {}, which listener `{}` receives from?",
-            container.settings().destination,
-            container.listener().id
-        ),
-        None => {
-            "if its listener is in a crate that the program does not refer to, add `use that_crate as _;`"
-                .to_owned()
+/// How many warnings there have been.
+#[derive(Default)]
+struct Warnings {
+    with_listener: usize,
+    without_listener: usize,
+}
+
+impl Warnings {
+    fn log(&mut self, route: &Route, listeners: &[ListenerContainer]) {
+        let destination = &route.destination;
+        let names = listeners.iter().map(|container| container.settings().destination.name());
+        let nearest_name = nearest(destination.name(), names);
+        let listener = listeners.iter().find(|it| Some(it.settings().destination.name()) == nearest_name);
+        let count = if listener.is_some() { &mut self.with_listener } else { &mut self.without_listener };
+        *count += 1;
+        if *count > MAX_WARNINGS {
+            return;
         }
+        let consequence = if destination.is_topic() {
+            "has no subscription, so its messages are discarded"
+        } else {
+            "has never had a consumer, so its messages will wait there"
+        };
+        let advice = advice(route, listener);
+        let limit = if *count == MAX_WARNINGS { " (further ones like it are not reported)" } else { "" };
+        tracing::warn!("this process sends to {destination}, which {consequence}; {advice}{limit}");
+    }
+}
+
+fn advice(route: &Route, nearest: Option<&ListenerContainer>) -> String {
+    let Some(container) = nearest else {
+        return "if its listener is in a crate that the program does not refer to, add `use that_crate as _;`".to_owned();
     };
-    tracing::warn!("this process sends to {destination}, which {consequence}; {advice}");
+    let id = container.listener().id;
+    let settings = container.settings();
+    if settings.destination != route.destination {
+        format!("did you mean {}, which listener `{id}` receives from?", settings.destination)
+    } else if settings.factory.url() == route.factory.url() {
+        format!("start a worker with listener `{id}` first, and give it a durable subscription")
+    } else {
+        format!("listener `{id}` has another connection factory than the template")
+    }
 }

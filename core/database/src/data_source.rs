@@ -12,7 +12,7 @@ use std::time::Duration;
 use percent_encoding::percent_decode_str;
 use sqlx::any::AnyConnectOptions;
 use sqlx::pool::PoolOptions;
-use sqlx::{AnyConnection, ConnectOptions, Database, Executor, Pool};
+use sqlx::{AnyConnection, ConnectOptions, Connection, Database, Executor, Pool};
 
 use crate::dialect::Dialect;
 use crate::error::SqlError;
@@ -182,6 +182,13 @@ impl DataSource {
         result
             .unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()))
             .map_err(self.error("connect to"))
+    }
+
+    /// Opens a connection to a server with the driver `DB`, and the login that the pools have at this moment.
+    #[doc(hidden)]
+    pub async fn connect_with<DB: Database>(&self) -> sqlx::Result<DB::Connection> {
+        let url = self.rotation().map_or_else(|| self.options.clone(), |it| it.options()).database_url;
+        DB::Connection::connect(url.as_str()).await
     }
 
     /// Makes a SQLite file that the driver has just created private. Call this before the first statement, because

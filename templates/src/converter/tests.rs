@@ -291,7 +291,8 @@ fn type_id_comes_from_the_mapping_then_the_serde_name_then_the_fallback() {
         ..TypeIds::default()
     });
     let order = json.encode(&Order { id: 1, lines: Vec::new() }).unwrap();
-    assert!(json.matches_type::<Order>(&order) && !json.matches_type::<Parcel>(&order));
+    assert_eq!(json.type_id_of::<Order>(), json.message_type_id(&order));
+    assert_ne!(json.type_id_of::<Parcel>(), json.message_type_id(&order));
     let messages = [order, json.encode(&parcel()).unwrap(), json.encode(&[1]).unwrap()];
     assert_eq!(
         messages.map(|message| text_property(&message, "kind").unwrap()),

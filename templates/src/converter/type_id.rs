@@ -176,10 +176,4 @@ impl dyn MessageConverter {
         let name = super::protobuf::full_name(name).or(name);
         self.type_ids().map_or(name, |ids| ids.id_for(name))
     }
-
-    /// Returns `true` if `message` has the type id of `T`.
-    #[must_use]
-    pub fn matches_type<T: DeserializeOwned>(&self, message: &Message) -> bool {
-        self.message_type_id(message).is_some_and(|id| self.type_id_of::<T>() == Some(id))
-    }
 }

@@ -85,3 +85,15 @@ fn line_that_lands_in_the_table_above_it_is_refused_with_its_place() {
         }
     }
 }
+
+#[test]
+fn broker_table_without_a_store_is_warned_unless_memory_is_chosen() {
+    let notices = |file: &str, variables: &[(&str, &str)]| {
+        let document = Document::from_text("config.toml", file).unwrap().with_environment(variables.to_vec());
+        Application::from_document(document).listeners([]).check().unwrap().notices
+    };
+    assert_eq!(notices("broker.data_directory = '${env:DATA:-}'", &[]), [ConfigNotice::InMemoryBroker]);
+    let variables = [("DATABASE_URL", "postgres://localhost/shop")];
+    assert_eq!(notices("broker.name = 'shop'", &variables), [ConfigNotice::DatabaseUrlBesideBroker]);
+    assert_eq!(notices("broker.persistent = false", &variables), []);
+}

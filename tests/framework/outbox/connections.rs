@@ -69,6 +69,7 @@ async fn connection_scenarios_pass_on_postgres() {
         Box::pin(waiting_handlers_leave_a_reserve_write_nothing_and_exclude_duplicates(&database)),
         Box::pin(handler_that_commits_by_itself_runs_once(&database)),
         Box::pin(startup_waits_for_the_database(&database)),
+        Box::pin(pooled_connection_outlasts_the_runtime_that_asked_for_it(&database)),
     );
 }
 
@@ -143,5 +144,18 @@ async fn startup_waits_for_the_database(database: &Database) {
         proxy.set_target(&format!("tcp://127.0.0.1:{}", database.port()));
     };
     let (fixture, ()) = tokio::join!(or_timeout(Fixture::start(&url)), start_database);
+    fixture.app.stop().await;
+}
+
+async fn pooled_connection_outlasts_the_runtime_that_asked_for_it(database: &Database) {
+    let fixture = Fixture::start(&database.create("db_runtimes")).await;
+    let pool: PgPool = fixture.app.bean("db").unwrap();
+    let acquire_on_a_worker = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(pool.acquire()).unwrap()
+    };
+    let mut connection = tokio::task::spawn_blocking(acquire_on_a_worker).await.unwrap();
+    connection.execute("SELECT 1").await.unwrap();
+    drop(connection);
     fixture.app.stop().await;
 }

@@ -238,3 +238,17 @@ pub(crate) async fn rejecting_destination_does_not_starve_the_others(url: &str) 
     // The second batch skipped the rest of the rejecting destination.
     fixture.wait_for_count("corriere_outbox WHERE attempts = 0", 1).await;
 }
+
+#[tokio::test]
+async fn command_publishes_its_rows_before_it_exits() {
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("sqlite:{}", directory.path().join("command.db").display());
+    let broker = broker();
+    let builder = builder(&broker, &url).set("data_sources.db.outbox_poll_interval", "1h");
+    let app = builder.send_only().start().await.unwrap();
+    let mut transaction = app.bean::<sqlx::AnyPool>("db").unwrap().begin().await.unwrap();
+    app.template().unwrap().to("orders").convert_and_send_in(&mut transaction, &1).await.unwrap();
+    transaction.commit().await.unwrap();
+    app.stop().await;
+    assert_eq!(broker.counts(&corriere_tests::client_helpers::queue("orders")).unwrap().pending, 1);
+}

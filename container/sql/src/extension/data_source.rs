@@ -56,8 +56,7 @@ impl PoolType {
             request: BeanRequest::of::<sqlx::Pool<DB>>(),
             add_to: |bean, source, table, outbox| {
                 let options = PoolOptions::<DB>::new().max_connections(table.max_connections);
-                let options =
-                    outbox.failover().guard(source.dialect(), options.acquire_timeout(table.acquire_timeout));
+                let options = outbox.failover().guard(source, options.acquire_timeout(table.acquire_timeout));
                 let pool = source.pool(options)?;
                 outbox.watch_pool(&pool);
                 Ok(bean.and(Bean::new(pool)))
@@ -151,6 +150,7 @@ fn define_valid(
     let has_retries = !plan.is_test && stores_retries(table, &factory);
     let (table, target) = (table.clone(), target::describe(plan, source.clone(), factory));
     let is_test = plan.is_test;
+    let is_send_only = plan.configuration.application.send_only;
     let build = async move {
         #[cfg(feature = "postgres")]
         let rotation = super::credentials::follow(&source, own_pool.as_ref(), &queue_factory)
@@ -184,14 +184,14 @@ fn define_valid(
         }
         if table.collect_dead_letters {
             let options = PoolOptions::<Any>::new().max_connections(DEAD_LETTER_CONNECTIONS);
-            let options = failover.guard(source.dialect(), options.acquire_timeout(table.acquire_timeout));
+            let options = failover.guard(&source, options.acquire_timeout(table.acquire_timeout));
             let pool = source.pool(options).map_err(build_error)?;
             let letters = DeadLetterTable::open(&source, pool, outbox.clone()).await.map_err(build_error)?;
             bean = bean.and_interface::<_, dyn LetterTable>(&Bean::new(letters), Some(|it| it));
         }
         if has_retries {
             let options = PoolOptions::<Any>::new().max_connections(RETRY_CONNECTIONS);
-            let options = failover.guard(source.dialect(), options.acquire_timeout(table.acquire_timeout));
+            let options = failover.guard(&source, options.acquire_timeout(table.acquire_timeout));
             let pool = source.pool(options).map_err(build_error)?;
             let store = outbox.clone().into_arc();
             let retries =
@@ -206,11 +206,14 @@ fn define_valid(
                 SagaStore::start(source, pool, outbox.clone().into_arc(), options, clock, &sagas).await;
             bean = bean.and(store.insert(Bean::new(started.map_err(build_error)?)).clone());
         }
-        Ok(bean.closed_by(Bean::new((outbox, store)), CloseKind::Async, |running| {
+        Ok(bean.closed_by(Bean::new((outbox, store, is_send_only)), CloseKind::Async, |running| {
             Box::pin(async move {
-                let (outbox, store) = &*running;
+                let (outbox, store, is_send_only) = &*running;
                 if let Some(store) = store {
                     store.stop();
+                }
+                if *is_send_only {
+                    outbox.flush().await;
                 }
                 outbox.stop().await;
                 Ok(())

@@ -8,10 +8,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corriere_database::Dialect;
+use corriere_database::{DataSource, Dialect};
 use parking_lot::Mutex;
 use sqlx::pool::PoolOptions;
 use sqlx::{Connection, Database, Executor, Pool};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -46,21 +47,32 @@ enum State {
 }
 
 impl Failover {
-    /// Makes a pool report a read-only server, and close the connections that may lead to one or do not answer.
+    /// Makes a pool report a read-only server, and close the connections that may lead to one or do not answer. Its sockets
+    /// belong to the current runtime, because that of a caller, such as a worker of actix-web, may end first.
     pub(crate) fn guard<DB: Database>(
         self: &Arc<Self>,
-        dialect: Dialect,
+        source: &DataSource,
         options: PoolOptions<DB>,
     ) -> PoolOptions<DB>
     where
         for<'c> &'c mut DB::Connection: Executor<'c>,
     {
-        let Some(query) = read_only_query(dialect) else { return options };
+        let Some(query) = read_only_query(source.dialect()) else { return options };
         let (on_connect, on_acquire) = (Arc::clone(self), Arc::clone(self));
+        let source = source.clone();
+        let runtime = Handle::current();
         let options = options.after_connect(move |connection, _| {
-            let (failover, row) = (Arc::clone(&on_connect), connection.fetch_optional(query));
+            let failover = Arc::clone(&on_connect);
+            let source = source.clone();
+            let runtime = runtime.clone();
             Box::pin(async move {
-                if row.await?.is_some() {
+                // A pool has no way to choose where it connects, so the caller's connection is exchanged.
+                if runtime.id() != Handle::current().id()
+                    && let Ok(own) = runtime.spawn(async move { source.connect_with::<DB>().await }).await
+                {
+                    _ = std::mem::replace(connection, own?).close().await;
+                }
+                if connection.fetch_optional(query).await?.is_some() {
                     *failover.state.lock() = State::Suspected;
                 }
                 Ok(())

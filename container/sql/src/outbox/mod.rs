@@ -65,6 +65,9 @@ pub use self::statement::SendStatement;
 pub use self::tables::OutboxStatus;
 use self::tables::Tables;
 
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// The broker that an outbox feeds.
 #[derive(Debug)]
 pub(crate) struct Target {
@@ -108,9 +111,8 @@ impl Outbox {
     ) -> Result<Self, Box<dyn StdError + Send + Sync>> {
         let queue_schema = target.queues.as_ref().map(Queues::schema);
         install::tables(&source, queue_schema).await?;
-        let pool = |size| {
-            source.pool(failover.guard(source.dialect(), PoolOptions::<Any>::new().max_connections(size)))
-        };
+        let pool =
+            |size| source.pool(failover.guard(&source, PoolOptions::<Any>::new().max_connections(size)));
         let (own, writers) = (pool(2)?, pool(4)?);
         let tables = Tables {
             pool: own,
@@ -263,6 +265,18 @@ impl Outbox {
             // A dead connection may never return to its pool.
             _ = timeout(PING_TIMEOUT, pool.close()).await;
         }
+    }
+
+    /// Gives the relay a moment to publish the rows that are due. A command would otherwise exit before the next poll.
+    pub(crate) async fn flush(&self) {
+        self.open();
+        let flushed = async {
+            while !self.is_idle().await.unwrap_or(true) {
+                self.wake();
+                tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
+            }
+        };
+        _ = timeout(FLUSH_TIMEOUT, flushed).await;
     }
 
     pub(crate) async fn stop_relay(&self) {

@@ -17,7 +17,7 @@ use super::extension::{self, Arguments, Draft, Extensions, Phase, Planned, Start
 use super::jobs::JobTasks;
 use super::registrar::Launcher;
 use super::signals::Signals;
-use super::{Application, longest_shutdown_timeout};
+use super::{Application, DropWarning, longest_shutdown_timeout};
 use crate::application::plan::beans::ProvidedBean;
 use crate::application::plan::factories::{NamedFactory, PlannedFactory, StandIn};
 use crate::application::plan::worker_beans::worker_beans;
@@ -134,7 +134,7 @@ impl ApplicationBuilder {
         }
     }
 
-    pub(super) fn from_env() -> Self {
+    pub(super) fn reading_environment() -> Self {
         Self { reads_environment: true, ..Self::new(Document::new()) }
     }
 
@@ -481,6 +481,7 @@ impl ApplicationBuilder {
             dead_letters,
             messages,
             receiver_check,
+            drop_warning: DropWarning { is_due: self.harness.is_none() && !listeners.is_empty() },
             containers,
             launcher,
             listeners,
@@ -607,19 +608,12 @@ impl ApplicationBuilder {
             plannings,
             arguments: &self.extension_arguments,
         };
-        let has_default_provider = defaults::needs_provider(&configuration, &inputs)
-            && extension::add_default_provider(&mut configuration, &mut all_errors);
+        if defaults::needs_provider(&configuration, &inputs) {
+            extension::add_default_provider(&mut configuration, &document, &mut all_errors);
+        }
         let mut plan = Plan::new(&configuration, &inputs, &mut problems);
-        if has_default_provider && configuration.local_provider.as_ref().is_some_and(|it| !it.is_persistent) {
-            // With the feature, such a URL would have defined a data source.
-            let is_postgres = |url: &str| url.starts_with("postgres://") || url.starts_with("postgresql://");
-            let is_unused = configuration.data_sources.is_empty()
-                && document.variable("DATABASE_URL").is_some_and(is_postgres);
-            plan.notices.push(if is_unused {
-                ConfigNotice::DatabaseUrlWithoutFeature
-            } else {
-                ConfigNotice::InMemoryBroker
-            });
+        if self.harness.is_none() && factories::uses_local_provider(&configuration, &self.factories) {
+            plan.notices.extend(defaults::memory_notice(&configuration, &document));
         }
         plan.notices.extend(notices);
         plan.omitted_beans = omitted_beans;

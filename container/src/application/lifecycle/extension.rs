@@ -24,6 +24,7 @@ pub use super::signals::Signals;
 use crate::application::Error;
 pub use crate::application::plan::converters::ExternalConverter;
 pub use crate::application::plan::data_source::DataSourceBean;
+use crate::application::plan::defaults::has_postgres_variable;
 pub use crate::application::plan::factories::{NamedFactory, check_address, vm_name};
 pub use crate::application::plan::in_definition;
 pub use crate::application::plan::planning::{Arguments, DataSourcePlan, Draft, ListenerPlans, Planning};
@@ -130,19 +131,25 @@ pub(crate) fn plannings() -> Vec<&'static dyn Planning> {
     linked().into_iter().filter_map(Extension::planning).collect()
 }
 
-/// Lets the extensions configure a provider. Returns whether one has.
-pub(crate) fn add_default_provider(configuration: &mut Configuration, problems: &mut ConfigErrors) -> bool {
+/// Lets the extensions configure a provider.
+pub(crate) fn add_default_provider(
+    configuration: &mut Configuration,
+    document: &Document,
+    problems: &mut ConfigErrors,
+) {
     for extension in linked() {
         extension.add_default_provider(configuration);
     }
     // An earlier error may be the reason why no connection factory was read.
     if configuration.local_provider.is_none() && problems.is_empty() {
-        problems.push(ConfigError::missing(
-            Location::in_code("connection_factories.default.url"),
-            format!("the URL of a broker, because the embedded one {}", cargo_feature::required("embedded")),
-        ));
+        let reason = if has_postgres_variable(document) {
+            format!("keeping the queues at `DATABASE_URL` {}", cargo_feature::required("postgres"))
+        } else {
+            format!("the embedded one {}", cargo_feature::required("embedded"))
+        };
+        let location = Location::in_code("connection_factories.default.url");
+        problems.push(ConfigError::missing(location, format!("the URL of a broker, because {reason}")));
     }
-    configuration.local_provider.is_some()
 }
 
 /// Runs the checks of the extensions, and rejects the keys of `[management]` that none would serve.

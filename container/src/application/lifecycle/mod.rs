@@ -65,6 +65,7 @@ const SERVICE_PHASE: i32 = 0;
 #[derive(Debug)]
 pub struct Application {
     // Field order is drop order: listeners, then the beans they use, then the extensions.
+    drop_warning: DropWarning,
     containers: ContainerSet,
     dead_letters: RunningService,
     messages: RunningMessages,
@@ -79,6 +80,22 @@ pub struct Application {
     /// The signal handlers that were installed while the broker was a standby, if any. They are kept so that
     /// a signal is not lost if it arrives while the broker is becoming the master.
     signals: Option<Signals>,
+}
+
+/// Warns if an application is dropped while its listeners run. Its templates may keep working, so nothing else would show it.
+#[derive(Debug)]
+struct DropWarning {
+    is_due: bool,
+}
+
+impl Drop for DropWarning {
+    fn drop(&mut self) {
+        if self.is_due && !std::thread::panicking() {
+            tracing::warn!(
+                "the `Application` was dropped, which has stopped its listeners; keep it, and call `stop` at the end"
+            );
+        }
+    }
 }
 
 impl Application {
@@ -121,7 +138,7 @@ impl Application {
     /// }
     /// ```
     pub fn builder() -> ApplicationBuilder {
-        ApplicationBuilder::from_env()
+        ApplicationBuilder::reading_environment()
     }
 
     /// Validates an application without starting it. Checks the TOML configuration file, the environment
@@ -217,8 +234,7 @@ impl Application {
     fn bean_error(&self, error: BeanError) -> Error {
         let omitted = self.omitted_beans.iter().find(|bean| match &error {
             BeanError::NoSuchName { name, .. } => bean.name == *name,
-            // The request can also be for `Bean<T>`.
-            BeanError::NoSuchType { type_name, .. } => type_name.contains((bean.bean_type.bean.type_name)()),
+            BeanError::NoSuchType { type_name, .. } => *type_name == (bean.bean_type.bean.type_name)(),
             _ => false,
         });
         if let Some(bean) = omitted {
@@ -310,7 +326,7 @@ impl Application {
     /// If called from a handler, this method returns immediately, because the handler would otherwise wait
     /// for itself to finish. The shutdown then continues in the background, and the report has `deferred`
     /// set.
-    pub async fn stop(self) -> StopReport {
+    pub async fn stop(mut self) -> StopReport {
         // There is no service to wait for.
         let service_ended = CancellationToken::new();
         service_ended.cancel();
@@ -324,7 +340,8 @@ impl Application {
     }
 
     /// Starts the deadline, and stops whatever has nothing to wait for from taking new work.
-    fn begin_stop(&self, service_ended: &CancellationToken) -> Deadline {
+    fn begin_stop(&mut self, service_ended: &CancellationToken) -> Deadline {
+        self.drop_warning.is_due = false;
         self.monitor.set_stopping();
         for extension in &self.extensions.0 {
             extension.application_stopping();
@@ -454,6 +471,7 @@ mod tests {
             ),
             messages: RunningMessages::new(WeakContainerSet::new(&ContainerSet::default()), &[]),
             receiver_check: None,
+            drop_warning: DropWarning { is_due: false },
             launcher: Arc::default(),
             listeners: Vec::new(),
             beans: Arc::default(),

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use corriere_templates::{JmsTemplate, JsonConverter};
 
 use super::beans::{PlannedConverter, PlannedTemplate};
-use super::{PlanInputs, Planner};
+use super::{ConfigNotice, PlanInputs, Planner};
 use crate::beans::BeanRequest;
-use crate::config::{Configuration, DEFAULT_TEMPLATE, Location};
+use crate::config::{Configuration, DEFAULT_TEMPLATE, Document, Location};
 
 /// Returns whether the application has neither a provider of its own nor a connection factory.
 pub(in crate::application) fn needs_provider(configuration: &Configuration, inputs: &PlanInputs<'_>) -> bool {
@@ -15,6 +15,30 @@ pub(in crate::application) fn needs_provider(configuration: &Configuration, inpu
         && configuration.connection_factories.is_empty()
         && inputs.factories.is_empty()
         && inputs.url.is_none()
+}
+
+/// Returns the warning about an embedded broker that keeps its messages in memory, unless the user has asked for that.
+pub(in crate::application) fn memory_notice(
+    configuration: &Configuration,
+    document: &Document,
+) -> Option<ConfigNotice> {
+    if configuration.local_provider.as_ref()?.is_persistent || document.contains(&["broker", "persistent"]) {
+        return None;
+    }
+    if !has_postgres_variable(document) {
+        Some(ConfigNotice::InMemoryBroker)
+    } else if document.contains(&["broker"]) {
+        Some(ConfigNotice::DatabaseUrlBesideBroker)
+    } else {
+        // With the feature, the URL would have defined a data source, which would have the queues.
+        Some(ConfigNotice::DatabaseUrlWithoutFeature)
+    }
+}
+
+/// Returns whether `DATABASE_URL` names a PostgreSQL database.
+pub(in crate::application) fn has_postgres_variable(document: &Document) -> bool {
+    let url = document.variable("DATABASE_URL").unwrap_or_default();
+    url.starts_with("postgres://") || url.starts_with("postgresql://")
 }
 
 impl Planner<'_> {

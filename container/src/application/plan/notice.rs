@@ -24,11 +24,14 @@ pub enum ConfigNotice {
         /// The names of the `[beans.NAME]` tables that only listeners take, and that are not created.
         omitted_beans: Vec<String>,
     },
-    /// No broker is configured, so the application uses an embedded broker without a data directory.
+    /// The application uses an embedded broker without a store, and has not set `broker.persistent = false`.
     InMemoryBroker,
     /// Like [`ConfigNotice::InMemoryBroker`], although `DATABASE_URL` names a PostgreSQL database. The program lacks the
     /// `postgres` feature. This is no error, since the variable may be meant for another part of the program.
     DatabaseUrlWithoutFeature,
+    /// Like [`ConfigNotice::InMemoryBroker`], although `DATABASE_URL` names a PostgreSQL database. The table `[broker]` takes
+    /// precedence over the variable.
+    DatabaseUrlBesideBroker,
     /// A listener with an `Inbox` has a non-durable subscription on a persistent or remote broker.
     #[non_exhaustive]
     InboxWithoutDurableSubscription {
@@ -63,6 +66,7 @@ impl ConfigNotice {
             }
             Self::InMemoryBroker
             | Self::DatabaseUrlWithoutFeature
+            | Self::DatabaseUrlBesideBroker
             | Self::InboxWithoutDurableSubscription { .. } => tracing::warn!("{self}"),
         }
     }
@@ -95,9 +99,13 @@ impl fmt::Display for ConfigNotice {
                  `broker.data_directory` to store them in files",
                 cargo_feature::required("postgres")
             ),
+            Self::DatabaseUrlBesideBroker => f.write_str(
+                "messages are kept in memory and are lost on exit, because `[broker]` takes precedence over `DATABASE_URL`; \
+                 remove that table, or set `broker.data_directory` to store them in files",
+            ),
             Self::InMemoryBroker => f.write_str(
-                "no broker is configured, so messages are kept in memory and are lost on exit; set \
-                 `broker.data_directory` to store them, or `connection_factories.default.url` to use a remote broker",
+                "messages are kept in memory and are lost on exit; set `broker.data_directory` to store them, \
+                 `connection_factories.default.url` to use a remote broker, or `broker.persistent = false` if that is intended",
             ),
         }
     }

@@ -82,7 +82,9 @@ pub enum ConfigError {
         profile: String,
     },
     /// `CORRIERE_PROFILE` selects a profile, but the configuration was not loaded from a file.
-    #[error("`CORRIERE_PROFILE` is set, but profiles require the configuration to be loaded from a file")]
+    #[error(
+        "`CORRIERE_PROFILE` is set, but no configuration file was read; profiles need `config.toml` or `CORRIERE_CONFIG`"
+    )]
     ProfileWithoutFile,
     /// A table or key is unknown.
     #[error(

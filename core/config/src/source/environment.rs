@@ -105,8 +105,12 @@ pub(crate) fn overlay(
             // Only warn, because other tools use this prefix: Kubernetes sets such variables for a service
             // named `corriere`.
             let known = [PROFILE, CHECK, CONFIG];
-            match nearest(&upper, known.map(str::to_owned))
-                .or_else(|| with_two_underscores(named, &upper, listeners))
+            let setting = with_two_underscores(named, &upper, listeners);
+            // The common prefix would make every name similar to these.
+            let suffix = |name: &str| name.trim_start_matches("CORRIERE_").to_owned();
+            match nearest(&suffix(&upper), known.map(suffix))
+                .map(|name| format!("CORRIERE_{name}"))
+                .or(setting)
             {
                 Some(intended) => {
                     tracing::warn!("ignoring environment variable {variable}; did you mean {intended}?");
