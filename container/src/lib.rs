@@ -13,6 +13,8 @@ mod display;
 pub mod harness;
 mod hold;
 pub mod job;
+#[doc(hidden)]
+pub mod lease;
 pub mod listener;
 pub mod listener_container;
 pub mod messages;

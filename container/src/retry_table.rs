@@ -8,6 +8,8 @@ use async_trait::async_trait;
 use corriere_config::DataSourceConfig;
 use corriere_core::{ConnectionFactory, Message, Timestamp};
 
+use crate::lease::Leases;
+
 /// How often an idle process looks for due messages.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -17,7 +19,11 @@ pub trait RetryTable: Debug + Send + Sync {
     /// Stores all of `messages` or none.
     async fn add(&self, owner: &str, messages: &[(&Message, Wait)]) -> Result<()>;
 
-    /// Leases up to `limit` due messages to `holder`, which must be new. If they are `for_batch`, a redelivery is the last.
+    /// Returns whether a message was due up to a [`POLL_INTERVAL`] ago. One statement serves all owners.
+    async fn has_due(&self, owner: &str) -> Result<bool>;
+
+    /// Gives up to `limit` due messages to the lease with the id `holder`, for as long as that stands. If they are
+    /// `for_batch`, a redelivery is the last.
     async fn claim(
         &self,
         owner: &str,
@@ -26,13 +32,10 @@ pub trait RetryTable: Debug + Send + Sync {
         for_batch: bool,
     ) -> Result<Vec<StoredRetry>>;
 
-    /// Returns how long a lease lasts without a renewal.
-    fn lease_duration(&self) -> Duration;
+    /// Returns the leases under which messages are claimed.
+    fn leases(&self) -> &dyn Leases;
 
-    /// Renews the leases on those of `ids` that `holder` still has.
-    async fn renew(&self, holder: &str, ids: &[u64]) -> Result<()>;
-
-    /// Ends the lease on a message, if `holder` still has it. Without a `wait`, it is as if it had not been claimed.
+    /// Takes a message from its lease, if `holder` still has it. Without a `wait`, it is as if it had not been claimed.
     async fn release(&self, holder: &str, id: u64, wait: Option<&Wait>) -> Result<()>;
 
     /// Deletes a message that has been handled or dead-lettered.

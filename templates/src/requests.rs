@@ -22,7 +22,7 @@ pub struct AwaitedRequest {
     /// The destination of the request.
     pub destination: Destination,
     /// The request's `JMSCorrelationID`.
-    pub correlation_id: Arc<str>,
+    correlation_id: Arc<str>,
 }
 
 /// Lists a request in [`awaited`] until it is dropped.

@@ -232,8 +232,7 @@ pub(crate) async fn runs_of_two_instances_do_not_overlap(url: &str) {
     let job = ListenerDef::new("slow", handler).set("every", "1h").set("prefetch", "0");
     let mut apps = Vec::new();
     for _ in 0..2 {
-        let builder =
-            application_builder("data_sources.db.outbox_lease = '10m'").set("data_sources.db.url", url);
+        let builder = application_builder("data_sources.db.lease = '10m'").set("data_sources.db.url", url);
         let builder = builder.connection_factory("broker", broker.factory("")).clock(broker.clock.clone());
         apps.push(builder.add_listener(job.clone()).start().await.unwrap());
     }
@@ -270,7 +269,7 @@ async fn run_is_cancelled_when_its_lease_ends() {
             std::future::pending::<()>().await;
         }
     };
-    let builder = application_builder("data_sources.db.outbox_lease = '1s'")
+    let builder = application_builder("data_sources.db.lease = '1s'")
         .set("data_sources.db.url", format!("sqlite:{}/jobs.db", directory.path().display()))
         .connection_factory("broker", broker.factory(""))
         .clock(broker.clock.clone());
@@ -281,7 +280,9 @@ async fn run_is_cancelled_when_its_lease_ends() {
 
     // While this transaction has the write lock, the lease cannot be renewed.
     let transaction = app.bean::<sqlx::AnyPool>("db").unwrap().begin_write().await.unwrap();
+    let locked_at = std::time::Instant::now();
     wait_until("the run is cancelled", || permits.available_permits() == 1).await;
+    assert!(locked_at.elapsed() > secs(2), "a job's lease must be much longer than `lease`");
     transaction.rollback().await.unwrap();
     app.stop().await;
 }

@@ -1,6 +1,7 @@
 //! Tests what callers and the test kit see of a listener that answers requests, and the work before listeners start.
 
 use corriere::prelude::*;
+use corriere_tests::application_helpers::application_builder;
 use corriere_tests::client_helpers::or_timeout;
 use sqlx::{AnyPool, Executor};
 
@@ -69,39 +70,23 @@ async fn ask(template: Bean<JmsTemplate>) -> String {
     result.unwrap_or_else(|error| error.to_string())
 }
 
-#[corriere::test]
-async fn request_that_needs_its_callers_sqlite_lock_fails_at_once(app: TestApp) {
-    let caller =
-        ListenerDef::new("caller", async |_: Inbox, template: Bean<JmsTemplate>| ask(template).await);
-    let responder = ListenerDef::new("responder", async |_: Inbox| "answer".to_owned());
-    let listeners = [caller.queue("calls").set("send_to", "results"), responder.queue("questions")];
-    let app = app.config(DATABASE).listeners(listeners).start().await;
-    app.send("calls", &0).await;
-    let error: String = app.take_one("results").await;
-    assert!(error.contains("listener `responder` needs the write lock of the SQLite database"), "{error}");
-
-    let answer = or_timeout(app.template().to("questions").convert_send_and_receive::<_, String>(&0)).await;
-    assert_eq!(answer.unwrap(), "answer");
-}
-
-async fn ask_through_relay(_: Inbox, template: Bean<JmsTemplate>) -> Result<String, TemplateError> {
-    template.to("relayed").convert_send_and_receive::<_, String>(&0).await
-}
-
-#[corriere::test]
-async fn request_that_needs_the_sqlite_lock_of_an_indirect_caller_fails_at_once(app: TestApp) {
-    let listeners = [
-        ListenerDef::new("caller", ask_through_relay).queue("calls").set("send_to", "results"),
-        ListenerDef::new("relay", ask).queue("relayed"),
-        ListenerDef::new("responder", async |_: Inbox| "answer".to_owned()).queue("questions"),
-    ];
-    let app = app.config(DATABASE).listeners(listeners).start().await;
-    app.send("calls", &0).await;
-    let error: String = app.take_one("results").await;
-    assert!(error.contains("listener `responder` needs the write lock of the SQLite database"), "{error}");
-
-    let answer = or_timeout(app.template().to("relayed").convert_send_and_receive::<_, String>(&0)).await;
-    assert_eq!(answer.unwrap(), "answer");
+#[tokio::test(flavor = "multi_thread")]
+async fn timeout_of_a_request_that_needs_its_callers_sqlite_lock_names_that_cause() {
+    let caller = async |_: Inbox, template: Bean<JmsTemplate>| ask(template).await;
+    let caller = ListenerDef::new("caller", caller).queue("calls").set("send_to", "results");
+    let responder = ListenerDef::new("responder", async |_: Inbox| "answer".to_owned()).queue("questions");
+    let directory = tempfile::tempdir().unwrap();
+    let app = application_builder("templates.caller.reply_timeout = '1s'")
+        .set("data_sources.db.url", format!("sqlite:{}/calls.db", directory.path().display()))
+        .listeners([caller, responder])
+        .start()
+        .await
+        .unwrap();
+    let template = app.template().unwrap().with_receive_timeout(secs(60));
+    template.convert_and_send_to("calls", &0).await.unwrap();
+    let error: String = template.receive_and_convert_from("results").await.unwrap().unwrap();
+    assert!(error.contains("a lock of the caller's `Inbox` transaction"), "{error}");
+    app.stop().await;
 }
 
 #[corriere::test]

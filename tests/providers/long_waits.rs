@@ -335,6 +335,28 @@ async fn retries_that_are_always_due_take_turns_with_new_messages(service: Servi
     or_timeout(running.app.stop()).await;
 }
 
+async fn handler_is_told_when_its_stored_retry_has_lost_its_lease(service: Service) {
+    let (log, mut events) = tokio::sync::mpsc::unbounded_channel();
+    let listener = ListenerDef::new("hooks", move |shutdown: Shutdown| {
+        let log = log.clone();
+        async move {
+            _ = log.send("started");
+            shutdown.requested().await;
+            _ = log.send("told");
+        }
+    });
+    let running = service.start(listener).await;
+    running.add_due(&service, Message::from_text("1")).await;
+    assert_eq!(or_timeout(events.recv()).await, Some("started"));
+    // Another instance does this when it has missed the renewals for long enough.
+    let is_postgres = service.config.contains("url = 'postgres");
+    let schema = if is_postgres { "corriere_queues." } else { "" };
+    let delete = sqlx::AssertSqlSafe(format!("DELETE FROM {schema}corriere_service WHERE kind = 'lease'"));
+    sqlx::query(delete).execute(&running.app.bean::<sqlx::AnyPool>("db").unwrap()).await.unwrap();
+    assert_eq!(or_timeout(events.recv()).await, Some("told"));
+    or_timeout(running.app.stop()).await;
+}
+
 async fn run_scenarios(broker: &str, create_database: &dyn Fn(&str) -> String) {
     let service = || Service::new(broker, create_database);
     let in_turn = async {
@@ -343,6 +365,7 @@ async fn run_scenarios(broker: &str, create_database: &dyn Fn(&str) -> String) {
             Box::pin(postponed_batch_returns_as_one_and_is_halved_if_it_fails(service(), ack)).await;
         }
         Box::pin(stored_message_expires(service())).await;
+        Box::pin(handler_is_told_when_its_stored_retry_has_lost_its_lease(service())).await;
         Box::pin(operator_finds_and_changes_stored_messages(service())).await;
         Box::pin(retries_that_are_always_due_take_turns_with_new_messages(service())).await;
     };

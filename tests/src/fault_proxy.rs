@@ -5,6 +5,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -51,6 +52,8 @@ struct ProxyState {
     upstream_budget: Option<usize>,
     /// The number of bytes to forward to the client before closing the connection, or `None` for no limit.
     downstream_budget: Option<usize>,
+    /// The delay of each piece of data, in each direction.
+    latency: Duration,
 }
 
 impl FaultProxy {
@@ -89,6 +92,11 @@ impl FaultProxy {
     /// Forwards new connections to the broker at `tcp://HOST:PORT`.
     pub fn set_target(&self, url: &str) {
         self.target.set(Some(url.strip_prefix("tcp://").unwrap().parse().unwrap()));
+    }
+
+    /// Delays the data in each direction, as a distant server does.
+    pub fn set_latency(&self, latency: Duration) {
+        self.state.send_modify(|state| state.latency = latency);
     }
 
     /// Stops forwarding data but keeps the connections open.
@@ -181,6 +189,9 @@ async fn forward(
         }
         if current.is_blackholed || current.silences != silences {
             return std::future::pending().await;
+        }
+        if !current.latency.is_zero() {
+            tokio::time::sleep(current.latency).await;
         }
         let remaining = budget(current).map(|bytes| bytes.saturating_sub(forwarded));
         let part = remaining.map_or(read, |remaining| remaining.min(read));

@@ -52,12 +52,9 @@ impl Fleet {
 
     /// Returns the counterparts of `container` in the other instances, each with the name of its instance.
     pub(crate) fn others(&self, container: &ListenerContainer) -> Vec<(&str, &ListenerSummary)> {
-        let (id, destination) = (container.listener().id, container.settings().destination.to_string());
         let mut others = Vec::new();
         for instance in self.instances.iter().filter(|instance| !instance.is_current) {
-            if let Some(listener) =
-                instance.listeners.iter().find(|it| it.id == id && it.destination == destination)
-            {
+            if let Some(listener) = instance.listener(container) {
                 others.push((instance.name.as_str(), listener));
             }
         }

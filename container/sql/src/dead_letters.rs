@@ -5,17 +5,18 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use async_trait::async_trait;
-use corriere_container::beans::Bean;
 use corriere_container::dead_letters::{CauseGroup, Census, LetterQuery, LetterTable, MAX_PAGE_BYTES};
-use corriere_container::job::{JobStore, JobStores};
-use corriere_core::{ConnectionId, Destination, Message, NativeRecord, Timestamp, dead_letter, identity};
-use corriere_database::{DataSource, Dialect, Namespace, Schema, SqlError, column};
+use corriere_container::lease::Leases;
+use corriere_core::{ConnectionId, Message, NativeRecord, Timestamp, dead_letter, identity};
+use corriere_database::{Dialect, Schema, SqlError, column};
 use corriere_provider_kit::plain::row::Stored;
-use futures_util::TryStreamExt;
 use sha2::{Digest, Sha256};
-use sqlx::{Any, AnyPool, Row};
+use sqlx::any::AnyRow;
+use sqlx::{FromRow, Row};
 
-use crate::outbox::{BeginWrite, Outbox, keys, row};
+use crate::database::Database;
+use crate::database::begin::BEGIN_WRITE;
+use crate::outbox::{keys, row};
 
 pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "dead_letters",
@@ -37,20 +38,14 @@ type RawHeaders = Vec<(String, Option<Vec<u8>>)>;
 
 #[derive(Debug)]
 pub(crate) struct DeadLetterTable {
-    pool: AnyPool,
-    namespace: Namespace,
-    outbox: Bean<Outbox>,
+    database: Database,
 }
 
 impl DeadLetterTable {
-    /// Creates or upgrades the table. `pool` must not be the application's, whose connections the handlers can use up.
-    pub(crate) async fn open(
-        source: &DataSource,
-        pool: AnyPool,
-        outbox: Bean<Outbox>,
-    ) -> Result<Self, SqlError> {
-        SCHEMA.migrate(source).await?;
-        Ok(Self { pool, namespace: source.namespace().clone(), outbox })
+    /// Creates or upgrades the table.
+    pub(crate) async fn open(database: Database) -> Result<Self, SqlError> {
+        database.migrate(&SCHEMA).await?;
+        Ok(Self { database })
     }
 }
 
@@ -60,14 +55,14 @@ impl LetterTable for DeadLetterTable {
         let insert = format!(
             "INSERT INTO corriere_dead_letters (listener, letter_key, cause_hash, failed_at, cause, raw_headers, headers, body) \
              VALUES (?, ?, ?, ?, ?, ?, ?, ?) {}",
-            if self.namespace.dialect() == Dialect::MySql {
+            if self.database.dialect() == Dialect::MySql {
                 "ON DUPLICATE KEY UPDATE id = id"
             } else {
                 "ON CONFLICT DO NOTHING"
             }
         );
-        let (insert, mut copies) = (self.namespace.sql(&insert), HashMap::<String, u32>::new());
-        let mut transaction = self.pool.begin_write().await?;
+        let (insert, mut copies) = (self.database.sql(&insert), HashMap::<String, u32>::new());
+        let mut transaction = self.database.begin(BEGIN_WRITE).await?;
         for letter in letters {
             let Columns { cause_hash, failed_at, cause, raw_headers, message } = Columns::of(letter)?;
             // A crash before the acknowledgement brings the letter back. Two that only look alike must both be kept.
@@ -99,10 +94,9 @@ impl LetterTable for DeadLetterTable {
              ) g JOIN corriere_dead_letters l ON l.id = g.oldest ORDER BY g.letters DESC, g.oldest",
             CauseGroup::LIMIT
         );
-        let select =
-            sqlx::query_as::<Any, (Vec<u8>, i64, i64)>(self.namespace.sql(&select)).bind(listener(owner));
         let mut groups = Vec::new();
-        for (cause, count, latest) in select.fetch_all(&self.pool).await? {
+        for row in self.database.fetch_all(self.database.statement(&select).bind(listener(owner))).await? {
+            let (cause, count, latest): (Vec<u8>, i64, i64) = FromRow::from_row(&row)?;
             let latest = (latest > 0).then_some(Timestamp(latest.unsigned_abs()));
             groups.push(CauseGroup::new(
                 String::from_utf8_lossy(&cause).into_owned(),
@@ -112,31 +106,30 @@ impl LetterTable for DeadLetterTable {
         }
         let mut count = groups.iter().map(|group| group.count).sum();
         if groups.len() == CauseGroup::LIMIT {
-            let select = self.namespace.sql(&format!("SELECT COUNT(*) FROM (SELECT id {rows}) counted"));
-            let total: i64 = sqlx::query_scalar(select).bind(listener(owner)).fetch_one(&self.pool).await?;
+            let select = self.database.statement(&format!("SELECT COUNT(*) FROM (SELECT id {rows}) counted"));
+            let total: i64 = self.database.fetch_one(select.bind(listener(owner))).await?.try_get(0)?;
             count = total.unsigned_abs();
         }
         Ok(Census { count, is_complete: count < MAX_COUNTED_LETTERS, groups })
     }
 
     async fn owners(&self) -> Result<Vec<String>> {
-        let select = sqlx::query(self.namespace.sql("SELECT DISTINCT listener FROM corriere_dead_letters"));
-        let rows = select.fetch_all(&self.pool).await?;
+        let select = self.database.statement("SELECT DISTINCT listener FROM corriere_dead_letters");
+        let rows = self.database.fetch_all(select).await?;
         Ok(rows.iter().map(|row| keys::text(row, 0)).collect::<sqlx::Result<_>>()?)
     }
 
     async fn transfer(&self, from: &str, to: &str) -> Result<()> {
-        let update = self.namespace.sql("UPDATE corriere_dead_letters SET listener = ? WHERE listener = ?");
-        sqlx::query(update).bind(listener(to)).bind(listener(from)).execute(&self.pool).await?;
+        let update =
+            self.database.statement("UPDATE corriere_dead_letters SET listener = ? WHERE listener = ?");
+        self.database.execute(update.bind(listener(to)).bind(listener(from))).await?;
         Ok(())
     }
 
     async fn last_id(&self, owner: &str) -> Result<u64> {
-        let select = self
-            .namespace
-            .sql("SELECT id FROM corriere_dead_letters WHERE listener = ? ORDER BY id DESC LIMIT 1");
-        let id: Option<i64> =
-            sqlx::query_scalar(select).bind(listener(owner)).fetch_optional(&self.pool).await?;
+        let select = "SELECT id FROM corriere_dead_letters WHERE listener = ? ORDER BY id DESC LIMIT 1";
+        let row = self.database.fetch_optional(self.database.statement(select).bind(listener(owner))).await?;
+        let id = row.map(|row| row.try_get(0)).transpose()?;
         Ok(id.map_or(0, i64::unsigned_abs))
     }
 
@@ -147,41 +140,41 @@ impl LetterTable for DeadLetterTable {
              ORDER BY id LIMIT {limit}",
             if cause.is_some() { "AND cause_hash = ?" } else { "" }
         );
-        let mut select = sqlx::query(self.namespace.sql(&select))
+        let mut select = self
+            .database
+            .statement(&select)
             .bind(listener(owner))
             .bind(id_column(after))
             .bind(id_column(up_to));
         if let Some(cause) = cause {
             select = select.bind(hash(cause));
         }
-        let (mut rows, mut letters, mut bytes) = (select.fetch(&self.pool), Vec::new(), 0);
-        while bytes < MAX_PAGE_BYTES
-            && let Some(row) = rows.try_next().await?
-        {
-            let (id, message) = (row.try_get::<i64, _>(0)?, row::stored(&row, 2)?);
-            bytes += message.size();
-            letters.push((id.unsigned_abs(), decode(&keys::blob(&row, 1)?, message)));
-        }
-        Ok(letters)
+        let read_row = |row: &AnyRow| {
+            let id = row.try_get::<i64, _>(0)?.unsigned_abs();
+            let message = row::stored(row, 2)?;
+            let size = message.size();
+            Ok(((id, decode(&keys::blob(row, 1)?, message)), size))
+        };
+        Ok(self.database.fetch_page(select, MAX_PAGE_BYTES, read_row).await?)
     }
 
     async fn replace(&self, id: u64, letter: &Message) -> Result<()> {
         let Columns { cause_hash, failed_at, cause, message, .. } = Columns::of(letter)?;
         let update = "UPDATE corriere_dead_letters SET cause_hash = ?, failed_at = ?, cause = ?, headers = ?, body = ? \
                       WHERE id = ?";
-        let update = sqlx::query(self.namespace.sql(update)).bind(cause_hash).bind(failed_at).bind(cause);
-        update.bind(message.headers).bind(&*message.body).bind(id_column(id)).execute(&self.pool).await?;
+        let update = self.database.statement(update).bind(cause_hash).bind(failed_at).bind(cause);
+        self.database.execute(update.bind(message.headers).bind(&*message.body).bind(id_column(id))).await?;
         Ok(())
     }
 
     async fn remove(&self, id: u64) -> Result<()> {
-        let delete = sqlx::query(self.namespace.sql("DELETE FROM corriere_dead_letters WHERE id = ?"));
-        delete.bind(id_column(id)).execute(&self.pool).await?;
+        let delete = self.database.statement("DELETE FROM corriere_dead_letters WHERE id = ?");
+        self.database.execute(delete.bind(id_column(id))).await?;
         Ok(())
     }
 
-    fn lease(&self, queue: Destination) -> Arc<dyn JobStore> {
-        self.outbox.job_store(queue)
+    fn leases(&self) -> &dyn Leases {
+        &self.database
     }
 }
 

@@ -4,9 +4,11 @@
 
 #[cfg(feature = "postgres")]
 mod catalog;
+mod database;
 mod dead_letters;
 mod extension;
 mod inbox;
+mod jobs;
 #[cfg(feature = "postgres")]
 mod migrations;
 mod outbox;
@@ -14,6 +16,7 @@ mod retries;
 pub mod saga;
 
 pub use corriere_database::{DEFAULT_SCHEMA, DataSource, Dialect, SqlError};
+pub use database::{BeginWrite, Driver, SqlConnection};
 #[cfg(feature = "postgres")]
 pub use extension::UsePgPool;
 #[doc(hidden)]
@@ -21,10 +24,7 @@ pub use extension::harness;
 pub use inbox::{Inbox, InboxError};
 #[cfg(feature = "postgres")]
 pub use migrations::migrations;
-pub use outbox::{
-    BeginWrite, Driver, FailingRow, MESSAGE_KEY, Outbox, OutboxStatus, SendInTransaction, SendStatement,
-    SqlConnection,
-};
+pub use outbox::{FailingRow, MESSAGE_KEY, Outbox, OutboxStatus, SendInTransaction, SendStatement};
 pub use sqlx;
 
 /// Support for macro-generated code. Not public API.

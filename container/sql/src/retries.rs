@@ -1,32 +1,33 @@
 //! The table in which messages wait for a retry that their broker cannot delay.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use async_trait::async_trait;
 use corriere_container::controls::{Kind, ServiceStore};
 use corriere_container::dead_letters::MAX_PAGE_BYTES;
+use corriere_container::lease::Leases;
 use corriere_container::retry_table::{POLL_INTERVAL, RetryTable, StoredRetry, Wait};
 use corriere_core::{Message, NativeRecord, Timestamp};
-use corriere_database::{DataSource, Namespace, Schema, SqlError};
+use corriere_database::{Schema, SqlError};
 use corriere_provider_kit::plain::row::Stored;
-use futures_util::TryStreamExt;
 use serde::{Deserialize, Serialize};
+use sqlx::Row;
 use sqlx::any::AnyRow;
-use sqlx::{Any, AnyPool, Row};
 use tokio::sync::Mutex;
 
+use crate::database::begin::BEGIN_WRITE;
+use crate::database::{Database, LEASE_ROWS, Statement};
 use crate::dead_letters::id_column;
-use crate::outbox::{BeginWrite, keys, row};
+use crate::outbox::{keys, row};
 
 pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "retries",
     versions: &[&[
-        // `claims` counts the leases since the last outcome. `native_record` is a `Record` as JSON.
+        // `holder` is the id of a lease. `claims` counts the leases since the last outcome. `native_record` is a `Record` as JSON.
         "CREATE TABLE IF NOT EXISTS corriere_retries (id {serial}, source {key} NOT NULL, due_at BIGINT NOT NULL, \
-         failures BIGINT NOT NULL, claims BIGINT NOT NULL, holder {key} NOT NULL, leased_until BIGINT NOT NULL, \
+         failures BIGINT NOT NULL, claims BIGINT NOT NULL, holder {key} NOT NULL, \
          cause {blob} NOT NULL, native_record {blob} NOT NULL, headers {text} NOT NULL, body {blob} NOT NULL)",
         "CREATE INDEX corriere_retries_due ON corriere_retries (source, due_at, id)",
         "CREATE INDEX corriere_retries_source ON corriere_retries (source, id)",
@@ -51,12 +52,9 @@ const SHARED_COUNT_LIFETIME: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub(crate) struct Retries {
-    pool: AnyPool,
-    namespace: Namespace,
-    lease: Duration,
+    database: Database,
     outlook: Mutex<Outlook>,
     census: Mutex<Census>,
-    store: Arc<dyn ServiceStore>,
 }
 
 /// The latest count of the messages of each `source`.
@@ -74,23 +72,18 @@ struct Outlook {
     delays: BTreeMap<String, i64>,
 }
 
+/// A due message that no lease covers.
+struct DueRow {
+    id: i64,
+    /// The id of the lease that has ended, or else empty.
+    former_holder: String,
+}
+
 impl Retries {
-    /// Creates or upgrades the table. `pool` must not be the application's, whose connections the handlers can use up.
-    pub(crate) async fn open(
-        source: &DataSource,
-        pool: AnyPool,
-        lease: Duration,
-        store: Arc<dyn ServiceStore>,
-    ) -> Result<Self, SqlError> {
-        SCHEMA.migrate(source).await?;
-        let retries = Self {
-            pool,
-            namespace: source.namespace().clone(),
-            lease,
-            outlook: Mutex::default(),
-            census: Mutex::default(),
-            store,
-        };
+    /// Creates or upgrades the table.
+    pub(crate) async fn open(database: Database) -> Result<Self, SqlError> {
+        database.migrate(&SCHEMA).await?;
+        let retries = Self { database, outlook: Mutex::default(), census: Mutex::default() };
         if let Err(error) = retries.report_stranded().await {
             tracing::warn!(%error, "cannot read the table `corriere_retries`");
         }
@@ -99,8 +92,8 @@ impl Retries {
 
     async fn report_stranded(&self) -> Result<()> {
         let select =
-            self.namespace.sql("SELECT DISTINCT source FROM corriere_retries WHERE due_at < {now} - ?");
-        for row in sqlx::query(select).bind(millis(STRANDED_AFTER)).fetch_all(&self.pool).await? {
+            self.database.statement("SELECT DISTINCT source FROM corriere_retries WHERE due_at < {now} - ?");
+        for row in self.database.fetch_all(select.bind(millis(STRANDED_AFTER))).await? {
             let source = keys::text(&row, 0)?;
             tracing::warn!(
                 source,
@@ -122,97 +115,77 @@ impl Retries {
     }
 
     async fn shared_counts(&self) -> Result<BTreeMap<String, u64>> {
-        if let Some(content) = self.store.read(Kind::Count, SCHEMA.component).await?.content {
+        if let Some(content) = self.database.read(Kind::Count, SCHEMA.component).await?.content {
             return Ok(serde_json::from_str(&content)?);
         }
         let counts = self.count_all().await?;
         let content = serde_json::to_string(&counts)?;
-        self.store.put(Kind::Count, SCHEMA.component, &content, Some(SHARED_COUNT_LIFETIME)).await?;
+        self.database.put(Kind::Count, SCHEMA.component, &content, Some(SHARED_COUNT_LIFETIME)).await?;
         Ok(counts)
     }
 
     async fn count_all(&self) -> Result<BTreeMap<String, u64>> {
-        let select = self.namespace.sql("SELECT source, COUNT(*) FROM corriere_retries GROUP BY source");
+        let select = self.database.statement("SELECT source, COUNT(*) FROM corriere_retries GROUP BY source");
         let mut counts = BTreeMap::new();
-        for row in sqlx::query(select).fetch_all(&self.pool).await? {
+        for row in self.database.fetch_all(select).await? {
             counts.insert(keys::text(&row, 0)?, row.try_get::<i64, _>(1)?.unsigned_abs());
         }
         Ok(counts)
     }
 
-    /// Returns whether a message of `owner` is due, by an outlook that is at most a [`POLL_INTERVAL`] old.
-    async fn has_due(&self, owner: &str) -> Result<bool> {
-        const DELAY: &str =
-            "COALESCE((SELECT MIN(due_at) FROM corriere_retries WHERE source = ?) - {now}, ?)";
-        let mut outlook = self.outlook.lock().await;
-        let delay = *outlook.delays.entry(owner.to_owned()).or_default();
-        if let Some(age) = outlook.read_at.map(|time| time.elapsed())
-            && age < POLL_INTERVAL
-        {
-            return Ok(delay <= millis(age));
-        }
-        let columns = vec![DELAY; outlook.delays.len()].join(", ");
-        let mut select = sqlx::query::<Any>(self.namespace.sql(&format!("SELECT {columns}")));
-        for known in outlook.delays.keys() {
-            select = select.bind(source(known)).bind(millis(MAX_DELAY));
-        }
-        let row = select.fetch_one(&self.pool).await?;
-        for (index, delay) in outlook.delays.values_mut().enumerate() {
-            *delay = row.try_get(index)?;
-        }
-        outlook.read_at = Some(Instant::now());
-        Ok(outlook.delays[owner] <= 0)
-    }
-
-    /// Leases those of `ids` that no other instance has taken meanwhile.
-    async fn take(&self, holder: &str, ids: &[u64]) -> Result<Vec<StoredRetry>> {
-        let ids = id_list(ids);
-        let update = self.namespace.sql(&format!(
-            "UPDATE corriere_retries SET holder = ?, leased_until = {{now}} + ?, claims = claims + 1 \
-             WHERE id IN ({ids}) AND due_at <= {{now}} AND leased_until < {{now}}"
+    /// Gives those of `due` to `holder` that no other instance has taken meanwhile.
+    async fn take(&self, holder: &str, due: &[DueRow]) -> Result<Vec<StoredRetry>> {
+        let ids = Vec::from_iter(due.iter().map(|row| row.id.to_string())).join(", ");
+        // A lease that has ended never returns.
+        let former_holders = BTreeSet::from_iter(due.iter().map(|row| row.former_holder.as_str()));
+        let update = self.database.statement(&format!(
+            "UPDATE corriere_retries SET holder = ?, claims = claims + 1 \
+             WHERE id IN ({ids}) AND due_at <= {{now}} AND holder IN ({})",
+            vec!["?"; former_holders.len()].join(", ")
         ));
-        sqlx::query(update).bind(holder).bind(millis(self.lease)).execute(&self.pool).await?;
-        let select =
-            self.namespace.sql(&format!("{SELECT} WHERE id IN ({ids}) AND holder = ? ORDER BY due_at, id"));
-        let rows = sqlx::query(select).bind(holder).fetch_all(&self.pool).await?;
-        rows.iter().map(decode).collect()
+        self.database.execute(former_holders.into_iter().fold(update.bind(holder), Statement::bind)).await?;
+        let select = self
+            .database
+            .statement(&format!("{SELECT} WHERE id IN ({ids}) AND holder = ? ORDER BY due_at, id"));
+        let rows = self.database.fetch_all(select.bind(holder)).await?;
+        Ok(rows.iter().map(decode).collect::<sqlx::Result<_>>()?)
     }
 
-    /// Returns the ids of the messages to claim.
-    async fn find_due(&self, owner: &str, limit: usize, for_batch: bool) -> Result<Vec<u64>> {
+    /// Returns the messages to claim.
+    async fn find_due(&self, owner: &str, limit: usize, for_batch: bool) -> Result<Vec<DueRow>> {
         // As a subquery, the time is a constant, with which the index can be searched.
-        let select = format!(
-            "SELECT id, failures + claims FROM corriere_retries \
-             WHERE source = ? AND due_at <= (SELECT {{now}}) AND leased_until < {{now}} ORDER BY due_at, id LIMIT {limit}"
-        );
-        let select = sqlx::query_as::<Any, (i64, i64)>(self.namespace.sql(&select)).bind(source(owner));
-        let mut ids = Vec::new();
-        for (id, deliveries) in select.fetch_all(&self.pool).await? {
-            ids.push(id.unsigned_abs());
+        let select = self.database.statement(&format!(
+            "SELECT id, holder, failures + claims FROM corriere_retries \
+             WHERE source = ? AND due_at <= (SELECT {{now}}) AND {} ORDER BY due_at, id LIMIT {limit}",
+            has_no_lease()
+        ));
+        let mut due = Vec::new();
+        for row in self.database.fetch_all(select.bind(source(owner))).await? {
+            due.push(DueRow { id: row.try_get(0)?, former_holder: keys::text(&row, 1)? });
+            let deliveries: i64 = row.try_get(2)?;
             if for_batch && deliveries > 0 {
                 break;
             }
         }
-        Ok(ids)
+        Ok(due)
     }
 
     /// Applies an operator's `change` to a message that is not leased. Returns whether there is one.
     async fn change_waiting(&self, change: &str, owner: &str, id: u64) -> Result<bool> {
         let statement =
-            self.namespace.sql(&format!("{change} WHERE source = ? AND id = ? AND leased_until < {{now}}"));
-        let statement = sqlx::query(statement).bind(source(owner)).bind(id_column(id));
-        Ok(statement.execute(&self.pool).await?.rows_affected() > 0)
+            self.database.statement(&format!("{change} WHERE source = ? AND id = ? AND {}", has_no_lease()));
+        Ok(self.database.execute(statement.bind(source(owner)).bind(id_column(id))).await? > 0)
     }
 }
 
 #[async_trait]
 impl RetryTable for Retries {
     async fn add(&self, owner: &str, messages: &[(&Message, Wait)]) -> Result<()> {
-        let values = vec!["(?, {now} + ?, ?, 0, '', 0, ?, ?, ?, ?)"; messages.len()].join(", ");
-        let mut insert = sqlx::query::<Any>(self.namespace.sql(&format!(
-            "INSERT INTO corriere_retries (source, due_at, failures, claims, holder, leased_until, cause, native_record, \
+        let values = vec!["(?, {now} + ?, ?, 0, '', ?, ?, ?, ?)"; messages.len()].join(", ");
+        let mut insert = self.database.statement(&format!(
+            "INSERT INTO corriere_retries (source, due_at, failures, claims, holder, cause, native_record, \
              headers, body) VALUES {values}"
-        )));
+        ));
         for (message, wait) in messages {
             let stored = Stored::of(message);
             insert = insert
@@ -225,10 +198,33 @@ impl RetryTable for Retries {
                 .bind(stored.body.to_vec());
         }
         // A caller that times out keeps its messages, so an insert that ends later must roll back.
-        let mut transaction = self.pool.begin_write().await?;
+        let mut transaction = self.database.begin(BEGIN_WRITE).await?;
         insert.execute(&mut *transaction).await?;
         transaction.commit().await?;
         Ok(())
+    }
+
+    async fn has_due(&self, owner: &str) -> Result<bool> {
+        const DELAY: &str =
+            "COALESCE((SELECT MIN(due_at) FROM corriere_retries WHERE source = ?) - {now}, ?)";
+        let mut outlook = self.outlook.lock().await;
+        let delay = *outlook.delays.entry(owner.to_owned()).or_default();
+        if let Some(age) = outlook.read_at.map(|time| time.elapsed())
+            && age < POLL_INTERVAL
+        {
+            return Ok(delay <= millis(age));
+        }
+        let columns = vec![DELAY; outlook.delays.len()].join(", ");
+        let mut select = self.database.statement(&format!("SELECT {columns}"));
+        for known in outlook.delays.keys() {
+            select = select.bind(source(known)).bind(millis(MAX_DELAY));
+        }
+        let row = self.database.fetch_one(select).await?;
+        for (index, delay) in outlook.delays.values_mut().enumerate() {
+            *delay = row.try_get(index)?;
+        }
+        outlook.read_at = Some(Instant::now());
+        Ok(outlook.delays[owner] <= 0)
     }
 
     async fn claim(
@@ -238,15 +234,12 @@ impl RetryTable for Retries {
         limit: usize,
         for_batch: bool,
     ) -> Result<Vec<StoredRetry>> {
-        if !self.has_due(owner).await? {
-            return Ok(Vec::new());
-        }
         for _ in 0..CLAIM_ATTEMPTS {
-            let ids = self.find_due(owner, limit, for_batch).await?;
-            if ids.is_empty() {
+            let due = self.find_due(owner, limit, for_batch).await?;
+            if due.is_empty() {
                 break;
             }
-            let retries = self.take(holder, &ids).await?;
+            let retries = self.take(holder, &due).await?;
             if !retries.is_empty() {
                 return Ok(retries);
             }
@@ -254,21 +247,8 @@ impl RetryTable for Retries {
         Ok(Vec::new())
     }
 
-    fn lease_duration(&self) -> Duration {
-        self.lease
-    }
-
-    async fn renew(&self, holder: &str, ids: &[u64]) -> Result<()> {
-        let ids = id_list(ids);
-        let update = format!(
-            "UPDATE corriere_retries SET leased_until = {{now}} + ? WHERE id IN ({ids}) AND holder = ?"
-        );
-        sqlx::query(self.namespace.sql(&update))
-            .bind(millis(self.lease))
-            .bind(holder)
-            .execute(&self.pool)
-            .await?;
-        Ok(())
+    fn leases(&self) -> &dyn Leases {
+        &self.database
     }
 
     async fn release(&self, holder: &str, id: u64, wait: Option<&Wait>) -> Result<()> {
@@ -277,26 +257,25 @@ impl RetryTable for Retries {
         } else {
             "claims = claims - 1"
         };
-        let update = format!(
-            "UPDATE corriere_retries SET holder = '', leased_until = 0, {changes} WHERE id = ? AND holder = ?"
-        );
-        let mut update = sqlx::query(self.namespace.sql(&update));
+        let update =
+            format!("UPDATE corriere_retries SET holder = '', {changes} WHERE id = ? AND holder = ?");
+        let mut update = self.database.statement(&update);
         if let Some(wait) = wait {
             update = update.bind(millis(wait.delay)).bind(i64::from(wait.failures)).bind(cause(wait));
         }
-        update.bind(id_column(id)).bind(holder).execute(&self.pool).await?;
+        self.database.execute(update.bind(id_column(id)).bind(holder)).await?;
         Ok(())
     }
 
     async fn finish(&self, id: u64) -> Result<()> {
-        let delete = sqlx::query(self.namespace.sql("DELETE FROM corriere_retries WHERE id = ?"));
-        delete.bind(id_column(id)).execute(&self.pool).await?;
+        let delete = self.database.statement("DELETE FROM corriere_retries WHERE id = ?");
+        self.database.execute(delete.bind(id_column(id))).await?;
         Ok(())
     }
 
     async fn count(&self, owner: &str) -> Result<u64> {
-        let select = self.namespace.sql("SELECT COUNT(*) FROM corriere_retries WHERE source = ?");
-        let count: i64 = sqlx::query_scalar(select).bind(source(owner)).fetch_one(&self.pool).await?;
+        let select = self.database.statement("SELECT COUNT(*) FROM corriere_retries WHERE source = ?");
+        let count: i64 = self.database.fetch_one(select.bind(source(owner))).await?.try_get(0)?;
         Ok(count.unsigned_abs())
     }
 
@@ -313,26 +292,27 @@ impl RetryTable for Retries {
     }
 
     async fn purge(&self, owner: &str) -> Result<u64> {
-        let delete =
-            self.namespace.sql("DELETE FROM corriere_retries WHERE source = ? AND leased_until < {now}");
-        let deleted = sqlx::query(delete).bind(source(owner)).execute(&self.pool).await?.rows_affected();
+        let delete = self
+            .database
+            .statement(&format!("DELETE FROM corriere_retries WHERE source = ? AND {}", has_no_lease()));
+        let deleted = self.database.execute(delete.bind(source(owner))).await?;
         *self.census.lock().await = Census::default();
         Ok(deleted)
     }
 
     async fn list(&self, owner: &str, after: u64, limit: usize) -> Result<Vec<StoredRetry>> {
-        let select =
-            self.namespace.sql(&format!("{SELECT} WHERE source = ? AND id > ? ORDER BY id LIMIT {limit}"));
-        let mut rows = sqlx::query(select).bind(source(owner)).bind(id_column(after)).fetch(&self.pool);
-        let (mut retries, mut bytes) = (Vec::new(), 0);
-        while bytes < MAX_PAGE_BYTES
-            && let Some(row) = rows.try_next().await?
-        {
-            let retry = decode(&row)?;
-            bytes += retry.message.size();
-            retries.push(retry);
-        }
-        Ok(retries)
+        let select = self
+            .database
+            .statement(&format!("{SELECT} WHERE source = ? AND id > ? ORDER BY id LIMIT {limit}"));
+        let read_row = |row: &AnyRow| {
+            let retry = decode(row)?;
+            let size = retry.message.size();
+            Ok((retry, size))
+        };
+        Ok(self
+            .database
+            .fetch_page(select.bind(source(owner)).bind(id_column(after)), MAX_PAGE_BYTES, read_row)
+            .await?)
     }
 
     async fn run_now(&self, owner: &str, id: u64) -> Result<bool> {
@@ -381,7 +361,7 @@ impl Record {
     }
 }
 
-fn decode(row: &AnyRow) -> Result<StoredRetry> {
+fn decode(row: &AnyRow) -> sqlx::Result<StoredRetry> {
     let number = |index: usize| row.try_get::<i64, _>(index).map(i64::unsigned_abs);
     let stored = row::stored(row, 6)?;
     let decoded = stored.decode();
@@ -413,6 +393,7 @@ fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.min(MAX_DELAY).as_millis()).unwrap_or(i64::MAX)
 }
 
-fn id_list(ids: &[u64]) -> String {
-    Vec::from_iter(ids.iter().map(u64::to_string)).join(", ")
+/// Returns the condition that no lease covers a row.
+fn has_no_lease() -> String {
+    format!("(holder = '' OR holder NOT IN (SELECT name {LEASE_ROWS}))")
 }

@@ -8,18 +8,16 @@ use serde::{Deserialize, Serialize};
 /// How long an instance has the first pick, which matters if the permits do not divide evenly.
 const TURN_SECONDS: u64 = 5;
 
-/// The account of each instance that holds or wants permits.
+/// The account of each instance that holds or wants permits, by the id of its lease.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Ledger {
     pub(super) accounts: BTreeMap<String, Account>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Account {
     pub(super) held: u32,
     pub(super) wanted: u32,
-    /// A time of the store's clock.
-    pub(super) renewed_at: Duration,
 }
 
 impl Ledger {
@@ -48,7 +46,7 @@ mod tests {
     use super::*;
 
     fn share(wishes: &[u32], own: usize, limit: u32, turn: usize) -> u32 {
-        let account = |wanted| Account { held: 0, wanted, renewed_at: Duration::ZERO };
+        let account = |wanted| Account { held: 0, wanted };
         let others = wishes.iter().enumerate().filter(|(index, _)| *index != own);
         let ledger = Ledger {
             accounts: others.map(|(index, wanted)| (index.to_string(), account(*wanted))).collect(),

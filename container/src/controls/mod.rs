@@ -1,35 +1,54 @@
 //! The pause and the limits that a listener shares with its other instances.
 
+mod key;
 mod ledger;
 mod permits;
 mod rate;
 mod store;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use corriere_core::Destination;
-
+pub(crate) use self::key::{key_of, key_with_id, service_of};
 pub(crate) use self::permits::Permit;
 use self::permits::Permits;
-use self::rate::SharedRate;
+use self::rate::{SharedRate, Turn};
 pub use self::store::{Kind, Reading, ServiceStore};
 use crate::config::ListenerOptions;
 use crate::hold::HoldReason;
 
-/// Returns the name of a listener in the store. Another service may have a listener with the same id.
-pub(crate) fn key_of(listener: &str, destination: &Destination) -> String {
-    format!("{listener} {destination}")
-}
-
 /// The shared controls of one listener.
 #[derive(Debug)]
 pub struct Controls {
+    /// The name of the controls in the store. See [`key_of`].
     pub(crate) key: String,
     /// Whether the store had a pause at the latest look.
     pub(crate) is_paused: AtomicBool,
     permits: Option<Permits>,
     rate: Option<SharedRate>,
+    admissions: AtomicU64,
+}
+
+/// A worker's right to start one handler call under the shared limits.
+#[derive(Debug)]
+pub(crate) struct Admission {
+    permit: Option<Permit>,
+    turn: Option<Turn>,
+}
+
+impl Admission {
+    /// Counts the messages of the call against the rate. Returns the permit, which the call must keep.
+    pub(crate) fn begin(self, messages: usize) -> Option<Permit> {
+        if let Some(turn) = self.turn {
+            turn.end(messages.try_into().unwrap_or(u32::MAX));
+        }
+        self.permit
+    }
+
+    /// Gives the admission back, because there is no message for it.
+    pub(crate) fn give_back(self) {
+        self.begin(0);
+    }
 }
 
 impl Controls {
@@ -44,34 +63,46 @@ impl Controls {
         let rate = options.rate_limit.filter(|limit| limit.shared);
         let rate = rate
             .map(|limit| SharedRate::new(Arc::clone(store), key.clone(), limit.per / limit.messages.max(1)));
-        Self { key, is_paused: AtomicBool::new(is_paused), permits, rate }
+        Self { key, is_paused: AtomicBool::new(is_paused), permits, rate, admissions: AtomicU64::new(0) }
     }
 
-    #[inline]
     pub(crate) fn has_limits(&self) -> bool {
         self.permits.is_some() || self.rate.is_some()
     }
 
-    /// Waits until a handler may start on this many messages, however long the store is away. Tells `on_wait` which limit it
-    /// turns to. Cancel safe.
-    pub(crate) async fn admit(&self, messages: usize, on_wait: impl Fn(HoldReason)) -> Option<Permit> {
+    /// Waits until a handler may start on up to this many messages, however long the store is away. Cancel safe.
+    pub(crate) async fn admit(&self, messages: u32) -> Admission {
         loop {
-            let permit = match &self.permits {
-                Some(permits) => {
-                    on_wait(HoldReason::SharedConcurrency);
-                    Some(permits.acquire().await)
-                }
-                None => None,
-            };
+            let mut admission = Admission { permit: None, turn: None };
+            if let Some(permits) = &self.permits {
+                admission.permit = Some(permits.acquire().await);
+            }
             // The rate comes last, so that nothing can bunch the starts up again.
             if let Some(rate) = &self.rate {
-                on_wait(HoldReason::RateLimitReached);
-                rate.wait(messages.try_into().unwrap_or(u32::MAX)).await;
+                admission.turn = Some(rate.wait(messages).await);
             }
             // An outage during that wait may have cost the permit.
-            if permit.as_ref().is_none_or(Permit::is_valid) {
-                return permit;
+            if admission.permit.as_ref().is_none_or(Permit::is_valid) {
+                self.admissions.fetch_add(1, Ordering::Relaxed);
+                return admission;
             }
+            admission.give_back();
+        }
+    }
+
+    /// Returns how many admissions the workers of this instance have had.
+    pub(crate) fn admissions(&self) -> u64 {
+        self.admissions.load(Ordering::Relaxed)
+    }
+
+    /// Returns the limit for which a worker waits.
+    pub(crate) fn awaited_limit(&self) -> Option<HoldReason> {
+        if self.rate.as_ref().is_some_and(SharedRate::is_awaited) {
+            Some(HoldReason::RateLimitReached)
+        } else if self.permits.as_ref().is_some_and(Permits::is_awaited) {
+            Some(HoldReason::SharedConcurrency)
+        } else {
+            None
         }
     }
 

@@ -7,26 +7,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use corriere_core::ConnectionId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::ledger::{Account, Ledger};
 use super::store::{Kind, ServiceStore};
+use crate::lease::Lease;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
-/// How often an account that has not changed is written.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long after a round handlers may start.
-const VALIDITY: Duration = Duration::from_secs(5);
-/// The silence after which an account is closed, by an instance whose own rounds have been on time for as long. An outage of
-/// the store therefore evicts nobody.
-const LEASE: Duration = Duration::from_secs(10);
-/// The silence after which any instance closes it.
-const MAX_SILENCE: Duration = Duration::from_secs(600);
+/// How often the accounts whose leases have ended are closed.
+const CLOSING_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Permits {
@@ -52,17 +44,9 @@ struct State {
     peak: u32,
     running: u32,
     allowed: u32,
-    /// The start of the latest successful round.
-    confirmed_at: Option<Instant>,
     has_account: bool,
-    /// Cancelled when other instances have taken the permits of the running handlers.
-    revoked: CancellationToken,
-}
-
-impl State {
-    fn is_valid(&self) -> bool {
-        self.confirmed_at.is_some_and(|time| time.elapsed() < VALIDITY)
-    }
+    /// The lease of the account. Other instances close the account when it has ended.
+    lease: Option<Arc<dyn Lease>>,
 }
 
 /// The right to run one handler, until it is dropped.
@@ -70,19 +54,19 @@ impl State {
 pub(crate) struct Permit {
     local: Arc<Local>,
     /// `None` while the worker waits.
-    revoked: Option<CancellationToken>,
+    lease: Option<Arc<dyn Lease>>,
 }
 
 impl Permit {
     /// Returns whether a handler may still start with this permit.
     pub(super) fn is_valid(&self) -> bool {
-        self.local.state.lock().is_valid() && self.revoked.as_ref().is_some_and(|it| !it.is_cancelled())
+        self.lease.as_ref().is_some_and(|lease| !lease.is_in_doubt())
     }
 
-    /// Waits until another instance has taken the permit. Cancel safe.
+    /// Waits until another instance may have taken the permit. Cancel safe.
     pub(crate) async fn revoked(&self) {
-        if let Some(revoked) = &self.revoked {
-            revoked.cancelled().await;
+        if let Some(lease) = &self.lease {
+            lease.lost().await;
         }
     }
 }
@@ -91,16 +75,16 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let mut state = self.local.state.lock();
         state.wanted -= 1;
-        state.running -= u32::from(self.revoked.is_some());
+        state.running -= u32::from(self.lease.is_some());
         self.local.changed.notify_waiters();
     }
 }
 
 impl Permits {
     pub(super) fn start(store: Arc<dyn ServiceStore>, key: String, limit: u32) -> Self {
-        let (local, id) = (Arc::<Local>::default(), ConnectionId::unique().to_string());
+        let local = Arc::<Local>::default();
         let keeper =
-            Bookkeeper { store, key, limit, id, local: Arc::clone(&local), on_time_since: Instant::now() };
+            Bookkeeper { store, key, limit, local: Arc::clone(&local), next_closing: Instant::now() };
         Self {
             local,
             queue: tokio::sync::Mutex::default(),
@@ -114,7 +98,7 @@ impl Permits {
             let mut state = self.local.state.lock();
             state.wanted += 1;
             state.peak = state.peak.max(state.wanted);
-            Permit { local: Arc::clone(&self.local), revoked: None }
+            Permit { local: Arc::clone(&self.local), lease: None }
         };
         self.local.demanded.notify_one();
         let _turn = self.queue.lock().await;
@@ -122,14 +106,22 @@ impl Permits {
             let changed = self.local.changed.notified();
             {
                 let mut state = self.local.state.lock();
-                if state.running < state.allowed && state.is_valid() {
+                if state.running < state.allowed
+                    && state.lease.as_ref().is_some_and(|lease| !lease.is_in_doubt())
+                {
                     state.running += 1;
-                    permit.revoked = Some(state.revoked.clone());
+                    permit.lease.clone_from(&state.lease);
                     return permit;
                 }
             }
             changed.await;
         }
+    }
+
+    /// Returns whether a worker waits for a permit.
+    pub(super) fn is_awaited(&self) -> bool {
+        let state = self.local.state.lock();
+        state.wanted > state.running
     }
 
     pub(super) async fn wait_until_released(&self) {
@@ -147,9 +139,8 @@ struct Bookkeeper {
     store: Arc<dyn ServiceStore>,
     key: String,
     limit: u32,
-    id: String,
     local: Arc<Local>,
-    on_time_since: Instant,
+    next_closing: Instant,
 }
 
 impl Bookkeeper {
@@ -166,7 +157,7 @@ impl Bookkeeper {
             }
             if let Err(error) = self.round(wanted).await {
                 // The data source's health reports an outage.
-                tracing::debug!(listener = self.key, %error, "cannot renew the permits of `shared_concurrency`");
+                tracing::debug!(listener = self.key, %error, "cannot update the permits of `shared_concurrency`");
             }
             self.local.changed.notify_waiters();
             sleep(ROUND_INTERVAL).await;
@@ -174,50 +165,58 @@ impl Bookkeeper {
     }
 
     async fn round(&mut self, wanted: u32) -> Result<()> {
+        let lease = self.lease().await?;
         loop {
-            let started_at = Instant::now();
             let reading = self.store.read(Kind::Permits, &self.key).await?;
-            let now = reading.now;
             let mut ledger: Ledger =
                 reading.content.and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
-            let previous = ledger.accounts.remove(&self.id);
-            self.close_silent_accounts(&mut ledger, now);
-            let free = ledger.free(self.limit);
-            let allowed = ledger.share(&self.id, wanted, self.limit, now).min(free);
+            let previous = ledger.accounts.remove(lease.id());
+            let has_closed = self.close_ended_accounts(&mut ledger).await?;
+            let allowed =
+                ledger.share(lease.id(), wanted, self.limit, reading.now).min(ledger.free(self.limit));
             let held = {
                 let mut state = self.local.state.lock();
                 state.allowed = state.allowed.min(allowed);
-                if previous.is_none() && state.running > free {
-                    tracing::warn!(
-                        listener = self.key,
-                        "other instances have taken the permits; cancelling the handlers"
-                    );
-                    std::mem::take(&mut state.revoked).cancel();
-                }
                 allowed.max(state.running)
             };
-            let has_account = held > 0 || wanted > 0;
-            if has_account {
-                ledger.accounts.insert(self.id.clone(), Account { held, wanted, renewed_at: now });
+            let account = (held > 0 || wanted > 0).then_some(Account { held, wanted });
+            if let Some(account) = account {
+                ledger.accounts.insert(lease.id().to_owned(), account);
             }
-            let is_current = previous.is_some_and(|it| {
-                (it.held, it.wanted) == (held, wanted) && now.abs_diff(it.renewed_at) < RENEWAL_INTERVAL
-            });
+            let is_current = previous == account && !has_closed;
             let content = serde_json::to_string(&ledger)?;
             if is_current || self.store.swap(Kind::Permits, &self.key, reading.version, &content).await? {
                 let mut state = self.local.state.lock();
-                (state.allowed, state.has_account, state.confirmed_at) =
-                    (allowed, has_account, Some(started_at));
+                state.allowed = allowed;
+                state.has_account = account.is_some();
+                state.lease = state.has_account.then_some(lease);
                 return Ok(());
             }
         }
     }
 
-    fn close_silent_accounts(&mut self, ledger: &mut Ledger, now: Duration) {
-        if !self.local.state.lock().is_valid() {
-            self.on_time_since = Instant::now();
+    /// Returns the account's lease, and begins a new one without any permits if there is none or it is lost.
+    async fn lease(&self) -> Result<Arc<dyn Lease>> {
+        let current = self.local.state.lock().lease.clone();
+        if let Some(lease) = current.filter(|lease| !lease.is_lost()) {
+            return Ok(lease);
         }
-        let patience = if self.on_time_since.elapsed() < LEASE { MAX_SILENCE } else { LEASE };
-        ledger.accounts.retain(|_, account| now.abs_diff(account.renewed_at) < patience);
+        let lease = self.store.acquire().await?;
+        let mut state = self.local.state.lock();
+        state.allowed = 0;
+        state.lease = Some(Arc::clone(&lease));
+        Ok(lease)
+    }
+
+    /// Returns whether it has closed any. The leases are read after the ledger, so they include that of each living account.
+    async fn close_ended_accounts(&mut self, ledger: &mut Ledger) -> Result<bool> {
+        if ledger.accounts.is_empty() || Instant::now() < self.next_closing {
+            return Ok(false);
+        }
+        self.next_closing = Instant::now() + CLOSING_INTERVAL;
+        let leases = self.store.ids().await?;
+        let count = ledger.accounts.len();
+        ledger.accounts.retain(|id, _| leases.contains(id));
+        Ok(ledger.accounts.len() < count)
     }
 }

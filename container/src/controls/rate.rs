@@ -1,32 +1,48 @@
 //! A rate limit for all instances. Time is divided into one slot for each message, and an instance reserves a few at a time.
+//!
+//! Slots can be reserved only shortly before they begin. If instances raced for that moment, the one that is nearest to the
+//! database would always win. So they stand in line, and each may reserve a little later than the one before it. An instance
+//! that has died misses its moment, and the next one removes it from the line.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use corriere_core::ConnectionId;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::store::{Kind, ServiceStore};
 
-/// How far ahead a slot can be reserved. A process that stops wastes its reservation.
+/// How far ahead the first in line can reserve a slot. A process that stops wastes its reservation.
 const HORIZON: Duration = Duration::from_millis(500);
+/// How much earlier an instance may reserve than the one behind it.
+const HEAD_START: Duration = Duration::from_millis(250);
 /// The length of a reservation, unless one message or batch needs more. It bounds the statements of a high rate.
 const RUN_LENGTH: Duration = Duration::from_millis(50);
 /// How far in the past a reservation can begin, so that the time which reserving takes is not lost.
 const CATCH_UP: Duration = Duration::from_millis(20);
 /// How late a slot can still be used.
 const MAX_LATENESS: Duration = Duration::from_millis(100);
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time between two looks at the store. Another instance may have returned slots, or the store may be back.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct SharedRate {
+    account: Arc<Account>,
+    /// Workers queue for this lock.
+    own: Arc<Mutex<Slots>>,
+}
+
+/// This instance's access to the stored [`Schedule`].
+#[derive(Debug)]
+struct Account {
     store: Arc<dyn ServiceStore>,
     key: String,
+    /// The name under which this instance stands in line.
+    id: String,
     interval: Duration,
-    /// Workers queue for this lock.
-    own: Mutex<Slots>,
 }
 
 /// The slots that this process has left.
@@ -34,62 +50,150 @@ pub(super) struct SharedRate {
 struct Slots {
     next: Instant,
     count: u32,
+    /// The reservation whose last slots they are.
+    reservation: Reservation,
 }
 
-/// The latest reservation of any instance. It does not store its end, so that a new limit applies at once.
 #[derive(Default, Serialize, Deserialize)]
+struct Schedule {
+    /// The latest reservation of any instance.
+    latest: Reservation,
+    /// The instances that wait for a reservation, beginning with the one that has waited longest.
+    line: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Reservation {
     start: Duration,
     count: u32,
+    interval: Duration,
+}
+
+impl Reservation {
+    /// Returns when the next slot begins. A changed limit applies at once, whether it is higher or lower.
+    fn end(&self, interval: Duration) -> Duration {
+        let Some(gaps) = self.count.checked_sub(1) else { return self.start };
+        let last = self.start.saturating_add(self.interval.min(interval).saturating_mul(gaps));
+        last.saturating_add(interval)
+    }
+}
+
+/// A worker's right to use the next slots. The other workers of this instance wait until it [ends](Self::end).
+#[derive(Debug)]
+pub(super) struct Turn {
+    account: Arc<Account>,
+    own: OwnedMutexGuard<Slots>,
 }
 
 impl SharedRate {
     pub(super) fn new(store: Arc<dyn ServiceStore>, key: String, interval: Duration) -> Self {
-        Self { store, key, interval, own: Mutex::new(Slots { next: Instant::now(), count: 0 }) }
+        let account = Account { store, key, id: ConnectionId::unique().to_string(), interval };
+        let own = Slots { next: Instant::now(), count: 0, reservation: Reservation::default() };
+        Self { account: Arc::new(account), own: Arc::new(Mutex::new(own)) }
     }
 
     /// Waits for the first of `messages` slots. Cancel safe.
-    pub(super) async fn wait(&self, messages: u32) {
-        let mut own = self.own.lock().await;
+    pub(super) async fn wait(&self, messages: u32) -> Turn {
+        let mut own = Arc::clone(&self.own).lock_owned().await;
         while own.count < messages || own.next.elapsed() > MAX_LATENESS {
-            match self.reserve(messages).await {
+            match self.account.reserve(messages).await {
                 Ok(slots) => *own = slots,
                 Err(error) => {
                     // The data source's health reports an outage.
-                    tracing::debug!(listener = self.key, %error, "cannot reserve under the shared rate limit");
-                    sleep(RETRY_INTERVAL).await;
+                    tracing::debug!(listener = self.account.key, %error, "cannot reserve under the shared rate limit");
+                    sleep(MAX_PAUSE).await;
                 }
             }
         }
         sleep_until(own.next).await;
-        own.count -= messages;
-        if own.count > 0 {
-            own.next += self.interval * messages;
-        }
+        Turn { account: Arc::clone(&self.account), own }
     }
 
+    /// Returns whether a worker waits for a slot.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.own.try_lock().is_err()
+    }
+}
+
+impl Turn {
+    /// Uses a slot for each of `messages`, which may be fewer than the worker has waited for.
+    pub(super) fn end(mut self, messages: u32) {
+        let interval = self.account.interval;
+        self.own.count = self.own.count.saturating_sub(messages);
+        if self.own.count == 0 {
+            return;
+        }
+        self.own.next += interval * messages;
+        // A short remainder is not worth a statement. This instance uses it, or it lapses.
+        if interval.saturating_mul(self.own.count) > RUN_LENGTH {
+            tokio::spawn(async move {
+                let unused = std::mem::take(&mut self.own.count);
+                // A failure only makes the service slower than its limit.
+                _ = self.account.give_back(self.own.reservation, unused).await;
+            });
+        }
+    }
+}
+
+impl Account {
     async fn reserve(&self, messages: u32) -> Result<Slots> {
         let calls = RUN_LENGTH.div_duration_f64(self.interval.saturating_mul(messages)) as u32;
         let count = messages.saturating_mul(calls.max(1));
         loop {
             let reading = self.store.read(Kind::Rate, &self.key).await?;
             let read_at = Instant::now();
-            let latest: Reservation =
-                reading.content.and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
+            let mut schedule = Schedule::parse(reading.content);
             let now = reading.now;
-            let end = latest.start.saturating_add(self.interval.saturating_mul(latest.count));
-            let was_clock_set_back = latest.start > now + 2 * HORIZON;
-            let start = if was_clock_set_back || now.saturating_sub(end) > CATCH_UP { now } else { end };
-            if start > now + HORIZON {
-                sleep(start - now - HORIZON).await;
-                continue;
-            }
-            let content = serde_json::to_string(&Reservation { start, count })?;
-            if self.store.swap(Kind::Rate, &self.key, reading.version, &content).await? {
-                let next = if start > now { read_at + (start - now) } else { read_at - (now - start) };
-                // A slow store must not make every reservation lapse.
-                return Ok(Slots { next: next.max(Instant::now() - CATCH_UP), count });
+            let end = schedule.latest.end(self.interval);
+            let was_clock_set_back = schedule.latest.start > now + 2 * HORIZON;
+            let free_from = if was_clock_set_back { now } else { end };
+            let place = schedule.line.iter().position(|id| *id == self.id);
+            let ahead = place.unwrap_or(schedule.line.len());
+            let first_may_reserve_at = free_from.saturating_sub(HORIZON);
+            if now >= first_may_reserve_at.saturating_add(HEAD_START * ahead as u32) {
+                let start = if now.saturating_sub(free_from) > CATCH_UP { now } else { free_from };
+                schedule.latest = Reservation { start, count, interval: self.interval };
+                schedule.line.drain(..place.map_or(ahead, |place| place + 1));
+                if self.write(reading.version, &schedule).await? {
+                    let next = if start > now { read_at + (start - now) } else { read_at - (now - start) };
+                    // A slow store must not make every reservation lapse.
+                    let next = next.max(Instant::now() - CATCH_UP);
+                    return Ok(Slots { next, count, reservation: schedule.latest });
+                }
+            } else if place.is_none() {
+                schedule.line.push(self.id.clone());
+                self.write(reading.version, &schedule).await?;
+            } else {
+                // Those ahead either reserve and move this instance up, or miss their moments.
+                let step = self.interval.saturating_mul(count).min(HEAD_START);
+                let wake_at = first_may_reserve_at.saturating_add(step * ahead as u32);
+                sleep(wake_at.saturating_sub(now).clamp(CATCH_UP, MAX_PAUSE)).await;
             }
         }
+    }
+
+    /// Shortens `reservation` by its last slots, unless another reservation follows it.
+    async fn give_back(&self, reservation: Reservation, unused: u32) -> Result<()> {
+        loop {
+            let reading = self.store.read(Kind::Rate, &self.key).await?;
+            let mut schedule = Schedule::parse(reading.content);
+            if schedule.latest != reservation {
+                return Ok(());
+            }
+            schedule.latest.count -= unused;
+            if self.write(reading.version, &schedule).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn write(&self, version: i64, schedule: &Schedule) -> Result<bool> {
+        self.store.swap(Kind::Rate, &self.key, version, &serde_json::to_string(schedule)?).await
+    }
+}
+
+impl Schedule {
+    fn parse(content: Option<String>) -> Self {
+        content.and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default()
     }
 }

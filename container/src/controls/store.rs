@@ -1,10 +1,11 @@
 //! The entries through which the instances of a service agree.
 
-use std::fmt::Debug;
 use std::time::Duration;
 
 use anyhow::Result;
 use async_trait::async_trait;
+
+use crate::lease::Leases;
 
 /// What an entry is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +55,7 @@ pub struct Reading {
 
 /// A small table in a data source. Every method has a time limit, and holds no lock between two statements.
 #[async_trait]
-pub trait ServiceStore: Debug + Send + Sync {
+pub trait ServiceStore: Leases {
     /// Returns the contents of the entries of these kinds that have not expired.
     async fn list(&self, kinds: &[Kind]) -> Result<Vec<(Kind, String)>>;
 

@@ -5,14 +5,12 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::{ConnectionId, Destination, Message, Timestamp};
-use tokio::time::{Instant, sleep};
-use tokio_util::task::AbortOnDropHandle;
+use corriere_core::Message;
 
 use super::error::{Problem, Result};
 use super::model::{Access, Census, Filter};
 use super::source::{Held, Leftovers, Listing, Reader, Source};
-use crate::job::JobStore;
+use crate::lease::{Lease, Leases};
 
 /// The interface of a data source's bean that collects dead letters. `owner` stands for a listener.
 #[async_trait]
@@ -41,8 +39,8 @@ pub trait LetterTable: fmt::Debug + Send + Sync {
     /// Deletes a letter.
     async fn remove(&self, id: u64) -> anyhow::Result<()>;
 
-    /// Returns the lease with the name of `queue`, which lets one process at a time work on a listener's letters.
-    fn lease(&self, queue: Destination) -> Arc<dyn JobStore>;
+    /// Returns the leases, one of which lets one process at a time work on a listener's letters.
+    fn leases(&self) -> &dyn Leases;
 }
 
 /// The letters to read from a [`LetterTable`].
@@ -117,10 +115,8 @@ impl Source for Collected {
 
     async fn open(&self, filter: Filter, _action: &str) -> Result<Box<dyn Reader>> {
         let up_to = self.table.last_id(&self.owner).await?;
-        let name = self.owner.replace(|it: char| !it.is_alphanumeric(), "_");
-        let name = format!("dead-letters.{}", &name[..name.floor_char_boundary(200)]);
-        let queue = Destination::queue(&name).map_err(corriere_core::JmsError::from)?;
-        let lease = Lease::take(self.table.lease(queue)).await?;
+        let lease = self.table.leases().try_acquire(&format!("dead letters of {}", self.owner)).await?;
+        let lease = lease.ok_or(Problem::Busy)?;
         Ok(Box::new(TableReader { source: self.clone(), filter, after: 0, up_to, lease }))
     }
 }
@@ -130,14 +126,14 @@ struct TableReader {
     filter: Filter,
     after: u64,
     up_to: u64,
-    lease: Lease,
+    lease: Arc<dyn Lease>,
 }
 
 #[async_trait]
 impl Reader for TableReader {
     async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn Held>>> {
-        if self.lease.renewals.is_finished() {
-            return Err(Problem::Unavailable("the action has lost its lease (`outbox_lease`)".to_owned()));
+        if self.lease.is_lost() {
+            return Err(Problem::Unavailable("the action has lost its lease (`lease`)".to_owned()));
         }
         let mut page = Vec::<Box<dyn Held>>::new();
         for (id, letter) in self.source.read(&self.filter, self.after, self.up_to, limit).await? {
@@ -148,11 +144,7 @@ impl Reader for TableReader {
     }
 
     async fn close(self: Box<Self>) -> Leftovers {
-        let Lease { store, holder, renewals } = self.lease;
-        renewals.abort();
-        if let Err(error) = store.finish(&holder, Timestamp(0), Timestamp(0)).await {
-            tracing::debug!(%error, "cannot release the lease on dead letters; it will expire");
-        }
+        self.lease.release().await;
         Leftovers::default()
     }
 }
@@ -175,37 +167,5 @@ impl Held for TableRow {
 
     async fn replace(&self, letter: Message) -> Result<()> {
         Ok(self.table.replace(self.id, &letter).await?)
-    }
-}
-
-struct Lease {
-    store: Arc<dyn JobStore>,
-    holder: String,
-    /// The task that renews the lease. It ends if another process can have it.
-    renewals: AbortOnDropHandle<()>,
-}
-
-impl Lease {
-    async fn take(store: Arc<dyn JobStore>) -> Result<Self> {
-        let holder = ConnectionId::unique().to_string();
-        // Loading creates the row.
-        store.load(Timestamp(0)).await?;
-        if !store.lease(&holder).await? {
-            return Err(Problem::Busy);
-        }
-        let renewals = AbortOnDropHandle::new(tokio::spawn(renew(Arc::clone(&store), holder.clone())));
-        Ok(Self { store, holder, renewals })
-    }
-}
-
-async fn renew(store: Arc<dyn JobStore>, holder: String) {
-    let (duration, mut renewed_at) = (store.lease_duration(), Instant::now());
-    while renewed_at.elapsed() < duration {
-        sleep(duration / 4).await;
-        match store.lease(&holder).await {
-            Ok(true) => renewed_at = Instant::now(),
-            Ok(false) => return,
-            Err(error) => tracing::debug!(%error, "cannot renew the lease on dead letters"),
-        }
     }
 }

@@ -3,6 +3,8 @@
 //! Only this process runs the job, so only `claimed` must be stored. It is the one message in the queue
 //! `corriere.progress.QUEUE`.
 
+use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -10,9 +12,11 @@ use async_trait::async_trait;
 use corriere_core::schedule::PROGRESS_QUEUE_PREFIX;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, SendOptions, Session, Timestamp};
 use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::occurrence::{message_for, time_of};
 use super::store::{JobStore, Progress};
+use crate::lease::Lease;
 
 #[derive(Debug)]
 pub(crate) struct BrokerStore {
@@ -20,13 +24,40 @@ pub(crate) struct BrokerStore {
     queue: Destination,
     /// The stored value of `claimed`, or `None` if it must be read, for example after a failed commit.
     stored: tokio::sync::Mutex<Option<Timestamp>>,
-    state: Mutex<State>,
+    progress: Mutex<Progress>,
+    /// Has the one permit that a run holds.
+    runs: Arc<Semaphore>,
 }
 
-#[derive(Debug, Default)]
-struct State {
-    progress: Progress,
-    holder: Option<String>,
+/// The lease of a job that only this process runs. It cannot be lost.
+#[derive(Debug)]
+struct LocalLease(Mutex<Option<OwnedSemaphorePermit>>);
+
+#[async_trait]
+impl Lease for LocalLease {
+    fn id(&self) -> &'static str {
+        "local"
+    }
+
+    fn is_in_doubt(&self) -> bool {
+        false
+    }
+
+    fn is_lost(&self) -> bool {
+        false
+    }
+
+    async fn lost(&self) {
+        pending().await
+    }
+
+    async fn expiring(&self) {
+        pending().await
+    }
+
+    async fn release(&self) {
+        self.0.lock().take();
+    }
 }
 
 impl BrokerStore {
@@ -35,7 +66,8 @@ impl BrokerStore {
             factory: factory.without_client_id(),
             queue,
             stored: tokio::sync::Mutex::default(),
-            state: Mutex::default(),
+            progress: Mutex::default(),
+            runs: Arc::new(Semaphore::new(1)),
         }
     }
 
@@ -95,9 +127,9 @@ impl JobStore for BrokerStore {
         if stored.is_none() {
             self.write(now, None).await?;
         }
-        let mut state = self.state.lock();
-        state.progress.claimed = *stored.get_or_insert(now);
-        Ok(Progress { is_running: state.holder.is_some(), ..state.progress })
+        let mut progress = self.progress.lock();
+        progress.claimed = *stored.get_or_insert(now);
+        Ok(Progress { is_running: self.runs.available_permits() == 0, ..*progress })
     }
 
     async fn claim(&self, previous: Timestamp, occurrence: Timestamp) -> Result<()> {
@@ -106,22 +138,17 @@ impl JobStore for BrokerStore {
 
     async fn reset(&self, previous: Timestamp, now: Timestamp) -> Result<()> {
         self.replace(previous, now, None).await?;
-        self.state.lock().progress = Progress::default();
+        *self.progress.lock() = Progress::default();
         Ok(())
     }
 
-    async fn lease(&self, holder: &str) -> Result<bool> {
-        Ok(self.state.lock().holder.get_or_insert_with(|| holder.to_owned()).as_str() == holder)
+    async fn try_lease(&self) -> Result<Option<Arc<dyn Lease>>> {
+        let Ok(permit) = Arc::clone(&self.runs).try_acquire_owned() else { return Ok(None) };
+        Ok(Some(Arc::new(LocalLease(Mutex::new(Some(permit))))))
     }
 
-    fn lease_duration(&self) -> Duration {
-        Duration::MAX
-    }
-
-    async fn finish(&self, holder: &str, completed: Timestamp, failed: Timestamp) -> Result<()> {
-        let mut state = self.state.lock();
-        state.holder.take_if(|current| current.as_str() == holder);
-        let progress = &mut state.progress;
+    async fn finish(&self, completed: Timestamp, failed: Timestamp) -> Result<()> {
+        let mut progress = self.progress.lock();
         if completed.max(failed) <= progress.claimed {
             progress.completed = progress.completed.max(completed);
             progress.failed = progress.failed.max(failed);

@@ -21,7 +21,6 @@ use tokio::time::{sleep, timeout};
 pub(crate) use self::broker_store::BrokerStore;
 pub use self::occurrence::{Occurrence, message_for};
 pub(crate) use self::recurrence::{Recurrence, time_zone};
-use self::store::in_time;
 pub use self::store::{JobStore, JobStores, Progress};
 
 /// How far the clock may be set back without repeating occurrences, as in Vixie cron.
@@ -110,14 +109,14 @@ impl Job {
 
     /// Stores the progress of a new job, so that its first occurrence is not missed if the application stops at once.
     pub(crate) async fn declare(&self) {
-        if let Err(error) = in_time(self.load()).await {
+        if let Err(error) = self.load().await {
             self.report(&error);
         }
     }
 
     /// Claims the due occurrences. Returns the time of the next, or `None` if a due one must wait.
     pub(crate) async fn tick(&self) -> Option<Timestamp> {
-        match in_time(self.claim_due()).await {
+        match self.claim_due().await {
             Ok(next) => {
                 self.status.lock().problem = None;
                 next

@@ -1,19 +1,19 @@
 //! The middleware that keeps the runs of a job from overlapping, and records their results.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use async_trait::async_trait;
-use corriere_core::{ConnectionId, DiscardReason, Timestamp};
+use corriere_core::{DiscardReason, Timestamp};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, sleep};
 
 use super::occurrence::time_of;
-use super::store::{JobStore, in_time};
 use super::{Job, POLL_INTERVAL};
+use crate::lease::Lease;
 use crate::listener::{Disposition, Invocation, ListenerError, Outcome, Shutdown};
 use crate::middleware::{Middleware, Next};
 
@@ -42,21 +42,26 @@ impl Job {
         let is_exclusive = !self.settings.allow_overlap;
         let is_redelivery = invocation.delivery().delivery_count() > 1 && !invocation.is_dead_letter;
         // Checking before taking the lease lets a backlog drain without any writes.
-        if in_time(self.load()).await?.covers(occurrence, is_redelivery) && is_exclusive {
+        if self.load().await?.covers(occurrence, is_redelivery) && is_exclusive {
             return Ok(self.skip(occurrence));
         }
         let run = self.begin(occurrence, invocation.shutdown()).await?;
         let mut completed = occurrence;
         if is_exclusive {
-            let progress = in_time(self.load()).await?;
+            let progress = self.load().await?;
             if progress.covers(occurrence, is_redelivery) {
                 run.succeed(NEVER).await;
                 return Ok(self.skip(occurrence));
             }
             completed = progress.claimed;
         }
-        let Some(outcome) = run.lease_ended.run_until_cancelled(next.run(invocation)).await else {
-            bail!("the run of job `{}` was cancelled, because its lease (`outbox_lease`) has ended", self.id);
+        let outcome = tokio::select! {
+            biased;
+            () = run.must_end() => {
+                tracing::warn!(job = self.id, "the run cannot renew its lease, and is cancelled so that it overlaps no other");
+                bail!("the run of job `{}` was cancelled, because its lease was not renewed (`lease`)", self.id);
+            }
+            outcome = next.run(invocation) => outcome,
         };
         if invocation.was_duplicate {
             // The inbox has skipped a duplicate, which does nothing for the later occurrences.
@@ -82,74 +87,44 @@ impl Job {
         Outcome::DONE
     }
 
-    /// Waits for the lease, unless runs may overlap. A separate task renews it, in case the handler blocks its thread.
+    /// Waits for the lease, unless runs may overlap.
     async fn begin(&self, occurrence: Timestamp, shutdown: Shutdown) -> Result<Run> {
-        let (job, store, holder) = (self.id, Arc::clone(&self.store), ConnectionId::unique().to_string());
-        let (is_exclusive, start) = (!self.settings.allow_overlap, Instant::now());
-        let mut requested_at = start;
-        while is_exclusive && !in_time(store.lease(&holder)).await? {
-            ensure!(start.elapsed() < MAX_LEASE_WAIT, "job `{job}` is waiting for its previous run to end");
-            sleep(POLL_INTERVAL).await;
-            shutdown.check()?;
-            requested_at = Instant::now();
-        }
-        let lease_ended = CancellationToken::new();
-        let mut lease = Lease { job, store, holder, requested_at, ended: lease_ended.clone() };
-        let (result, mut ended) = oneshot::channel();
+        let lease =
+            if self.settings.allow_overlap { None } else { Some(self.wait_for_lease(&shutdown).await?) };
+        let (result, ended) = oneshot::channel();
+        let job = self.id;
+        let store = Arc::clone(&self.store);
+        let held = lease.clone();
+        // A task records the end, because the run may be dropped.
         let task = tokio::spawn(async move {
-            let (completed, failed) = loop {
-                let pause = if is_exclusive { lease.time_to_renewal() } else { Duration::MAX };
-                match timeout(pause, &mut ended).await {
-                    Ok(Ok(result)) => break result,
-                    Ok(Err(_)) if shutdown.is_requested() => break (NEVER, NEVER),
-                    Ok(Err(_)) => break (NEVER, occurrence),
-                    Err(_) => lease.renew().await,
-                }
+            let (completed, failed) = match ended.await {
+                Ok(result) => result,
+                Err(_) if shutdown.is_requested() => (NEVER, NEVER),
+                Err(_) => (NEVER, occurrence),
             };
-            if let Err(error) = in_time(lease.store.finish(&lease.holder, completed, failed)).await {
-                tracing::warn!(job, %error, "cannot record the end of the run; its lease will expire");
+            if let Err(error) = store.finish(completed, failed).await {
+                tracing::warn!(job, %error, "cannot record the end of the run");
+            }
+            if let Some(lease) = held {
+                lease.release().await;
             }
         });
-        Ok(Run { result, task, lease_ended })
-    }
-}
-
-/// The lease of an exclusive run.
-struct Lease {
-    job: &'static str,
-    store: Arc<dyn JobStore>,
-    holder: String,
-    /// When the last successful request was made. The store starts its count later.
-    requested_at: Instant,
-    ended: CancellationToken,
-}
-
-impl Lease {
-    /// Returns how long the run may go on. The last tenth of the lease is for the handler to be cancelled.
-    fn time_left(&self) -> Duration {
-        (self.store.lease_duration() / 10 * 9).saturating_sub(self.requested_at.elapsed())
+        Ok(Run { result, task, lease })
     }
 
-    fn time_to_renewal(&self) -> Duration {
-        if self.ended.is_cancelled() {
-            return Duration::MAX;
-        }
-        let due = (self.store.lease_duration() / 3).saturating_sub(self.requested_at.elapsed());
-        due.max(POLL_INTERVAL.min(self.time_left() / 2))
-    }
-
-    /// Tries to renew the lease, and ends it if another run can have it.
-    async fn renew(&mut self) {
-        let (job, requested_at) = (self.job, Instant::now());
-        match timeout(self.time_left(), self.store.lease(&self.holder)).await {
-            Ok(Ok(true)) => self.requested_at = requested_at,
-            Ok(Err(error)) if !self.time_left().is_zero() => {
-                tracing::warn!(job, %error, "cannot renew the lease of the run");
+    async fn wait_for_lease(&self, shutdown: &Shutdown) -> Result<Arc<dyn Lease>> {
+        let start = Instant::now();
+        loop {
+            if let Some(lease) = self.store.try_lease().await? {
+                return Ok(lease);
             }
-            Ok(Ok(false) | Err(_)) | Err(_) => {
-                tracing::warn!(job, "the run has lost its lease (`outbox_lease`), and is cancelled");
-                self.ended.cancel();
-            }
+            ensure!(
+                start.elapsed() < MAX_LEASE_WAIT,
+                "job `{}` is waiting for its previous run to end",
+                self.id
+            );
+            sleep(POLL_INTERVAL).await;
+            shutdown.check()?;
         }
     }
 }
@@ -159,11 +134,19 @@ struct Run {
     /// The latest completed occurrence and the failed one.
     result: oneshot::Sender<(Timestamp, Timestamp)>,
     task: JoinHandle<()>,
-    /// Cancelled when another run may begin.
-    lease_ended: CancellationToken,
+    /// `None` if runs may overlap.
+    lease: Option<Arc<dyn Lease>>,
 }
 
 impl Run {
+    /// Waits until another run may soon begin.
+    async fn must_end(&self) {
+        match &self.lease {
+            Some(lease) => lease.expiring().await,
+            None => pending().await,
+        }
+    }
+
     /// Records that the occurrences up to `completed` are covered, and releases the lease.
     async fn succeed(self, completed: Timestamp) {
         _ = self.result.send((completed, NEVER));

@@ -2,14 +2,12 @@
 
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use async_trait::async_trait;
 use corriere_core::{Destination, Timestamp};
 
-/// The time after which a store that does not respond is considered unavailable.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::lease::Lease;
 
 /// How far a job has got. A time of zero means never.
 #[derive(Clone, Copy, Debug, Default)]
@@ -33,7 +31,7 @@ impl Progress {
     }
 }
 
-/// The progress and the lease of one job.
+/// The progress and the lease of one job. Every method has a time limit.
 #[async_trait]
 pub trait JobStore: Debug + Send + Sync {
     /// Reads the progress. A new job starts at `now`.
@@ -45,24 +43,15 @@ pub trait JobStore: Debug + Send + Sync {
     /// Makes the job start afresh at `now`. Does nothing unless `claimed` is still `previous`.
     async fn reset(&self, previous: Timestamp, now: Timestamp) -> Result<()>;
 
-    /// Takes or renews the lease. Returns `false` if it has another holder.
-    async fn lease(&self, holder: &str) -> Result<bool>;
+    /// Takes the job's lease. Returns `None` if another run has it.
+    async fn try_lease(&self) -> Result<Option<Arc<dyn Lease>>>;
 
-    /// Returns how long the lease lasts without a renewal.
-    fn lease_duration(&self) -> Duration;
-
-    /// Raises `completed` and `failed`, though not beyond `claimed`, and releases the lease if `holder` has it.
-    async fn finish(&self, holder: &str, completed: Timestamp, failed: Timestamp) -> Result<()>;
+    /// Raises `completed` and `failed`, though not beyond `claimed`.
+    async fn finish(&self, completed: Timestamp, failed: Timestamp) -> Result<()>;
 }
 
 /// The interface of a data source's bean for the jobs that it coordinates.
 pub trait JobStores: Send + Sync {
     /// Returns the store of the job whose occurrences travel through `queue`.
     fn job_store(&self, queue: Destination) -> Arc<dyn JobStore>;
-}
-
-/// Fails if a request to a store hangs.
-pub(super) async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, request).await;
-    response.map_err(|_| anyhow!("the job's store did not respond within {RESPONSE_TIMEOUT:?}"))?
 }

@@ -45,7 +45,7 @@ impl Chain {
             layers.push(Arc::new(RateLimit::new(limit.per / limit.messages.max(1), clock.clone())));
         }
         let rate_limited = Arc::new(RateLimited::new(clock.clone()));
-        if is_batch || options.rate_limit.is_some() || options.shared_concurrency.is_some() {
+        if is_batch || options.rate_limit.is_some() {
             // These listeners can keep a message waiting for a long time between taking it and calling the handler.
             layers.push(Arc::clone(&rate_limited) as _);
         }

@@ -17,9 +17,9 @@ use super::failure::Refusal;
 use super::loss::RunningCall;
 use super::settler::Settler;
 use super::shared::Shared;
-use super::window::{Call, Gathered, HandlerProgress, Job, SentReply, Window, deliveries_of};
-use super::{ContainerState, reply, span};
-use crate::controls::{Controls, Permit};
+use super::window::{Call, Gathered, Job, SentReply, Window, deliveries_of};
+use super::{reply, span};
+use crate::controls::{Admission, Permit};
 use crate::listener::{HANDLED_MESSAGE, Invocation, ListenerError, ListenerThread, Outcome, Shutdown};
 use crate::middleware::Next;
 use crate::settlement::{Arrival, Custody, Ending};
@@ -35,11 +35,19 @@ pub(super) struct Admitted {
     pub(super) is_dead_letter: bool,
     span: Span,
     pub(super) thread: Option<Arc<ListenerThread>>,
+    /// The call's share of `shared_concurrency`.
+    permit: Option<Permit>,
 }
 
 /// Adds `delivery`, or the `batch` that begins with it, to the window. The worker counts as busy from now on.
 #[inline]
-pub(super) fn admit(shared: &Shared, window: &Window, delivery: &Delivery, batch: &Gathered) -> Admitted {
+pub(super) fn admit(
+    shared: &Shared,
+    window: &Window,
+    delivery: &Delivery,
+    batch: &Gathered,
+    admission: Option<Admission>,
+) -> Admitted {
     let deliveries = deliveries_of(delivery, batch);
     let arrival = Arrival {
         count: deliveries.len(),
@@ -56,12 +64,13 @@ pub(super) fn admit(shared: &Shared, window: &Window, delivery: &Delivery, batch
         is_redelivered: arrival.is_redelivered,
         is_dead_letter: false,
         thread: shared.listener.blocking.then(Arc::default),
+        permit: admission.and_then(|admission| admission.begin(arrival.count)),
     };
     let job = Job {
         delivery: delivery.clone(),
         batch: batch.clone(),
         started_at: admitted.started_at,
-        progress: HandlerProgress::Started,
+        is_cancelled: false,
         span: admitted.span.clone(),
         thread: admitted.thread.clone(),
         call: None,
@@ -85,11 +94,13 @@ pub(super) async fn handle(
     chain: &Chain,
     settler: &Settler<'_>,
     shutdown: &Shutdown,
-    admitted: &Admitted,
+    admitted: &mut Admitted,
     delivery: Delivery,
     batch: Gathered,
 ) -> bool {
-    let (session, span) = (&settler.window.session, &admitted.span);
+    let permit = admitted.permit.take();
+    let session = &settler.window.session;
+    let span = &admitted.span;
     // The session must stay open until a message that is alone has been settled.
     let _running = session.enter_handler();
     let converter = Arc::clone(&shared.settings.converter);
@@ -111,13 +122,7 @@ pub(super) async fn handle(
         }
     }
     let inputs = shared.settings.send_chain.inputs(invocation.deliveries());
-    let admission = match &shared.settings.controls {
-        Some(controls) if controls.has_limits() => {
-            Box::pin(wait_for_limits(shared, &settler.window, controls, &invocation)).await
-        }
-        _ => Ok(None),
-    };
-    let outcome = if let Ok(permit) = &admission {
+    let outcome = {
         let handled = invocation.delivery().clone();
         // Pinning the future keeps each wrapper from storing and copying it.
         let called = pin!(Next::new(&chain.layers, &shared.listener).run(&mut invocation));
@@ -133,10 +138,6 @@ pub(super) async fn handle(
         RunningCall { shared, chain, settler, watch: &watch, permit: permit.as_ref(), can_return, started_at }
             .run(called)
             .await
-    } else {
-        Outcome::Failed(
-            ListenerError::redeliver("the wait for a shared limit was interrupted").into_interruption(),
-        )
     };
     if admitted.is_redelivered && !watch.is_lost() {
         shared.losses.remove(invocation.delivery());
@@ -158,7 +159,7 @@ pub(super) async fn handle(
     if settler.window.has_current() {
         settler.window.wait_until(|machine| !machine.has_current()).await;
     }
-    if let (Ok(Some(permit)), Some(thread)) = (admission, &admitted.thread)
+    if let (Some(permit), Some(thread)) = (permit, &admitted.thread)
         && thread.is_running()
     {
         tokio::spawn(keep_permit(shared.listener.id, permit, Arc::clone(thread)));
@@ -172,25 +173,6 @@ async fn keep_permit(listener: &'static str, _permit: Permit, thread: Arc<Listen
     while thread.is_running() {
         tokio::time::sleep(THREAD_CHECK_INTERVAL).await;
     }
-}
-
-/// Waits until the shared limits let the handler start. Fails if the listener is paused or stopped, or loses the message.
-async fn wait_for_limits(
-    shared: &Shared,
-    window: &Window,
-    controls: &Controls,
-    invocation: &Invocation,
-) -> Result<Option<Permit>, ()> {
-    let on_wait = |limit| window.set_progress(HandlerProgress::Waiting(limit));
-    let (shutdown, mut state) = (invocation.shutdown(), shared.state.subscribe());
-    let admission = tokio::select! {
-        biased;
-        _ = state.wait_for(|state| *state != ContainerState::Running) => Err(()),
-        () = shutdown.requested() => Err(()),
-        permit = controls.admit(invocation.deliveries().len(), on_wait) => Ok(permit),
-    };
-    window.set_progress(HandlerProgress::Started);
-    admission
 }
 
 /// Passes on the result of a call that a later step may need.

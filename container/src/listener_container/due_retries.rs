@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use corriere_core::provider::{AckKind, Cause, CauseKind};
-use corriere_core::{AcknowledgeMode, ConnectionId, DiscardReason, SendOptions, dead_letter, identity};
+use corriere_core::{AcknowledgeMode, DiscardReason, SendOptions, dead_letter, identity};
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -19,6 +19,7 @@ use super::long_waits::{LongWaits, in_time};
 use super::loopback::{Attempt, Loopback};
 use super::offers::Offer;
 use super::shared::Shared;
+use crate::lease::Lease;
 use crate::retry_table::{POLL_INTERVAL, StoredRetry, Wait};
 
 const CRASHED: &str = "its process ended repeatedly; it may crash its consumers";
@@ -29,7 +30,7 @@ const DEAD_LETTER_DELAY: Duration = Duration::from_secs(60);
 
 /// Runs until the listener stops and the outcomes of its last calls are recorded.
 pub(super) async fn feed(shared: Arc<Shared>, waits: Arc<LongWaits>) {
-    let mut feeder = Feeder { shared, waits, loopback: None, calls: JoinSet::new() };
+    let mut feeder = Feeder { shared, waits, loopback: None, lease: None, calls: JoinSet::new() };
     while !feeder.shared.is_stopping() {
         match feeder.start_calls().await {
             Ok(true) => continue,
@@ -60,6 +61,8 @@ struct Feeder {
     waits: Arc<LongWaits>,
     /// Opened for the first due message.
     loopback: Option<Loopback>,
+    /// The lease for the next claim, while messages are due.
+    lease: Option<Arc<dyn Lease>>,
     /// One task for each handler call, and at most one for each worker.
     calls: JoinSet<()>,
 }
@@ -68,28 +71,34 @@ impl Feeder {
     /// Claims as much as the workers can handle at once. Returns whether there was anything.
     async fn start_calls(&mut self) -> Result<bool> {
         while self.calls.try_join_next().is_some() {}
-        let Self { shared, waits, .. } = &*self;
+        let Self { shared, waits, .. } = self;
         let chain = shared.chain();
         let has_fault = chain.pause(&shared.settings.clock).is_some_and(|it| it.fault.is_some());
         let is_suspended = has_fault || chain.rate_limited.is_active();
         if shared.state() != ContainerState::Running || is_suspended || shared.connector.failure().is_some() {
             // Another instance may be able to handle them.
             shared.offers.withdraw_stored();
-            return Ok(false);
-        }
-        if waits.problem().is_some() {
-            // Leases lapse in an outage. Their holders get time to renew them and to record outcomes, so this only probes.
-            in_time(waits.table.list(&waits.owner, u64::MAX, 1)).await?;
+            self.lease = None;
             return Ok(false);
         }
         let room = shared.pool().concurrency().upper().saturating_sub(self.calls.len());
         if room == 0 {
             return Ok(false);
         }
-        let (holder, is_batch) = (ConnectionId::unique().to_string(), shared.listener.batch);
+        // A failed claim may have taken rows that nobody knows of. They become free with their lease, so it is not kept then.
+        let lease = self.lease.take();
+        if !in_time(waits.table.has_due(&waits.owner)).await? {
+            return Ok(false);
+        }
+        let lease = match lease {
+            Some(lease) if !lease.is_in_doubt() => lease,
+            _ => in_time(waits.table.leases().acquire()).await?,
+        };
+        let is_batch = shared.listener.batch;
         let limit = if is_batch { shared.settings.options.batch.size as usize } else { room };
-        let rows = in_time(waits.table.claim(&waits.owner, &holder, limit, is_batch)).await?;
+        let rows = in_time(waits.table.claim(&waits.owner, lease.id(), limit, is_batch)).await?;
         if rows.is_empty() {
+            self.lease = Some(lease);
             return Ok(false);
         }
         let (shared, waits) = (Arc::clone(shared), Arc::clone(waits));
@@ -97,12 +106,13 @@ impl Feeder {
             Ok(loopback) => loopback,
             Err(error) => {
                 for row in &rows {
-                    in_time(waits.table.release(&holder, row.id, None)).await?;
+                    in_time(waits.table.release(lease.id(), row.id, None)).await?;
                 }
                 bail!("cannot connect to the broker: {error}");
             }
         };
-        let claim = Arc::new(Claim { shared, waits, loopback, holder });
+        self.lease = Some(Arc::clone(&lease));
+        let claim = Arc::new(Claim { shared, waits, loopback, lease });
         for rows in rows.chunks(if is_batch { limit } else { 1 }) {
             self.calls.spawn(Arc::clone(&claim).run(rows.to_vec()));
         }
@@ -118,12 +128,12 @@ impl Feeder {
     }
 }
 
-/// The lease on some rows.
+/// The rows that one request has claimed.
 struct Claim {
     shared: Arc<Shared>,
     waits: Arc<LongWaits>,
     loopback: Loopback,
-    holder: String,
+    lease: Arc<dyn Lease>,
 }
 
 /// What becomes of a row.
@@ -135,26 +145,6 @@ enum Fate {
 
 impl Claim {
     async fn run(self: Arc<Self>, rows: Vec<StoredRetry>) {
-        let (table, ids) = (&self.waits.table, Vec::from_iter(rows.iter().map(|row| row.id)));
-        let interval = table.lease_duration() / 4;
-        let renewals = async {
-            loop {
-                sleep(interval).await;
-                if !matches!(timeout(interval, table.renew(&self.holder, &ids)).await, Ok(Ok(()))) {
-                    tracing::warn!(
-                        listener = self.shared.listener.id,
-                        "cannot renew the lease on a stored retry"
-                    );
-                }
-            }
-        };
-        tokio::select! {
-            () = self.handle(rows) => {}
-            () = renewals => {}
-        }
-    }
-
-    async fn handle(&self, rows: Vec<StoredRetry>) {
         let mut deliverable = Vec::new();
         for row in rows {
             match self.fate_without_call(&row).await {
@@ -225,6 +215,7 @@ impl Claim {
                 message: Arc::new(row.message.clone()),
                 delivery_count: row.failures.max(row.crashes.min(1)).saturating_add(1),
                 is_last: self.waits.policy.is_exhausted(row.failures.saturating_add(1)),
+                lease: Some(Arc::clone(&self.lease)),
                 verdict,
             });
             verdicts.push(settled);
@@ -291,7 +282,7 @@ impl Claim {
         letter.properties_mut_unchecked().set_unchecked(dead_letter::QUEUE, queue.name().into());
         settings.subscriber().sign(&mut letter);
         // A send keeps only what a letter has that fails again in a retry.
-        dead_letter::record_retry(&mut letter, &self.holder, reason, failures, now);
+        dead_letter::record_retry(&mut letter, self.lease.id(), reason, failures, now);
         identity::keep(&mut letter);
         dead_letter::prepare_return(&mut letter);
         let options = SendOptions::default().with_priority(letter.headers().priority);
@@ -306,8 +297,8 @@ impl Claim {
         loop {
             let request = match &fate {
                 Fate::Finished => table.finish(row.id),
-                Fate::Waiting(wait) => table.release(&self.holder, row.id, Some(wait)),
-                Fate::Untried => table.release(&self.holder, row.id, None),
+                Fate::Waiting(wait) => table.release(self.lease.id(), row.id, Some(wait)),
+                Fate::Untried => table.release(self.lease.id(), row.id, None),
             };
             let Err(error) = in_time(request).await else { return };
             self.waits.report_outage(&error);

@@ -12,6 +12,7 @@ use super::pool::BlockingRetry;
 use super::shared::Shared;
 use super::status::ContainerStatus;
 use super::window::Window;
+use crate::controls::Controls;
 use crate::hold::{Hold, HoldReason};
 use crate::middleware::Pause;
 
@@ -108,7 +109,7 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
             Hold::new(HoldReason::Stalled, "every handler has exceeded `stall_threshold`").into_fault(),
         );
     }
-    holds.extend(windows.iter().find_map(|window| window.awaited_limit()).map(hold_of_limit));
+    holds.extend(settings.controls.as_deref().and_then(Controls::awaited_limit).map(hold_of_limit));
     holds
 }
 

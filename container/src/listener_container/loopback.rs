@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::provider::{
-    Ack, AckKind, Capabilities, Command, Confirmation, ConnectOptions, DeliverySink, Dispatch, Provider,
-    ProviderConnection, ProviderError, Receipt, Subscribe,
+    Ack, AckKind, Capabilities, Command, Confirmation, ConnectOptions, DeliverySink, Dispatch, Event,
+    Provider, ProviderConnection, ProviderError, Receipt, Subscribe,
 };
 use corriere_core::{
     Clock, Connection, ConnectionFactory, ConnectionId, Consumer, Destination, JmsError, Message, Session,
@@ -17,6 +17,9 @@ use corriere_core::{
 };
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::lease::Lease;
 
 /// One delivery of a message.
 #[derive(Debug)]
@@ -24,6 +27,8 @@ pub(super) struct Attempt {
     pub(super) message: Arc<Message>,
     pub(super) delivery_count: u32,
     pub(super) is_last: bool,
+    /// The lease on a stored retry. Its loss reaches the handler like that of a message which the broker takes back.
+    pub(super) lease: Option<Arc<dyn Lease>>,
     /// Gets the ack that settles the delivery. It is dropped if the session ends first.
     pub(super) verdict: oneshot::Sender<AckKind>,
 }
@@ -46,6 +51,7 @@ struct Local {
     session: SessionId,
     /// The deliveries, in the order of their numbers, which start at 1.
     deliveries: Vec<Pending>,
+    _loss_watch: Option<AbortOnDropHandle<()>>,
 }
 
 #[derive(Debug)]
@@ -150,9 +156,11 @@ impl LoopbackConnection {
         let Subscribe { subscription, session, .. } = *subscribe;
         let mut state = self.state.lock();
         let Some(attempts) = state.expected.remove(&subscribe.destination) else { return false };
+        let lease = attempts.first().and_then(|attempt| attempt.lease.clone());
+        let loss_watch = lease.map(|lease| self.revoke_when_lost(lease, subscription, attempts.len() as u64));
         let (mut deliveries, mut dispatches) = (Vec::new(), Vec::new());
         for (number, attempt) in (1..).zip(attempts) {
-            let Attempt { message, delivery_count, is_last: is_last_attempt, verdict } = attempt;
+            let Attempt { message, delivery_count, is_last: is_last_attempt, verdict, .. } = attempt;
             deliveries.push(Pending { verdict: Some(verdict), transaction: None });
             dispatches.push(Dispatch {
                 subscription,
@@ -163,10 +171,23 @@ impl LoopbackConnection {
                 is_last_attempt,
             });
         }
-        state.subscriptions.insert(subscription, Local { session, deliveries });
+        state.subscriptions.insert(subscription, Local { session, deliveries, _loss_watch: loss_watch });
         drop(state);
         self.sink.deliver(dispatches);
         true
+    }
+
+    fn revoke_when_lost(
+        &self,
+        lease: Arc<dyn Lease>,
+        subscription: SubscriptionId,
+        count: u64,
+    ) -> AbortOnDropHandle<()> {
+        let sink = Arc::clone(&self.sink);
+        AbortOnDropHandle::new(tokio::spawn(async move {
+            lease.lost().await;
+            sink.notify(Event::Revoked { subscription, numbers: (1..=count).collect() });
+        }))
     }
 
     /// Commits the sends of a transaction, and only then lets its ack count.

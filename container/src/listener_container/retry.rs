@@ -19,6 +19,7 @@ use super::offers::Offer;
 use super::settler::Settler;
 use super::shared::Shared;
 use super::{ContainerState, ListenerContainer, dispatch};
+use crate::controls::Admission;
 use crate::listener::Shutdown;
 
 /// A running retry of one listener. There must be at most one at a time.
@@ -46,7 +47,13 @@ impl Retry {
         is_last: bool,
     ) -> Option<AckKind> {
         let (verdict, settled) = oneshot::channel();
-        self.shared.offers.add(Attempt { message: Arc::clone(message), delivery_count, is_last, verdict });
+        self.shared.offers.add(Attempt {
+            message: Arc::clone(message),
+            delivery_count,
+            is_last,
+            lease: None,
+            verdict,
+        });
         self.wake_workers();
         settled.await.ok()
     }
@@ -90,7 +97,12 @@ pub(super) async fn handle(
     shutdown: &Shutdown,
     worker: u64,
     Offer { loopback, attempts, is_dead_letter }: Offer,
+    admission: Option<Admission>,
 ) -> Result<(), JmsError> {
+    // Another instance may have the rows by now.
+    if attempts.iter().flat_map(|attempt| &attempt.lease).any(|lease| lease.is_in_doubt()) {
+        return Ok(());
+    }
     let session = loopback.connection.create_session(shared.settings.acknowledge.session_mode()).await?;
     let consumer = loopback.consumer(&session, attempts).await?;
     let received = std::iter::from_fn(|| consumer.try_receive_unacked());
@@ -101,12 +113,12 @@ pub(super) async fn handle(
     // Whoever has made the offer keeps the message for its next attempt.
     settler.long_waits = None;
     let handled = async {
-        let mut admitted = dispatch::admit(shared, &settler.window, &delivery, &batch);
+        let mut admitted = dispatch::admit(shared, &settler.window, &delivery, &batch, admission);
         admitted.is_dead_letter = is_dead_letter;
         if shared.offers.has_waiting() {
             shared.grow();
         }
-        dispatch::handle(shared, chain, &settler, shutdown, &admitted, delivery, batch).await;
+        dispatch::handle(shared, chain, &settler, shutdown, &mut admitted, delivery, batch).await;
         settler.window.flush().await;
     };
     let handled = pin!(with_session(session.clone(), handled));

@@ -21,7 +21,6 @@ use tracing::Span;
 
 use super::attempt::FailedAttempt;
 use super::failure::Refusal;
-use crate::hold::HoldReason;
 use crate::listener::{BoxFuture, Invocation, ListenerError, ListenerThread};
 use crate::settlement::{self, Arrival, Custody, Machine, Setup, Turn, Unsettled};
 
@@ -41,7 +40,8 @@ pub(super) struct Job {
     pub(super) delivery: Delivery,
     pub(super) batch: Gathered,
     pub(super) started_at: Instant,
-    pub(super) progress: HandlerProgress,
+    /// Whether an operator has asked for the end of the handler.
+    pub(super) is_cancelled: bool,
     pub(super) span: Span,
     /// Tracks whether a blocking handler is still running. `None` for an asynchronous handler.
     pub(super) thread: Option<Arc<ListenerThread>>,
@@ -53,15 +53,6 @@ pub(super) struct Job {
     pub(super) failed_attempt: Option<Box<FailedAttempt>>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum HandlerProgress {
-    /// The handler waits for this shared limit, so it is neither running nor stalled.
-    Waiting(HoldReason),
-    Started,
-    /// An operator has asked for its end.
-    Cancelled,
-}
-
 impl Job {
     #[inline]
     pub(super) fn deliveries(&self) -> &[Delivery] {
@@ -71,13 +62,6 @@ impl Job {
     #[inline]
     pub(super) fn last_delivery(&self) -> &Delivery {
         self.deliveries().last().unwrap_or(&self.delivery)
-    }
-
-    fn awaited_limit(&self) -> Option<HoldReason> {
-        match self.progress {
-            HandlerProgress::Waiting(limit) => Some(limit),
-            HandlerProgress::Started | HandlerProgress::Cancelled => None,
-        }
     }
 }
 
@@ -234,13 +218,6 @@ impl Window {
         self.wait_until(|machine| !machine.has_earlier()).await;
     }
 
-    /// Marks the current message as waiting or started, from now on.
-    pub(super) fn set_progress(&self, progress: HandlerProgress) {
-        if let Some(job) = self.lock().newest() {
-            (job.progress, job.started_at) = (progress, Instant::now());
-        }
-    }
-
     /// Asks the worker to cancel its handler, if that has the message `id`. Returns whether it has.
     pub(super) fn cancel(&self, id: &str) -> Result<bool, &'static str> {
         let mut machine = self.lock();
@@ -248,7 +225,7 @@ impl Window {
         let Some(job) = machine.newest() else { return Ok(false) };
         let has_message =
             job.deliveries().iter().any(|it| it.headers().jms_message_id().as_deref() == Some(id));
-        if !is_running || !has_message || job.awaited_limit().is_some() {
+        if !is_running || !has_message {
             return Ok(false);
         }
         if job.thread.is_some() {
@@ -257,7 +234,7 @@ impl Window {
         if job.batch.is_some() {
             return Err("the message is part of a batch; set `timeout`, which splits a batch that hangs");
         }
-        job.progress = HandlerProgress::Cancelled;
+        job.is_cancelled = true;
         self.cancelled.notify_one();
         Ok(true)
     }
@@ -267,7 +244,7 @@ impl Window {
         loop {
             self.cancelled.notified().await;
             // The request may have come too late for an earlier message.
-            if self.lock().newest().is_some_and(|job| job.progress == HandlerProgress::Cancelled) {
+            if self.lock().newest().is_some_and(|job| job.is_cancelled) {
                 return;
             }
         }
@@ -294,13 +271,8 @@ impl Window {
         // A provider can call the application's error handler under this lock, and that may ask for the status.
         self.machine
             .try_lock_for(STATUS_TIMEOUT)
-            .map(|machine| activities(machine.unsettled().filter(|it| it.message.awaited_limit().is_none())))
+            .map(|machine| activities(machine.unsettled()))
             .unwrap_or_default()
-    }
-
-    /// Returns the shared limit for which the current message waits.
-    pub(super) fn awaited_limit(&self) -> Option<HoldReason> {
-        self.machine.try_lock_for(STATUS_TIMEOUT)?.newest()?.awaited_limit()
     }
 
     /// Returns whether an output has been refused for space, and is being sent again.

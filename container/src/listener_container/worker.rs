@@ -8,7 +8,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use corriere_core::client::pipeline_acks;
-use corriere_core::provider::{ProviderError, SubscriptionKind};
+use corriere_core::provider::{Capability, ProviderError, SubscriptionKind};
 use corriere_core::{AcknowledgeMode, Consumer, ConsumerOptions, Delivery, JmsError, Session, with_session};
 use futures_util::future::{Either, select};
 use tokio::sync::watch;
@@ -20,6 +20,7 @@ use super::settler::Settler;
 use super::shared::Shared;
 use super::window::{Gathered, Window, WorkerMachine, deliveries_of};
 use super::{ContainerState, dispatch, drain, report, retry};
+use crate::controls::{Admission, Controls};
 use crate::listener::{AckMode, Shutdown};
 use crate::middleware::Pause;
 
@@ -28,6 +29,9 @@ use crate::middleware::Pause;
 const BACKLOG_THRESHOLD: Duration = Duration::from_millis(50);
 /// How long a handler may keep its worker's prefetched messages from other processes, if returning them costs nothing.
 const HANDOVER_THRESHOLD: Duration = Duration::from_secs(1);
+/// How long a shared limit may admit no worker of this instance before they return their prefetched messages, if that costs
+/// nothing. The messages can then expire, be overtaken, be deleted or go to another instance like all others.
+const ADMISSION_THRESHOLD: Duration = Duration::from_millis(250);
 /// The default prefetch size of batch listeners and manually acknowledging listeners. They cannot use
 /// adaptive prefetch, because they hold several unacknowledged messages at once.
 const FIXED_PREFETCH: u32 = 10;
@@ -76,7 +80,7 @@ enum Next {
 }
 
 /// The states of [`ReceiveLoop::run`].
-enum State {
+enum State<'a> {
     /// Reads the container's state and the pool size. They hold for all messages until the container reports a change.
     Reviewing,
     /// Chooses the next state from the last review, the settler and the middleware.
@@ -85,6 +89,8 @@ enum State {
     Paused(Option<Pause>),
     Subscribing,
     Receiving,
+    /// There is a message or an offer. The worker takes neither until these shared limits let its handler start.
+    AwaitingAdmission(&'a Controls),
     /// Adds further messages to the batch that begins with this one.
     Gathering(Delivery),
     /// Handles this message, or the batch that begins with it.
@@ -120,6 +126,10 @@ struct ReceiveLoop<'a> {
     is_retrying: bool,
     /// Offers and new messages take turns, so that neither backlog stops the other.
     turn: Turn,
+    /// The listener's controls, if they have a limit.
+    limits: Option<&'a Controls>,
+    /// What `limits` have granted for the message or offer that the worker is about to take.
+    admission: Option<Admission>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -140,7 +150,7 @@ async fn close_consumer(consumer: &mut Option<ActiveConsumer>, window: &Window) 
     *consumer = None;
 }
 
-impl ReceiveLoop<'_> {
+impl<'a> ReceiveLoop<'a> {
     /// Receives messages until an error occurs or the worker must stop.
     async fn run(&mut self) -> Next {
         let mut state = State::Reviewing;
@@ -159,11 +169,13 @@ impl ReceiveLoop<'_> {
                 State::Paused(pause) => self.pause(pause).await,
                 State::Subscribing => self.subscribe().await,
                 State::Receiving => self.receive().await,
+                State::AwaitingAdmission(limits) => Box::pin(self.await_admission(limits)).await,
                 State::Gathering(first) => self.gather(first).await,
                 State::Handling(delivery, batch) => self.handle(delivery, batch).await,
                 State::Retrying => Box::pin(self.retry()).await,
                 State::Idle => self.retire_if_idle(),
                 State::Failed(error) => {
+                    self.admission = None;
                     // The worker must not count as subscribed while it waits to reconnect.
                     close_consumer(&mut self.consumer, self.window).await;
                     return self.worker.back_off(self.session, &error).await;
@@ -176,7 +188,7 @@ impl ReceiveLoop<'_> {
         }
     }
 
-    async fn review(&mut self) -> State {
+    async fn review(&mut self) -> State<'a> {
         let Worker { shared, id } = self.worker;
         let current = *self.container_state.borrow_and_update();
         if shared.pool().is_replaced(*id) {
@@ -201,7 +213,7 @@ impl ReceiveLoop<'_> {
     }
 
     #[inline]
-    fn decide(&self) -> State {
+    fn decide(&self) -> State<'a> {
         let shared = &self.worker.shared;
         if self.window.is_broken() {
             return State::Leaving(Next::NewSession);
@@ -229,7 +241,7 @@ impl ReceiveLoop<'_> {
                 State::Retrying
             }
             // With an empty buffer, `receive` does everything that this attempt would do.
-            Some(open) if !is_paused && open.consumer.has_buffered() => {
+            Some(open) if !is_paused && open.consumer.has_buffered() && self.limits.is_none() => {
                 match open.consumer.try_receive_unacked() {
                     Some(delivery) => self.take(delivery),
                     None => State::Receiving,
@@ -240,7 +252,7 @@ impl ReceiveLoop<'_> {
         }
     }
 
-    async fn pause(&mut self, pause: Option<Pause>) -> State {
+    async fn pause(&mut self, pause: Option<Pause>) -> State<'a> {
         let settings = &self.worker.shared.settings;
         self.window.flush().await;
         // Release prefetched queue messages to other consumers, unless the listener is only throttled or that
@@ -274,7 +286,7 @@ impl ReceiveLoop<'_> {
     }
 
     /// Opens a consumer. If there already is one, it is closed first, which returns its buffered messages.
-    async fn subscribe(&mut self) -> State {
+    async fn subscribe(&mut self) -> State<'a> {
         close_consumer(&mut self.consumer, self.window).await;
         let Worker { shared, id } = self.worker;
         shared.pool().set_subscribing_since(*id, Some(Instant::now()));
@@ -289,19 +301,30 @@ impl ReceiveLoop<'_> {
         State::Deciding
     }
 
-    async fn receive(&mut self) -> State {
+    async fn receive(&mut self) -> State<'a> {
         let Some(open) = &self.consumer else { return State::Subscribing };
         // Another worker can cause a pause during this wait. The check needs no waker, because it only has to run
         // before an arriving message is taken.
         let (chain, window, clock) = (self.chain, self.window, &self.worker.shared.settings.clock);
         let paused = poll_fn(|_| if chain.pause(clock).is_some() { Poll::Ready(()) } else { Poll::Pending });
+        let limits = self.limits;
+        let arrival = async {
+            match limits {
+                None => open.consumer.receive_unacked().await.map(|it| it.map(Either::Left)),
+                Some(limits) => {
+                    let has_message = Box::pin(open.consumer.wait_for_message()).await?;
+                    Ok(has_message.then_some(Either::Right(limits)))
+                }
+            }
+        };
         tokio::select! {
             biased;
             () = unseen_change(&mut self.container_state) => State::Deciding,
             () = paused => State::Deciding,
             () = window.wait_until(WorkerMachine::is_held_up), if window.has_earlier() => State::Deciding,
-            received = open.consumer.receive_unacked() => match received {
-                Ok(Some(delivery)) => self.take(delivery),
+            arrival = arrival => match arrival {
+                Ok(Some(Either::Left(delivery))) => self.take(delivery),
+                Ok(Some(Either::Right(limits))) => State::AwaitingAdmission(limits),
                 // Application code closed the session or consumer.
                 Ok(None) | Err(JmsError::IllegalState { .. }) => State::Leaving(Next::NewSession),
                 Err(error) => State::Failed(error),
@@ -310,27 +333,100 @@ impl ReceiveLoop<'_> {
         }
     }
 
-    async fn retry(&mut self) -> State {
+    /// Waits until the shared limits let a handler start, and then takes a message or an offer for it.
+    async fn await_admission(&mut self, limits: &Controls) -> State<'a> {
+        let shared = &self.worker.shared;
+        let messages = if shared.listener.batch { shared.settings.options.batch.size } else { 1 };
+        let mut state = shared.state.subscribe();
+        let admission = tokio::select! {
+            biased;
+            _ = state.wait_for(|state| *state != ContainerState::Running) => return State::Reviewing,
+            admission = limits.admit(messages) => admission,
+            error = self.watch_consumer(limits) => return State::Failed(error),
+        };
+        self.admission = Some(admission);
+        let must_subscribe = self.consumer.is_none();
+        if must_subscribe && let State::Failed(error) = self.subscribe().await {
+            return State::Failed(error);
+        }
+        let Some(open) = &self.consumer else { return State::Subscribing };
+        if shared.state() != ContainerState::Running || self.chain.pause(&shared.settings.clock).is_some() {
+            return self.give_admission_back(State::Deciding);
+        }
+        let has_offer = self.is_retrying && shared.offers.has_waiting();
+        if has_offer && self.turn == Turn::Offer {
+            return State::Retrying;
+        }
+        let received = if must_subscribe {
+            open.consumer.receive_unacked_timeout(Duration::ZERO).await
+        } else {
+            Ok(open.consumer.try_receive_unacked())
+        };
+        match received {
+            Ok(Some(delivery)) => self.take(delivery),
+            Ok(None) if has_offer => State::Retrying,
+            // The message has expired or gone elsewhere, or it is a redelivery that waits for earlier acks.
+            Ok(None) => {
+                self.window.flush().await;
+                self.give_admission_back(State::Deciding)
+            }
+            Err(JmsError::IllegalState { .. }) => State::Leaving(Next::NewSession),
+            Err(error) => State::Failed(error),
+        }
+    }
+
+    /// Runs while the worker waits for `limits`, and returns only if the connection is lost.
+    async fn watch_consumer(&mut self, limits: &Controls) -> JmsError {
+        let settings = &self.worker.shared.settings;
+        let is_own_broker = self.session.connection().capabilities().has(Capability::BrokerRedelivery);
+        let is_free =
+            settings.has_free_handover() || (is_own_broker && !settings.destination.consumer_exclusive());
+        let may_close = is_free && settings.can_release_prefetch();
+        while self.session.connection().is_open() {
+            let admissions = limits.admissions();
+            tokio::time::sleep(ADMISSION_THRESHOLD).await;
+            if may_close && limits.admissions() == admissions {
+                close_consumer(&mut self.consumer, self.window).await;
+            }
+        }
+        ProviderError::ConnectionLost.into()
+    }
+
+    fn give_admission_back(&mut self, next: State<'a>) -> State<'a> {
+        if let Some(admission) = self.admission.take() {
+            admission.give_back();
+        }
+        next
+    }
+
+    async fn retry(&mut self) -> State<'a> {
         let Worker { shared, id } = self.worker;
         if !shared.offers.has_waiting() {
             self.is_retrying = shared.offers.inform(*id);
-            return State::Receiving;
+            return self.give_admission_back(State::Receiving);
         }
+        if let Some(limits) = self.limits
+            && self.admission.is_none()
+        {
+            return State::AwaitingAdmission(limits);
+        }
+        self.turn = Turn::Consumer;
         // The pool knows one window for each worker, and the letter needs its own.
         self.window.flush().await;
         let workers: Vec<_> = shared.pool().windows().into_iter().map(|(worker, _)| worker).collect();
         let Some((offer, _entered)) = shared.offers.take(&workers) else {
-            return State::Receiving;
+            return self.give_admission_back(State::Receiving);
         };
-        if let Err(error) = retry::handle(shared, self.chain, &self.shutdown, *id, offer).await {
+        let admission = self.admission.take();
+        if let Err(error) = retry::handle(shared, self.chain, &self.shutdown, *id, offer, admission).await {
             tracing::warn!(listener = shared.listener.id, %error, "cannot give a retried message to its listener");
         }
         shared.pool().set_window(*id, Some(Arc::clone(&self.settler.window)));
         // The letter waits for its next attempt elsewhere.
         shared.pool().on_received(*id);
         shared.pool().on_handled(*id);
-        self.turn = Turn::Consumer;
-        let may_continue = !self.container_state.has_changed().unwrap_or(true)
+        let may_continue = self.limits.is_none()
+            && !self.container_state.has_changed().unwrap_or(true)
             && self.chain.pause(&shared.settings.clock).is_none();
         if !may_continue {
             return State::Deciding;
@@ -341,7 +437,7 @@ impl ReceiveLoop<'_> {
         }
     }
 
-    fn retire_if_idle(&self) -> State {
+    fn retire_if_idle(&self) -> State<'a> {
         let Worker { shared, id } = self.worker;
         let keep_last_idle = self.consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog);
         if !self.window.has_earlier()
@@ -354,7 +450,7 @@ impl ReceiveLoop<'_> {
     }
 
     #[inline]
-    fn take(&self, delivery: Delivery) -> State {
+    fn take(&self, delivery: Delivery) -> State<'a> {
         let delivery = delivery.with_pipelined_ack();
         self.worker.shared.connector.on_received();
         if self.batcher.is_some() {
@@ -364,7 +460,7 @@ impl ReceiveLoop<'_> {
         State::Handling(delivery, None)
     }
 
-    async fn gather(&mut self, first: Delivery) -> State {
+    async fn gather(&mut self, first: Delivery) -> State<'a> {
         let mut batch = vec![first.clone()];
         if let (Some(batcher), Some(open)) = (&*self.batcher, &self.consumer) {
             // A pause or a stop ends the wait, and the handler gets the messages that have arrived.
@@ -377,10 +473,10 @@ impl ReceiveLoop<'_> {
         State::Handling(first, (batch.len() > 1).then(|| Arc::new(batch)))
     }
 
-    async fn handle(&mut self, delivery: Delivery, batch: Gathered) -> State {
+    async fn handle(&mut self, delivery: Delivery, batch: Gathered) -> State<'a> {
         let Worker { shared, id } = self.worker;
         // The worker has not suspended since it received the message, so no earlier one can have gone back unnoticed.
-        let admitted = dispatch::admit(shared, self.window, &delivery, &batch);
+        let mut admitted = dispatch::admit(shared, self.window, &delivery, &batch, self.admission.take());
         self.turn = Turn::Offer;
         let _entered = if self.is_retrying {
             Some(Box::pin(shared.offers.enter(deliveries_of(&delivery, &batch))).await)
@@ -416,7 +512,7 @@ impl ReceiveLoop<'_> {
                 self.chain,
                 self.settler,
                 &self.shutdown,
-                &admitted,
+                &mut admitted,
                 delivery,
                 batch
             ));
@@ -493,6 +589,8 @@ impl Worker {
             is_pool_elastic: false,
             is_retrying: false,
             turn: Turn::Offer,
+            limits: self.shared.settings.controls.as_deref().filter(|controls| controls.has_limits()),
+            admission: None,
         };
         let receiving = pin!(receive_loop.run());
         // One scope for all handler calls saves entering it for each message.

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::model::State;
 use super::service::Service;
 use super::source::QueueSummary;
-use crate::controls::{Kind, Reading, ServiceStore, key_of};
+use crate::controls::{Kind, Reading, ServiceStore};
 use crate::dead_letters::DeadLetters;
 
 const FIRST_DELAY: Duration = Duration::from_secs(3);
@@ -88,12 +88,15 @@ pub(super) async fn publish_dead_letters(
             if are_collected || service.add_catalog(&settings.factory).is_none() {
                 // Each embedded broker has letters of its own.
                 let is_shared = are_collected || settings.factory.provider_address().0 != "vm";
-                listeners.push((id, key_of(id, &settings.destination), is_shared));
+                let controls = if is_shared { settings.controls.clone() } else { None };
+                listeners.push((id, controls));
             }
         }
-        for (listener, key, is_shared) in listeners {
-            let count = match &store {
-                Some(store) if is_shared => count_for_all(&**store, &key, &letters, listener).await,
+        for (listener, controls) in listeners {
+            let count = match (&store, controls) {
+                (Some(store), Some(controls)) => {
+                    count_for_all(&**store, &controls.key, &letters, listener).await
+                }
                 _ => count_letters(&letters, listener).await,
             };
             gauge!(DEAD_LETTERS, "listener" => listener).set(count.map_or(f64::NAN, |count| count as f64));

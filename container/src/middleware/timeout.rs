@@ -54,6 +54,7 @@ impl Timeout {
 #[async_trait]
 impl Middleware for Timeout {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
+        invocation.timeout = Some(self.limit);
         let blocked = BlockedTime::current().unwrap_or_default();
         let session = invocation.session().clone();
         let waited_before = blocked.total() + session.time_waited();

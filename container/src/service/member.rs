@@ -1,6 +1,6 @@
 //! This process's part in the service: it follows the pauses, publishes its summary and carries out orders.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fmt::Debug;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -8,18 +8,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use async_trait::async_trait;
-use corriere_core::{ConnectionId, Destination};
+use corriere_core::ConnectionId;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::orders::{self, Command, Order};
+use super::orders::{self, Command, Order, Recipient};
 use super::summary::{Instance, Summarizer};
 use crate::config::ListenerOptions;
-use crate::controls::{Controls, Kind, ServiceStore, key_of};
+use crate::controls::{Controls, Kind, ServiceStore, service_of};
 use crate::listener_container::WeakContainerSet;
 
 /// How often the pauses and the orders are read.
@@ -43,6 +44,15 @@ pub(crate) trait RetryExecutor: Debug + Send + Sync {
     ) -> Value;
 }
 
+/// The content of a [`Kind::Pause`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct StoredPause {
+    pub(super) key: String,
+    /// The id and the [service](service_of) of the listener that was paused.
+    pub(super) listener: String,
+    pub(super) service: String,
+}
+
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) id: String,
@@ -51,8 +61,8 @@ pub(super) struct Member {
     pub(super) store: Option<Arc<dyn ServiceStore>>,
     pub(super) listeners: WeakContainerSet,
     pub(super) retries: OnceLock<Box<dyn RetryExecutor>>,
-    /// The keys of the paused listeners.
-    paused: Mutex<HashSet<String>>,
+    /// The pauses of all services in the data source.
+    pauses: Mutex<Vec<StoredPause>>,
     /// Keeps an older reading from being applied after a newer one.
     refreshing: tokio::sync::Mutex<()>,
     summarizer: Mutex<Summarizer>,
@@ -74,21 +84,39 @@ impl Member {
         listeners: WeakContainerSet,
         version: Option<String>,
     ) -> Self {
-        let name = instance_name();
-        let (retries, paused, refreshing, summarizer, state_changed) = Default::default();
-        let id = ConnectionId::unique().to_string();
-        Self { id, name, version, store, listeners, retries, paused, refreshing, summarizer, state_changed }
+        Self {
+            id: ConnectionId::unique().to_string(),
+            name: instance_name(),
+            version,
+            store,
+            listeners,
+            retries: OnceLock::new(),
+            pauses: Mutex::default(),
+            refreshing: tokio::sync::Mutex::default(),
+            summarizer: Mutex::default(),
+            state_changed: Notify::new(),
+        }
     }
 
-    pub(super) fn controls(
-        &self,
-        listener: &str,
-        destination: &Destination,
-        options: &ListenerOptions,
-    ) -> Option<Controls> {
-        let (store, key) = (self.store.as_ref()?, key_of(listener, destination));
-        let is_paused = self.paused.lock().contains(&key);
-        Some(Controls::new(store, key, options, is_paused))
+    pub(super) fn controls(&self, key: String, options: &ListenerOptions) -> Option<Controls> {
+        let is_paused = self.pauses.lock().iter().any(|pause| pause.key == key);
+        Some(Controls::new(self.store.as_ref()?, key, options, is_paused))
+    }
+
+    pub(super) fn report_unmatched_pauses(&self) {
+        let containers = self.listeners.all();
+        for StoredPause { key, listener, service } in &*self.pauses.lock() {
+            let is_own = containers.iter().any(|it| service_of(it.listener()) == service);
+            let mut controls = containers.iter().filter_map(|it| it.settings().controls.as_ref());
+            if is_own && !controls.any(|controls| controls.key == *key) {
+                tracing::warn!(
+                    listener,
+                    key,
+                    "a stored pause matches no listener of this process, because none consumes what the paused one did; \
+                     pause its successor if it should wait, and delete the pause's row from `corriere_service`"
+                );
+            }
+        }
     }
 
     pub(super) fn summary(&self) -> Instance {
@@ -106,26 +134,27 @@ impl Member {
     /// Applies the pauses that have begun or ended, and returns the orders for this instance.
     pub(super) async fn refresh(&self, store: &dyn ServiceStore) -> Result<Vec<Order>> {
         let _turn = self.refreshing.lock().await;
-        let (mut paused, mut orders) = (HashSet::new(), Vec::new());
+        let mut pauses = Vec::<StoredPause>::new();
+        let mut orders = Vec::new();
         for (kind, content) in store.list(&[Kind::Pause, Kind::Order]).await? {
             if kind == Kind::Pause {
-                paused.insert(content);
+                pauses.extend(serde_json::from_str(&content).ok());
             } else if let Ok(order) = serde_json::from_str::<Order>(&content)
-                && order.recipient == self.id
+                && order.recipient.instance == self.id
             {
                 orders.push(order);
             }
         }
         for container in self.listeners.all() {
             let Some(controls) = &container.settings().controls else { continue };
-            let is_paused = paused.contains(&controls.key);
+            let is_paused = pauses.iter().any(|pause| pause.key == controls.key);
             if controls.is_paused.swap(is_paused, Ordering::SeqCst) != is_paused {
                 // A stopped listener looks at the flag when it starts.
                 _ = if is_paused { container.pause() } else { container.resume() };
                 self.state_changed.notify_one();
             }
         }
-        *self.paused.lock() = paused;
+        *self.pauses.lock() = pauses;
         Ok(orders)
     }
 
@@ -161,7 +190,7 @@ impl Member {
     }
 
     async fn carry_out(self: Arc<Self>, store: Arc<dyn ServiceStore>, order: Order, stop: CancellationToken) {
-        let Order { id, listener, command, .. } = order;
+        let Order { id, recipient: Recipient { listener, .. }, command } = order;
         let (progress, reported) = watch::channel(Value::Null);
         let work = async {
             match (command, self.retries.get()) {

@@ -8,18 +8,18 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::member::Member;
 pub(crate) use self::member::RetryExecutor;
 #[doc(hidden)]
 pub use self::member::instance_name;
-use self::orders::{Command, Order};
+use self::member::{Member, StoredPause};
+use self::orders::{Command, Order, Recipient};
 pub use self::summary::{Instance, ListenerSummary, RecentError, RunningMessage};
-use crate::controls::{Kind, ServiceStore, key_of};
+use crate::controls::{Kind, ServiceStore, service_of};
 use crate::listener::Concurrency;
 use crate::listener_container::{
     ContainerError, ContainerSet, ContainerSettings, ContainerState, WeakContainerSet,
@@ -128,11 +128,10 @@ impl Service {
     pub async fn is_paused(&self, listener: &str) -> Result<bool, ServiceError> {
         let member = self.member()?;
         let container = member.listeners.get(listener)?;
-        let Some(store) = &member.store else {
+        let (Some(store), Some(controls)) = (&member.store, &container.settings().controls) else {
             return Ok(container.status().state == ContainerState::Paused);
         };
-        let key = key_of(listener, &container.settings().destination);
-        Ok(store.read(Kind::Pause, &key).await.map_err(unavailable)?.content.is_some())
+        Ok(store.read(Kind::Pause, &controls.key).await.map_err(unavailable)?.content.is_some())
     }
 
     /// Cancels the handler of a [running message](ListenerSummary::running) at its current `await`, in whichever instance,
@@ -150,8 +149,7 @@ impl Service {
             && let Some(store) = &member.store
             && let Some(recipient) = self.find_other(listener, runs_it).await?
         {
-            let order =
-                Order::new(recipient, listener, Command::Cancel { message_id: message_id.to_owned() });
+            let order = Order::new(recipient, Command::Cancel { message_id: message_id.to_owned() });
             let answer = order.send(&**store, drop, &CancellationToken::new()).await.map_err(unavailable)?;
             if let Some(answer) = answer {
                 result = serde_json::from_value(answer).map_err(unavailable)?;
@@ -178,7 +176,7 @@ impl Service {
         while let Some(recipient) =
             self.find_other(listener, |it| it.state == ContainerState::Running).await?
         {
-            let order = Order::new(recipient, listener, Command::RetryDeadLetters(request.clone()));
+            let order = Order::new(recipient, Command::RetryDeadLetters(request.clone()));
             if let Some(answer) = order.send(&*store, &report, stop).await.map_err(unavailable)? {
                 return Ok(Some(answer));
             }
@@ -190,12 +188,19 @@ impl Service {
         let member = self.member()?;
         let container = member.listeners.get(listener)?;
         let apply = || if is_paused { container.pause() } else { container.resume() };
-        let Some(store) = &member.store else { return Ok(apply()?) };
-        let key = key_of(listener, &container.settings().destination);
+        let (Some(store), Some(controls)) = (&member.store, &container.settings().controls) else {
+            return Ok(apply()?);
+        };
+        let key = &controls.key;
         let (written, former) = if is_paused {
-            (store.put(Kind::Pause, &key, &key, None).await, ContainerState::Running)
+            let pause = StoredPause {
+                key: key.clone(),
+                listener: listener.to_owned(),
+                service: service_of(container.listener()).to_owned(),
+            };
+            (store.put(Kind::Pause, key, &json!(pause).to_string(), None).await, ContainerState::Running)
         } else {
-            (store.remove(Kind::Pause, &key).await, ContainerState::Paused)
+            (store.remove(Kind::Pause, key).await, ContainerState::Paused)
         };
         written.map_err(unavailable)?;
         member.refresh(&**store).await.map_err(unavailable)?;
@@ -210,16 +215,22 @@ impl Service {
         Ok(())
     }
 
-    /// Returns the id of another instance whose `listener` matches.
+    /// Returns another instance whose `listener` matches.
     async fn find_other(
         &self,
         listener: &str,
         matches: impl Fn(&ListenerSummary) -> bool,
-    ) -> Result<Option<String>, ServiceError> {
+    ) -> Result<Option<Recipient>, ServiceError> {
         let instances = self.instances().await?;
         let container = self.member()?.listeners.get(listener)?;
-        let mut others = instances.into_iter().filter(|instance| !instance.is_current);
-        Ok(others.find(|other| other.listener(&container).is_some_and(&matches)).map(|other| other.id))
+        for other in instances.iter().filter(|instance| !instance.is_current) {
+            if let Some(counterpart) = other.listener(&container)
+                && matches(counterpart)
+            {
+                return Ok(Some(Recipient { instance: other.id.clone(), listener: counterpart.id.clone() }));
+            }
+        }
+        Ok(None)
     }
 
     fn member(&self) -> Result<Arc<Member>, ServiceError> {
@@ -256,10 +267,14 @@ impl Membership {
         self.member.refresh(&**store).await.map(drop).map_err(unavailable)
     }
 
-    /// Gives a listener its shared controls.
-    pub(crate) fn equip(&self, listener: &str, settings: &mut ContainerSettings) {
-        settings.controls =
-            self.member.controls(listener, &settings.destination, &settings.options).map(Arc::new);
+    /// Warns about the pauses of this service that no longer apply. Call it when the first listeners have started.
+    pub(crate) fn report_unmatched_pauses(&self) {
+        self.member.report_unmatched_pauses();
+    }
+
+    /// Gives a listener the shared controls that are stored under `key`.
+    pub(crate) fn equip(&self, key: String, settings: &mut ContainerSettings) {
+        settings.controls = self.member.controls(key, &settings.options).map(Arc::new);
         // Only a test has a shared limit and no store, and it is the only instance.
         if let (None, Some(limit)) = (&settings.controls, settings.options.shared_concurrency) {
             let capped = |workers: usize| workers.min(limit as usize);

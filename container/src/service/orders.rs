@@ -22,9 +22,15 @@ const LIFETIME: Duration = Duration::from_secs(30);
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Order {
     pub(super) id: String,
-    pub(super) recipient: String,
-    pub(super) listener: String,
+    pub(super) recipient: Recipient,
     pub(super) command: Command,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Recipient {
+    pub(super) instance: String,
+    /// The listener's id in that instance, whose release may have renamed it.
+    pub(super) listener: String,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,8 +48,8 @@ enum Reply {
 }
 
 impl Order {
-    pub(super) fn new(recipient: String, listener: &str, command: Command) -> Self {
-        Self { id: ConnectionId::unique().to_string(), recipient, listener: listener.to_owned(), command }
+    pub(super) fn new(recipient: Recipient, command: Command) -> Self {
+        Self { id: ConnectionId::unique().to_string(), recipient, command }
     }
 
     /// Returns the recipient's result, also after `stop` has been cancelled. Returns `None` if the recipient has left the
@@ -65,7 +71,9 @@ impl Order {
                 }
                 sleep(POLL_INTERVAL).await;
                 let Some(reply) = store.read(Kind::Reply, &self.id).await?.content else {
-                    if !is_taken && store.read(Kind::Instance, &self.recipient).await?.content.is_none() {
+                    if !is_taken
+                        && store.read(Kind::Instance, &self.recipient.instance).await?.content.is_none()
+                    {
                         return Ok(None);
                     }
                     ensure!(

@@ -36,6 +36,8 @@ pub struct ListenerSummary {
     pub id: String,
     /// Its destination, such as `queue://orders`.
     pub destination: String,
+    /// The name of its pause and its shared limits. Listeners with the same key are counterparts, whatever their ids.
+    key: String,
     /// Its state.
     pub state: ContainerState,
     /// Why it is not processing messages normally.
@@ -90,11 +92,15 @@ pub struct RecentError {
 }
 
 impl Instance {
-    /// Returns this instance's counterpart of `container`.
-    pub(super) fn listener(&self, container: &ListenerContainer) -> Option<&ListenerSummary> {
-        let (id, destination) = (container.listener().id, container.settings().destination.to_string());
-        self.listeners.iter().find(|it| it.id == id && it.destination == destination)
+    /// Returns this instance's counterpart of `container`, which is the listener that consumes the same.
+    #[must_use]
+    pub fn listener(&self, container: &ListenerContainer) -> Option<&ListenerSummary> {
+        self.listeners.iter().find(|it| it.key == key_of(container))
     }
+}
+
+fn key_of(container: &ListenerContainer) -> &str {
+    container.settings().controls.as_ref().map_or(container.listener().id, |controls| &controls.key)
 }
 
 /// Makes summaries, and remembers their counters for the rates.
@@ -122,6 +128,7 @@ impl Summarizer {
         ListenerSummary {
             id: id.to_owned(),
             destination: container.settings().destination.to_string(),
+            key: key_of(container).to_owned(),
             state: status.state,
             problem: status.problem(),
             hold: status.hold,

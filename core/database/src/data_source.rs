@@ -154,11 +154,39 @@ impl DataSource {
     /// Opens a connection that belongs to no pool. Creates a missing SQLite file and its directory.
     #[doc(hidden)]
     pub async fn connect(&self) -> Result<AnyConnection, SqlError> {
+        self.open().await.map_err(self.error("connect to"))
+    }
+
+    /// Like [`Self::connect`], but on PostgreSQL each statement gets a new snapshot even if the role's default differs.
+    #[doc(hidden)]
+    pub async fn connect_read_committed(&self) -> sqlx::Result<AnyConnection> {
+        let mut connection = self.open().await?;
+        let is_stricter = "SELECT 1 WHERE current_setting('transaction_isolation') <> 'read committed'";
+        if self.dialect != Dialect::Postgres || connection.fetch_optional(is_stricter).await?.is_none() {
+            return Ok(connection);
+        }
+        _ = connection.close().await;
+        // A `SET` would reach the other clients of a pooler. A pooler may refuse this option, and conflicts are then retried.
+        let mut options = self.current_options();
+        options
+            .database_url
+            .query_pairs_mut()
+            .append_pair("options[default_transaction_isolation]", "read committed");
+        match options.connect().await {
+            Err(sqlx::Error::Database(_)) => self.open().await,
+            result => result,
+        }
+    }
+
+    fn current_options(&self) -> AnyConnectOptions {
+        self.rotation().map_or_else(|| self.options.clone(), |rotation| rotation.options())
+    }
+
+    async fn open(&self) -> sqlx::Result<AnyConnection> {
         self.warn_about_options();
         let connect = async {
             if self.dialect != Dialect::Sqlite {
-                let options = self.rotation().map_or_else(|| self.options.clone(), |it| it.options());
-                return options.connect().await;
+                return self.current_options().connect().await;
             }
             if let Some(directory) = self.sqlite_file().parent() {
                 let mut builder = fs::DirBuilder::new();
@@ -179,16 +207,13 @@ impl DataSource {
             }
         };
         let result = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;
-        result
-            .unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()))
-            .map_err(self.error("connect to"))
+        result.unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()))
     }
 
     /// Opens a connection to a server with the driver `DB`, and the login that the pools have at this moment.
     #[doc(hidden)]
     pub async fn connect_with<DB: Database>(&self) -> sqlx::Result<DB::Connection> {
-        let url = self.rotation().map_or_else(|| self.options.clone(), |it| it.options()).database_url;
-        DB::Connection::connect(url.as_str()).await
+        DB::Connection::connect(self.current_options().database_url.as_str()).await
     }
 
     /// Makes a SQLite file that the driver has just created private. Call this before the first statement, because

@@ -1,5 +1,7 @@
 //! The error type of this crate.
 
+use std::io::ErrorKind;
+
 use corriere_core::cargo_feature;
 use thiserror::Error;
 
@@ -70,5 +72,42 @@ pub fn pooler_advice(error: &sqlx::Error) -> &'static str {
             "; set `ignore_startup_parameters = extra_float_digits` in PgBouncer"
         }
         _ => "",
+    }
+}
+
+/// Returns whether a statement has failed because the server is read-only. MySQL has no code of its own for that.
+#[must_use]
+pub fn is_read_only(error: &sqlx::Error) -> bool {
+    let Some(error) = error.as_database_error() else { return false };
+    error.code().as_deref() == Some("25006") || error.message().contains("--read-only")
+}
+
+/// Returns whether a statement has failed because the server is shutting down, has crashed or is still starting.
+#[must_use]
+pub fn is_shutdown(error: &sqlx::Error) -> bool {
+    let Some(error) = error.as_database_error() else { return false };
+    matches!(error.code().as_deref(), Some("57P01" | "57P02" | "57P03"))
+        || error.message().contains("Server shutdown in progress")
+}
+
+/// Returns whether the server is away, has no free connection or is read-only, so that waiting may cure `error`.
+#[must_use]
+pub fn is_unavailable(error: &sqlx::Error) -> bool {
+    /// How MySQL, MariaDB and PgBouncer say that they are full. Their codes are too general.
+    const FULL: [&str; 3] = ["Too many connections", "max_user_connections", "no more connections allowed"];
+    match error {
+        // These kinds mean a certificate that is missing, unreadable or rejected.
+        sqlx::Error::Io(error) => !matches!(
+            error.kind(),
+            ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::InvalidData
+        ),
+        // A proxy that closes the connection makes the driver misread the answer to its request for TLS.
+        sqlx::Error::Protocol(text) => text.contains("SSLRequest: 0x00"),
+        sqlx::Error::Database(refusal) => {
+            let is_full = refusal.code().as_deref() == Some("53300")
+                || FULL.iter().any(|text| refusal.message().contains(text));
+            is_full || is_shutdown(error) || is_read_only(error)
+        }
+        _ => false,
     }
 }

@@ -1,11 +1,14 @@
-//! Database URLs, SQL dialects and schema migrations, shared by the outbox and the SQL message store.
+//! What the data sources, the PostgreSQL provider and the SQL message store share: database URLs, SQL dialects, schema
+//! migrations, a small connection pool and the rules of a lease.
 //!
 //! The Cargo features `postgres`, `mysql` and `sqlite` each add a driver.
 
 mod data_source;
 mod dialect;
 mod error;
+pub mod lease;
 mod namespace;
+mod pool;
 mod rotation;
 mod schema;
 mod url_options;
@@ -14,10 +17,11 @@ pub use data_source::DataSource;
 pub use dialect::Dialect;
 #[doc(hidden)]
 pub use dialect::column;
-pub use error::{SqlError, pooler_advice};
+pub use error::{SqlError, is_read_only, is_shutdown, is_unavailable, pooler_advice};
 pub use namespace::DEFAULT_SCHEMA;
 #[doc(hidden)]
 pub use namespace::Namespace;
+pub use pool::{ConnectionPool, PooledConnection, Reservation};
 pub use rotation::Rotation;
 #[doc(hidden)]
 pub use schema::{Installed, Schema};

@@ -3,6 +3,9 @@
 //! The table `corriere_schema` has two rows for each component: its version, and the oldest version whose programs can
 //! still use it. A program accepts any newer schema that has not left it behind, so a release can run beside its
 //! predecessor and be rolled back.
+//!
+//! A copy of a database may lack all of our rows. In an application's schema on PostgreSQL, `corriere_schema` is therefore a
+//! view of constants, which every dump carries. Elsewhere, the migrations run again and skip what exists.
 
 use sqlx::{AnyConnection, AssertSqlSafe, Connection, Executor, SqlSafeStr, SqlStr};
 
@@ -18,7 +21,23 @@ const POSTGRES_LOCK: &str = "pg_advisory_xact_lock(hashtext('corriere_schema'))"
 const CREATE_POSTGRES_SCHEMA: &str =
     "IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'corriere') THEN
     EXECUTE format('CREATE SCHEMA %I', 'corriere');
+END IF;
+IF to_regclass('corriere.corriere_schema') IS NULL THEN
+    CREATE VIEW corriere.corriere_schema (component, version) AS SELECT ''::text, 0::bigint WHERE false;
 END IF;";
+/// While a migration waits for a table, the running instances wait behind it. So it soon gives its locks back, lets them
+/// catch up, and tries again. The caller's own limit is restored at the end.
+const BEGIN_ATTEMPTS: &str = "FOR attempt IN 1 .. 30 LOOP BEGIN
+PERFORM set_config('lock_timeout', '500ms', true);";
+const END_ATTEMPTS: &str = "PERFORM set_config('lock_timeout', v_lock_timeout, true);
+EXIT;
+EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+    IF attempt = 30 THEN
+        RAISE;
+    END IF;
+    RAISE WARNING 'the migration is waiting for a long transaction that uses its tables';
+    PERFORM pg_sleep(2);
+END; END LOOP;";
 
 /// The schema migrations of one component, such as the outbox.
 ///
@@ -28,9 +47,9 @@ END IF;";
 pub struct Schema<'a> {
     /// The key of the component's row in `corriere_schema`.
     pub component: &'static str,
-    /// The statements of each version, in the syntax of [`Namespace::sql`]. On MySQL they must be idempotent, because
-    /// it cannot roll back an interrupted migration. For `CREATE INDEX` and `ADD COLUMN`, `upgrade` ignores the
-    /// duplicate-name error.
+    /// The statements of each version, in the syntax of [`Namespace::sql`]. On MySQL and SQLite they must be idempotent,
+    /// because the former cannot roll back an interrupted migration, and both repeat it in a copy. For `CREATE INDEX` and
+    /// `ADD COLUMN`, `upgrade` ignores the duplicate-name error.
     ///
     /// A released version never changes. Append another one, also if only the encoding of a column changes.
     /// The first versions can be empty. Tables of such a version are refused, and the next version creates new ones.
@@ -50,12 +69,21 @@ impl Schema<'_> {
     /// current or newer, no DDL privileges are required.
     pub async fn migrate(&self, source: &DataSource) -> Result<(), SqlError> {
         let mut connection = source.connect().await?;
-        let installed = match self.installed(&mut connection, source.namespace()).await {
-            Ok(installed) if !self.needs_upgrade(installed) => Ok(installed),
-            _ => self.upgrade(&mut connection, source.namespace()).await,
-        };
-        // Closing the connection releases the migration lock.
+        let result = self.migrate_on(&mut connection, source).await;
         _ = connection.close().await;
+        result
+    }
+
+    /// Like [`Self::migrate`], on a connection to `source`. After an error, close the connection, which may hold a lock.
+    pub async fn migrate_on(
+        &self,
+        connection: &mut AnyConnection,
+        source: &DataSource,
+    ) -> Result<(), SqlError> {
+        let installed = match self.installed(connection, source.namespace()).await {
+            Ok(installed) if !self.needs_upgrade(installed) => Ok(installed),
+            _ => self.upgrade(connection, source.namespace()).await,
+        };
         self.check(installed.map_err(source.error("create or upgrade the tables in"))?, &source.to_string())
     }
 
@@ -87,32 +115,34 @@ impl Schema<'_> {
     /// Returns one statement for PostgreSQL that applies whatever a database lacks of `components`.
     #[must_use]
     pub fn postgres_script(components: &[Self], namespace: &Namespace) -> String {
-        let mut parts = vec![format!("DO $migration$ BEGIN\nPERFORM {POSTGRES_LOCK};")];
-        if namespace.schema().is_some() {
-            parts.push(CREATE_POSTGRES_SCHEMA.to_owned());
-        }
-        parts.push(format!("{CREATE_VERSIONS};"));
+        let mut parts = vec![
+            "DO $migration$ DECLARE v_lock_timeout text := current_setting('lock_timeout'); BEGIN".to_owned(),
+            format!("PERFORM {POSTGRES_LOCK};"),
+            terminated(if namespace.schema().is_some() { CREATE_POSTGRES_SCHEMA } else { CREATE_VERSIONS }),
+            BEGIN_ATTEMPTS.to_owned(),
+        ];
         for schema in components {
             for (version, statements) in (1..).zip(schema.versions) {
                 parts.push(format!("\nIF coalesce({}, 0) < {version} THEN", version_of(schema.component)));
                 parts.extend(statements.iter().copied().map(terminated));
                 if version == schema.versions.len() {
                     parts.extend(schema.routines.iter().copied().map(terminated));
-                    parts.push(terminated(&schema.record_version(Dialect::Postgres)));
+                    parts.push(terminated(&schema.record_version(namespace)));
                 }
                 parts.push("END IF;".to_owned());
             }
         }
+        parts.push(END_ATTEMPTS.to_owned());
         parts.push("END $migration$;\n".to_owned());
         namespace.script(&parts.join("\n"))
     }
 
     /// Returns the transaction in which a starting program runs its [script](Self::postgres_script).
     pub fn postgres_upgrade(&self, namespace: &Namespace) -> SqlStr {
-        // While a migration waits for a table, the running instances wait behind it.
+        // The application's limits are meant for its requests. The script bounds each wait that delays one.
         let transaction = format!(
             "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL client_min_messages = warning; \
-             SELECT 1 FROM {POSTGRES_LOCK}; SET LOCAL lock_timeout = '3s'; {} COMMIT",
+             SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0; {} COMMIT",
             Self::postgres_script(&[*self], namespace)
         );
         AssertSqlSafe(transaction).into_sql_str()
@@ -126,14 +156,21 @@ impl Schema<'_> {
         format!("{}, oldest compatible", self.component)
     }
 
-    fn record_version(&self, dialect: Dialect) -> String {
+    fn record_version(&self, namespace: &Namespace) -> String {
         let Self { component, versions, oldest_compatible, .. } = self;
-        let rows = format!(
-            "INTO corriere_schema (component, version) VALUES ('{component}', {}), ('{}', {oldest_compatible})",
-            versions.len(),
-            self.oldest_key()
-        );
-        match dialect {
+        let oldest_key = self.oldest_key();
+        let values =
+            format!("VALUES ('{component}', {}), ('{oldest_key}', {oldest_compatible})", versions.len());
+        let rows = format!("INTO corriere_schema (component, version) {values}");
+        match namespace.dialect() {
+            Dialect::Postgres if namespace.schema().is_some() => format!(
+                "EXECUTE 'CREATE OR REPLACE VIEW corriere.corriere_schema (component, version) AS VALUES ' || (
+    SELECT string_agg(format('(%L::text, %s::bigint)', component, version), ', ') FROM (
+        SELECT component, version FROM corriere_schema WHERE component NOT IN ('{component}', '{oldest_key}')
+        UNION ALL {values}
+    ) AS versions
+)"
+            ),
             Dialect::Postgres => {
                 format!("INSERT {rows} ON CONFLICT (component) DO UPDATE SET version = excluded.version")
             }
@@ -159,6 +196,7 @@ impl Schema<'_> {
             Dialect::Postgres => _ = connection.execute(self.postgres_upgrade(namespace)).await?,
             Dialect::MySql => {
                 self.apply_each(connection, namespace, "DO GET_LOCK('corriere_schema', 3600)").await?;
+                connection.execute("DO RELEASE_LOCK('corriere_schema')").await?;
             }
             Dialect::Sqlite => self.apply_each(connection, namespace, "BEGIN IMMEDIATE").await?,
         }
@@ -175,20 +213,25 @@ impl Schema<'_> {
         connection.execute(namespace.sql(CREATE_VERSIONS)).await?;
         let installed @ (version, _) = self.installed(connection, namespace).await?;
         if !self.needs_upgrade(installed) {
-            return Ok(());
+            return connection.execute("COMMIT").await.map(drop);
         }
         for statement in self.versions[version.unwrap_or(0) as usize..].concat() {
             match connection.execute(namespace.sql(statement)).await {
-                // MySQL has no `IF NOT EXISTS` for these.
-                Err(sqlx::Error::Database(error))
-                    if error.message().starts_with("Duplicate key name")
-                        || error.message().starts_with("Duplicate column name") => {}
+                Err(sqlx::Error::Database(error)) if is_duplicate_name(error.message()) => {}
                 result => _ = result?,
             }
         }
-        connection.execute(namespace.sql(&self.record_version(namespace.dialect()))).await?;
+        connection.execute(namespace.sql(&self.record_version(namespace))).await?;
         connection.execute("COMMIT").await.map(drop)
     }
+}
+
+/// Returns whether MySQL or SQLite says that an index or a column exists. They have no common `IF NOT EXISTS` for these.
+fn is_duplicate_name(message: &str) -> bool {
+    let message = message.to_lowercase();
+    message.starts_with("duplicate key name")
+        || message.starts_with("duplicate column name")
+        || (message.starts_with("index ") && message.ends_with("already exists"))
 }
 
 fn version_of(key: &str) -> String {

@@ -1,6 +1,7 @@
 //! The counts of all queues, which the instances take turns to renew.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sqlx::Row;
@@ -27,11 +28,11 @@ pub struct QueueCounts {
 }
 
 pub(crate) async fn read(
-    database: &Database,
+    database: &Arc<Database>,
     expected: &[String],
     is_watching: bool,
 ) -> Result<Vec<QueueCounts>, Failure> {
-    let statement = database.statement("SELECT * FROM corriere.queue_overview($1, $2)");
+    let statement = database.statement("SELECT * FROM corriere.queue_overview($1, $2)").in_background();
     let mut queues = Vec::new();
     for row in database.fetch_all(statement.bind(expected).bind(is_watching)).await? {
         let states: Vec<String> = row.try_get("states")?;

@@ -1,31 +1,28 @@
 //! The provider's own few database connections.
-//!
-//! The pool of `sqlx` costs a round trip for each use, and waits for a frozen server when it takes a connection back. Here
-//! a connection is simply dropped unless its statement has been answered.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::ConnectOptions;
+use corriere_database::ConnectionPool;
 use parking_lot::Mutex;
 use sqlx::postgres::{PgArguments, PgConnectOptions, PgRow};
 use sqlx::{Arguments, Connection, Encode, PgConnection, Postgres, SqlStr, Type};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, Semaphore};
-use tokio::time::{Instant, sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 
 use crate::failure::Failure;
 use crate::settings::{Settings, for_queues};
 
-/// The number of statements that run at once, besides the renewal of the leases.
-const MAX_CONNECTIONS: usize = 4;
+/// The number of statements that run at once, besides the renewal of the lease.
+const MAX_CONNECTIONS: usize = 3;
+/// How long a poll or a count waits for a busy connection before it opens another.
+const BACKGROUND_PATIENCE: Duration = Duration::from_millis(100);
 /// The time after which a connection counts as broken although the database answers on others.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A connection that has been unused for this long is tested, because a firewall or the server may have closed it.
 const MAX_UNTESTED_IDLE: Duration = Duration::from_secs(5);
-/// The time for that test, after which a new connection is opened.
-const TEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time that a statement has left once its connection is likely to be dead.
 const STALE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_DEADLOCK_RETRIES: u32 = 3;
@@ -34,9 +31,16 @@ const MAX_DEADLOCK_RETRIES: u32 = 3;
 pub(crate) struct Statement {
     sql: SqlStr,
     arguments: Result<PgArguments, String>,
+    /// How long the statement waits for a busy connection before it opens another.
+    patience: Duration,
 }
 
 impl Statement {
+    /// Marks a statement that no message waits for, so that an idle process needs only one connection.
+    pub(crate) fn in_background(self) -> Self {
+        Self { patience: BACKGROUND_PATIENCE, ..self }
+    }
+
     pub(crate) fn bind<'q>(mut self, value: impl Encode<'q, Postgres> + Type<Postgres>) -> Self {
         if let Ok(arguments) = &mut self.arguments
             && let Err(error) = arguments.add(value)
@@ -62,31 +66,24 @@ impl Statement {
 
 pub(crate) struct Database {
     pub(crate) settings: Arc<Settings>,
-    /// The runtime that drives the connections, whichever one a caller is on.
-    pub(crate) runtime: Handle,
     /// The options of the connection factory, whose user and password replace those of the URL.
     login: ConnectOptions,
     /// The options of the application's pool, which replace both.
     replacement: Mutex<Option<PgConnectOptions>>,
-    permits: Semaphore,
-    /// The unused connections, each with the time of its last use. The most recent one is last.
-    idle: Mutex<Vec<(PgConnection, Instant)>>,
+    pool: ConnectionPool<PgConnection>,
     /// Signals that the connections in use may lead to a server that is gone.
     stale: Notify,
 }
 
 impl Database {
-    pub(crate) fn new(settings: Arc<Settings>, login: ConnectOptions, runtime: Handle) -> Self {
-        let permits = Semaphore::new(MAX_CONNECTIONS);
-        Self {
-            settings,
-            runtime,
-            login,
-            replacement: Mutex::default(),
-            permits,
-            idle: Mutex::default(),
-            stale: Notify::new(),
-        }
+    pub(crate) fn new(settings: Arc<Settings>, login: ConnectOptions, runtime: Handle) -> Arc<Self> {
+        let pool = ConnectionPool::new(MAX_CONNECTIONS, MAX_UNTESTED_IDLE, runtime);
+        Arc::new(Self { settings, login, replacement: Mutex::default(), pool, stale: Notify::new() })
+    }
+
+    /// Returns the runtime of the connections and of the background tasks.
+    pub(crate) fn runtime(&self) -> &Handle {
+        self.pool.runtime()
     }
 
     pub(crate) fn is_for(&self, settings: &Arc<Settings>, login: &ConnectOptions) -> bool {
@@ -98,22 +95,27 @@ impl Database {
 
     /// Starts a statement in which `corriere` stands for the schema.
     pub(crate) fn statement(&self, sql: &'static str) -> Statement {
-        Statement { sql: self.settings.sql(sql), arguments: Ok(PgArguments::default()) }
+        Statement {
+            sql: self.settings.sql(sql),
+            arguments: Ok(PgArguments::default()),
+            patience: Duration::ZERO,
+        }
     }
 
     /// Runs a statement once. If the failure ends the session, the statement may have committed, or may still do so.
     pub(crate) async fn fetch_within(
-        &self,
+        self: &Arc<Self>,
         limit: Duration,
         statement: &Statement,
     ) -> Result<Vec<PgRow>, Failure> {
-        // The semaphore is never closed.
-        let _permit = self.permits.acquire().await;
+        let reservation = self.pool.reserve().await;
         let run = Box::pin(async {
-            let mut connection = self.acquire().await?;
+            let this = Arc::clone(self);
+            let connect = async move { this.connect().await };
+            let mut connection = reservation.connection(statement.patience, connect).await?;
             let result = statement.run_on(&mut connection).await;
             if !result.as_ref().is_err_and(Failure::ends_session) {
-                self.release(connection);
+                connection.release();
             }
             result
         });
@@ -124,11 +126,11 @@ impl Database {
         result
     }
 
-    pub(crate) async fn fetch_all(&self, statement: Statement) -> Result<Vec<PgRow>, Failure> {
+    pub(crate) async fn fetch_all(self: &Arc<Self>, statement: Statement) -> Result<Vec<PgRow>, Failure> {
         self.fetch_within(STATEMENT_TIMEOUT, &statement).await
     }
 
-    pub(crate) async fn fetch_one(&self, statement: Statement) -> Result<PgRow, Failure> {
+    pub(crate) async fn fetch_one(self: &Arc<Self>, statement: Statement) -> Result<PgRow, Failure> {
         only_row(self.fetch_all(statement).await?)
     }
 
@@ -154,33 +156,16 @@ impl Database {
         }
     }
 
-    async fn acquire(&self) -> Result<PgConnection, Failure> {
-        let Some((mut connection, since)) = self.idle.lock().pop() else { return self.connect().await };
-        if since.elapsed() < MAX_UNTESTED_IDLE || is_alive(&mut connection).await {
-            return Ok(connection);
-        }
-        self.close_idle();
-        self.connect().await
-    }
-
-    /// Keeps a healthy connection for the next statement.
-    fn release(&self, connection: PgConnection) {
-        let mut idle = self.idle.lock();
-        if idle.len() < MAX_CONNECTIONS {
-            idle.push((connection, Instant::now()));
-        }
-    }
-
     /// Drops the unused connections. After an outage they are broken, or lead to a former primary.
     pub(crate) fn close_idle(&self) {
-        self.idle.lock().clear();
+        self.pool.drop_idle();
     }
 
     /// Opens a session that can write, and that gives each statement a new snapshot.
     pub(crate) async fn connect(&self) -> Result<PgConnection, Failure> {
         let options = self.options().await?;
-        let connecting = AbortOnDropHandle::new(self.runtime.spawn(connect_for_queues(options)));
-        connecting.await.map_err(|error| sqlx::Error::Io(error.into()))?
+        // On the heap, because every caller's future would otherwise have room for it.
+        Box::pin(connect_for_queues(options)).await
     }
 
     pub(crate) fn replace_options(&self, options: PgConnectOptions) {
@@ -203,10 +188,6 @@ impl Database {
         }
         Ok(options)
     }
-}
-
-async fn is_alive(connection: &mut PgConnection) -> bool {
-    matches!(timeout(TEST_TIMEOUT, connection.ping()).await, Ok(Ok(())))
 }
 
 async fn connect_for_queues(options: PgConnectOptions) -> Result<PgConnection, Failure> {

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use corriere_core::provider::ProviderError;
-use corriere_database::pooler_advice;
+use corriere_database::{is_unavailable, pooler_advice};
 use thiserror::Error;
 
 /// The broker's name in errors and logs.
@@ -49,6 +49,15 @@ impl Failure {
                 self.has_code(&["08", "28", "3D", "57P", "26", "42P05", "53300", READ_ONLY])
             }
             _ => true,
+        }
+    }
+
+    /// Returns whether the database may accept the same request later, without a change to the configuration.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        match self {
+            Self::Sql(error) => is_unavailable(error),
+            Self::Timeout(_) | Self::ReadOnly => true,
+            Self::Unusable(_) | Self::Login(_) => false,
         }
     }
 

@@ -6,10 +6,10 @@
 //! All queues share one table, and the rules are the SQL functions in `sql/routines`. Start reading there. The Rust side
 //! decides when to call them:
 //!
-//! - A `link` is one provider connection. It is a row with a lease, not a database connection.
+//! - A `link` is one provider connection. It is a row, not a database connection.
 //! - Its `writer` commits sends in groups, and each `receiver` settles and claims in one round trip.
-//! - The links of a process share an `instance`, which has the database connections, renews the leases and polls.
-//! - A lost socket ends no link. Its statements are repeated, and `lease` has the rules for the time in between.
+//! - The links of a process share an `instance`, which has the database connections, renews their lease and polls.
+//! - A lost socket ends no link. Its statements are repeated, and `corriere_database::lease` has the rules for the time in between.
 //! - [`Queues`] lets the application send and acknowledge in its own transactions.
 
 mod browser;
@@ -19,7 +19,6 @@ mod client;
 mod database;
 mod failure;
 mod instance;
-mod lease;
 mod link;
 mod migrations;
 mod queues;

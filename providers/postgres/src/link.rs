@@ -160,7 +160,7 @@ impl Link for PostgresLink {
         // The process may exit next.
         self.instance.flush_announcements().await;
         if let Err(failure) = self.instance.close_client(&self.client).await {
-            tracing::debug!(%failure, "cannot close a connection; its lease will lapse");
+            tracing::debug!(%failure, "cannot close a connection; a later poll will end it");
         }
     }
 }

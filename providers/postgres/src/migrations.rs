@@ -47,7 +47,8 @@ pub(crate) async fn migrate(connection: &mut PgConnection, settings: &Settings) 
 }
 
 async fn installed(connection: &mut PgConnection, settings: &Settings) -> sqlx::Result<Installed> {
-    let exists = "SELECT EXISTS (SELECT FROM pg_tables WHERE schemaname = 'corriere' AND tablename = 'corriere_schema')";
+    let exists =
+        "SELECT EXISTS (SELECT FROM pg_views WHERE schemaname = 'corriere' AND viewname = 'corriere_schema')";
     if !sqlx::query_scalar::<_, bool>(settings.sql(exists)).fetch_one(&mut *connection).await? {
         return Ok((None, None));
     }

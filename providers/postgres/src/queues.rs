@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::provider::{ConnectOptions, Provider, ProviderError};
 use corriere_core::{ConnectionFactory, Delivery, Destination, Message};
@@ -19,6 +20,12 @@ use crate::settings::{SCHEMES, Settings};
 
 const SEND: &str = "SELECT corriere.queue_send($1, $2, $3, $4, $5, $6, $7, $8, $9), pg_current_xact_id()::text::bigint, \
                     CASE WHEN $10 <> '' THEN pg_notify('corriere', $10)::text ELSE '' END";
+
+/// At a higher isolation level, reading the queue would make unrelated transactions conflict.
+const ACKNOWLEDGE: &str = "SELECT CASE WHEN current_setting('transaction_isolation') = 'read committed' \
+                           THEN corriere.queue_acknowledge($1, $2) END";
+/// The pause before startup asks a database again that is away, full or read-only.
+const MIGRATION_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A connection of the application that has an open transaction.
 #[derive(Debug)]
@@ -132,6 +139,25 @@ impl Queues {
         self.instance().migrate().await.map_err(|failure| self.error(failure))
     }
 
+    /// Like [`Self::migrate`], but waits for a database that is away, has no free connection or is read-only.
+    ///
+    /// # Errors
+    /// Fails for the other reasons of [`Self::migrate`].
+    pub async fn migrate_when_available(&self) -> Result<(), ProviderError> {
+        let mut has_warned = false;
+        loop {
+            match self.instance().migrate().await {
+                Err(failure) if failure.is_unavailable() => {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        tracing::warn!(database = self.url(), %failure, "startup is waiting for the queues");
+                    }
+                    tokio::time::sleep(MIGRATION_RETRY_INTERVAL).await;
+                }
+                result => return result.map_err(|failure| self.error(failure)),
+            }
+        }
+    }
+
     /// Inserts `message`, whose headers are set, with one statement. Its consumers wake soon after the commit.
     ///
     /// # Errors
@@ -203,7 +229,7 @@ impl Queues {
     /// commit, because nobody can take the messages over while their rows are locked.
     ///
     /// The deliveries must still be acknowledged afterwards. That also deletes the rare message that this method cannot
-    /// tell from another copy on the same connection.
+    /// tell from another copy on the same connection, and all messages of a transaction that is not read committed.
     ///
     /// # Errors
     /// Returns [`QueueError::LeaseLost`], or fails if a statement fails.
@@ -218,8 +244,10 @@ impl Queues {
                 instance.client_of(delivery.session().connection().id()).ok_or(QueueError::LeaseLost)?;
             let claim = delivery.headers().message_id.as_ref().and_then(|id| client.claims.find(id));
             let Some(claim) = claim else { continue };
-            let sql = self.0.settings.sql("SELECT corriere.queue_acknowledge($1, $2)");
-            let (is_deleted,) = fetch_one!(&mut connection, (bool,), sql, [claim.id, claim.consumer])?;
+            let sql = self.0.settings.sql(ACKNOWLEDGE);
+            let (is_deleted,) =
+                fetch_one!(&mut connection, (Option<bool>,), sql, [claim.id, claim.consumer])?;
+            let Some(is_deleted) = is_deleted else { break };
             if !is_deleted {
                 // The connection must not go on with messages that it no longer has.
                 client.context.fail("its lease on a message has ended");
@@ -260,7 +288,7 @@ impl Queues {
         let members: Vec<_> = destination.members().map(|member| member.to_string()).collect();
         let statement =
             database.statement("SELECT bool_or(corriere.queue_has_receiver(name)) FROM unnest($1) AS name");
-        let row = database.fetch_one(statement.bind(members)).await;
+        let row = database.fetch_one(statement.bind(members).in_background()).await;
         row.and_then(|row| Ok(row.try_get(0)?)).map_err(|failure| self.error(failure))
     }
 
@@ -271,7 +299,7 @@ impl Queues {
     pub(crate) fn instance(&self) -> Arc<Instance> {
         let runtime = self.0.factory.runtime();
         let mut instance = self.0.instance.lock();
-        instance.take_if(|instance| instance.database.runtime.id() != runtime.id());
+        instance.take_if(|instance| instance.database.runtime().id() != runtime.id());
         Arc::clone(instance.get_or_insert_with(|| Instance::shared(&self.0.settings, &self.0.login, runtime)))
     }
 }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{AssertSqlSafe, ConnectOptions, SqlSafeStr, SqlStr};
 
-use crate::lease::renewal_interval;
+use corriere_database::lease::renewal_interval;
 
 pub(crate) const SCHEMES: [&str; 2] = ["postgres", "postgresql"];
 

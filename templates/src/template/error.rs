@@ -42,7 +42,7 @@ pub enum TemplateError {
     #[error(transparent)]
     Middleware(#[from] SendMiddlewareError),
     /// No reply arrived in time. The responder may still carry out the request, at any later time unless it has a time to live.
-    #[error("no reply from {destination} within {timeout:?} (`reply_timeout`){}", if *.was_accepted { "" } else { ": the broker has not accepted the request" })]
+    #[error("no reply from {destination} within {timeout:?} (`reply_timeout`){}", timeout_cause(*.was_accepted, *.has_open_inbox))]
     #[non_exhaustive]
     ReplyTimeout {
         /// The destination of the request.
@@ -52,6 +52,8 @@ pub enum TemplateError {
         /// Whether the broker had accepted the request. If not, the destination is full or the broker is unavailable,
         /// which does not cost a listener's message a delivery attempt.
         was_accepted: bool,
+        /// Whether the caller is a handler with an open `Inbox` transaction, whose locks the responder may have waited for.
+        has_open_inbox: bool,
     },
     /// The listener that received the request has failed permanently, and will not reply.
     #[error("the responder on {destination} failed: {reason}")]
@@ -95,5 +97,16 @@ impl TemplateError {
     /// Wraps an application error from a callback.
     pub fn callback(error: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         Self::Callback(error.into())
+    }
+}
+
+fn timeout_cause(was_accepted: bool, has_open_inbox: bool) -> &'static str {
+    if !was_accepted {
+        ": the broker has not accepted the request"
+    } else if has_open_inbox {
+        ": the responder may be waiting for a lock of the caller's `Inbox` transaction, such as the one write lock of \
+         SQLite; send a message instead of a request"
+    } else {
+        ""
     }
 }

@@ -122,6 +122,7 @@ impl<D> SendBuilder<'_, D> {
             destination: destination.clone(),
             timeout,
             was_accepted,
+            has_open_inbox: Session::current().is_some_and(|session| session.is_capturing()),
         };
 
         // The send would wait too, but a blocked output of an earlier message must not use up the reply timeout.

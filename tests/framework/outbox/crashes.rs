@@ -85,7 +85,7 @@ async fn start(url: &str, directory: &Path) -> Fixture {
         .set("broker.store.max_file_length", "1MiB")
         .connection_factory("broker", ConnectionFactory::from_url(&format!("steps://{name}")).unwrap())
         .set("data_sources.db.url", url)
-        .set("data_sources.db.outbox_lease", "1s")
+        .set("data_sources.db.lease", "1s")
         .add_listener(ListenerDef::new("on_order", on_order).queue("orders").set("send_to", "emails"))
         .add_listener(ListenerDef::new("on_email", record).queue("emails"));
     let app = app.start().await.unwrap();

@@ -1,7 +1,7 @@
 //! Tests what the instances of a service share through their data source.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use corriere::broker::Broker;
@@ -11,8 +11,11 @@ use corriere::prelude::*;
 use corriere_tests::broker_helpers::wait_for_stats;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
 use corriere_tests::databases::Database;
+use corriere_tests::fault_proxy::FaultProxy;
+use corriere_tests::log_capture::LogCapture;
 use sqlx::{AnyPool, AssertSqlSafe, Executor};
 
+use super::brokers::with_database_url;
 use super::support::{broker, builder};
 
 #[derive(Default)]
@@ -74,6 +77,11 @@ async fn send(app: &Application, millis: u64) {
 
 fn state(app: &Application) -> ContainerState {
     app.listener_registry().get("work").unwrap().status().state
+}
+
+fn waits_for_its_rate(app: &Application) -> bool {
+    let status = app.listener_registry().get("work").unwrap().status();
+    status.busy == 0 && status.hold.is_some_and(|hold| hold.reason == HoldReason::RateLimitReached)
 }
 
 async fn pause_reaches_all_instances_and_survives_them(service: Deployment) {
@@ -184,9 +192,9 @@ async fn only_limited_listeners_wait_for_a_database_that_is_away() {
     database.stop();
     for (app, limit) in apps.iter().zip([HoldReason::SharedConcurrency, HoldReason::RateLimitReached]) {
         send(app, 0).await;
-        wait_until("a worker has the message, and waits for its limit", || {
+        wait_until("a worker waits for its limit", || {
             let status = app.listener_registry().get("work").unwrap().status();
-            status.busy == 1 && status.hold.is_some_and(|hold| hold.reason == limit)
+            status.hold.is_some_and(|hold| hold.reason == limit)
         })
         .await;
     }
@@ -207,22 +215,117 @@ async fn message_that_waits_for_a_limit_survives_a_pause_and_a_stop_without_an_a
     let limit =
         [("rate_limit.messages", "1"), ("rate_limit.per", "1h"), ("rate_limit.shared", "true"), one_attempt];
     let app = service.start(&limit).await;
-    let busy = || app.listener_registry().get("work").unwrap().status().busy;
     service.run(&app, 1, 0).await;
     send(&app, 0).await;
-    let hold = || app.listener_registry().get("work").unwrap().status().hold;
-    wait_until("the message waits", || {
-        busy() == 1 && hold().is_some_and(|it| it.reason == HoldReason::RateLimitReached)
-    })
-    .await;
+    wait_until("the message waits", || waits_for_its_rate(&app)).await;
     app.service().pause("work").await.unwrap();
-    wait_until("the message is back in its queue", || busy() == 0).await;
     app.service().resume("work").await.unwrap();
-    wait_until("the message waits again", || busy() == 1).await;
+    wait_until("the message waits again", || waits_for_its_rate(&app)).await;
     assert!(app.stop().await.is_clean());
     assert_eq!(service.calls.finished.load(Ordering::SeqCst), 1);
     let _successor = service.start(&[one_attempt]).await;
     service.wait_for(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn instances_at_different_distances_take_turns_at_a_slow_rate() {
+    const CALLS: usize = 15;
+    const INTERVAL: Duration = Duration::from_millis(800);
+    let database = Database::postgres();
+    let address = format!("127.0.0.1:{}", database.port());
+    let callers = Arc::new(Mutex::new(Vec::new()));
+    let mut instances = Vec::new();
+    for latency in [0, 5, 15] {
+        let proxy = FaultProxy::start(&format!("tcp://{address}")).await;
+        proxy.set_latency(Duration::from_millis(latency));
+        let url = database.url().replace(&address, proxy.url().trim_start_matches("tcp://"));
+        let callers = Arc::clone(&callers);
+        let handler = move || std::future::ready(callers.lock().unwrap().push(latency));
+        let listener = ListenerDef::new("work", handler)
+            .queue("work")
+            .set("concurrency", "4-4")
+            .set("rate_limit.messages", "1")
+            .set("rate_limit.per", "800ms")
+            .set("rate_limit.shared", "true");
+        instances.push((with_database_url(&url).add_listener(listener).start().await.unwrap(), proxy));
+    }
+    let start = Instant::now();
+    database.execute("corriere", "SELECT corriere_queues.send('work', n) FROM generate_series(1, 500) n");
+    let calls = || callers.lock().unwrap().clone();
+    let share = |calls: &[u64], latency| calls.iter().filter(|caller| **caller == latency).count();
+    wait_until("the instances have had their calls", || calls().len() >= CALLS).await;
+    for latency in [0, 5, 15] {
+        assert!(share(&calls(), latency) >= CALLS / 5, "{:?}", calls());
+    }
+
+    // For the database, the nearest instance dies while it stands in line.
+    instances[0].1.go_offline();
+    let before = calls().len();
+    wait_until("the others continue", || calls().len() >= before + 6).await;
+    let calls = calls();
+    assert!(share(&calls[before..], 5) > 0 && share(&calls[before..], 15) > 0, "{calls:?}");
+    assert!(start.elapsed() >= INTERVAL * (calls.len() as u32 - 1), "a busy machine can only make it slower");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_expire_while_their_listener_waits_and_a_changed_rate_applies_at_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let service = Deployment::new(format!("sqlite:{}/service.db", directory.path().display()));
+    let rate = |messages, per| {
+        [("rate_limit.messages", messages), ("rate_limit.per", per), ("rate_limit.shared", "true")]
+    };
+    let slow = service.start(&rate("1", "1h")).await;
+    service.run(&slow, 1, 0).await;
+    let template = slow.template().unwrap();
+    for _ in 0..3 {
+        template.to("work").time_to_live(secs(2)).convert_and_send(&0).await.unwrap();
+    }
+    wait_until("the listener waits", || waits_for_its_rate(&slow)).await;
+    wait_for_stats(&service.broker, &queue("work"), |stats| stats.pending == 0).await;
+    assert_eq!(service.calls.finished.load(Ordering::SeqCst), 1, "an expired message has run");
+    slow.stop().await;
+
+    // The last reservation of the fast release would last for an hour at the rate of its successor.
+    for (limit, total) in [(rate("100000", "1s"), 2), (rate("1", "1s"), 3)] {
+        let app = service.start(&limit).await;
+        send(&app, 0).await;
+        service.wait_for(total).await;
+        app.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn pause_belongs_to_what_a_listener_consumes() {
+    let (logs, _guard) = LogCapture::capture();
+    let directory = tempfile::tempdir().unwrap();
+    let service = Deployment::new(format!("sqlite:{}/service.db", directory.path().display()));
+    let subscriber = |id, subscription: &'static str| {
+        ListenerDef::new(id, async || {})
+            .topic("orders")
+            .set("subscription", subscription)
+            .set("shared", "true")
+    };
+    let start = async |listeners: Vec<ListenerDef>| {
+        builder(&service.broker, &service.url).listeners(listeners).start().await.unwrap()
+    };
+    let billing = start(vec![subscriber("on_order", "billing")]).await;
+    billing.service().pause("on_order").await.unwrap();
+
+    let renamed = start(vec![subscriber("charge", "billing").set("selector", "total > 0")]).await;
+    assert!(renamed.service().is_paused("charge").await.unwrap());
+    assert_eq!(renamed.service().instances().await.unwrap().len(), 2);
+    assert_eq!(logs.lines_with("a stored pause matches no listener"), 0);
+
+    let shipping = start(vec![subscriber("on_order", "shipping")]).await;
+    assert!(!shipping.service().is_paused("on_order").await.unwrap());
+    assert_eq!(shipping.service().instances().await.unwrap().len(), 1);
+    assert_eq!(logs.lines_with("a stored pause matches no listener"), 1);
+
+    let reader = |id| ListenerDef::new(id, async || {}).queue("work");
+    let readers = start(vec![reader("first"), reader("second")]).await;
+    readers.service().pause("first").await.unwrap();
+    assert!(!readers.service().is_paused("second").await.unwrap());
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ mod connections;
 #[cfg(unix)]
 mod crashes;
 mod delays;
+mod guest;
 mod inbox;
 mod instances;
 mod messages;
@@ -38,7 +39,7 @@ async fn run_scenarios<DB: Driver>(create: impl Fn(&str) -> String) {
     relay::rejecting_destination_does_not_starve_the_others(&create("starved")).await;
     relay::message_that_the_broker_would_always_reject_is_refused(&create("refused")).await;
     statements::statement_sends_its_messages_in_order_if_it_commits(&create("statement")).await;
-    schemas::newer_tables_are_used_and_unreleased_ones_refused(&create("newer")).await;
+    schemas::newer_tables_are_used(&create("newer")).await;
     brokers::database_feeds_one_broker(&create("brokers")).await;
     delays::outbox_delays_and_cancels_for_a_broker_without_a_scheduler(&create("delays")).await;
     delays::failed_commit_keeps_its_delayed_message_only_if_it_is_in_doubt(&create("doubt")).await;
@@ -85,7 +86,7 @@ async fn outbox_and_inbox_scenarios_pass_on_postgres() {
         .await;
     database.execute("corriere", "REVOKE DELETE ON corriere_queues.corriere_outbox FROM corriere");
     assert_startup_fails(&url, "permission denied for table corriere_outbox").await;
-    database.execute("corriere", "UPDATE corriere_queues.corriere_schema SET version = 99");
+    database.execute("corriere", "CREATE OR REPLACE VIEW corriere_queues.corriere_schema (component, version) AS VALUES ('queue', 1), ('outbox', 99::bigint)");
     assert_startup_fails(&url, "schema version 99").await;
 }
 

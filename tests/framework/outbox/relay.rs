@@ -118,7 +118,7 @@ pub(crate) async fn several_instances_publish_each_group_once_and_in_order(url: 
     let instance = || {
         builder(&broker, url)
             .set("data_sources.db.outbox_poll_interval", "5ms")
-            .set("data_sources.db.outbox_lease", "10m")
+            .set("data_sources.db.lease", "10m")
     };
     // The instances also create the tables concurrently.
     let mut apps: Vec<_> =
@@ -224,7 +224,7 @@ pub(crate) async fn rejecting_destination_does_not_starve_the_others(url: &str) 
     let broker = broker();
     let factory = ConnectionFactory::from_url(&format!("forbidding://{}", broker.name())).unwrap();
     let builder = Application::without_config().listeners([]).connection_factory("broker", factory);
-    let builder = builder.set("data_sources.db.url", url).set("data_sources.db.outbox_lease", "1h");
+    let builder = builder.set("data_sources.db.url", url).set("data_sources.db.lease", "1h");
     let fixture = Fixture::new(builder.start().await.unwrap(), broker).await;
     let mut transaction = fixture.pool.begin().await.unwrap();
     for number in 0..1_001 {

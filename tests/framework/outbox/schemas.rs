@@ -10,9 +10,9 @@ use sqlx::Executor;
 
 use super::brokers::with_database_url;
 use super::postgres::{Meter, Shop, booking};
-use super::support::{Fixture, broker, builder, sql_of_the_guide};
+use super::support::{Fixture, sql_of_the_guide};
 
-pub(crate) async fn newer_tables_are_used_and_unreleased_ones_refused(url: &str) {
+pub(crate) async fn newer_tables_are_used(url: &str) {
     Fixture::start(url).await.app.stop().await;
     let additions = [
         "ALTER TABLE corriere_outbox ADD COLUMN trial BIGINT NOT NULL DEFAULT 0",
@@ -27,10 +27,7 @@ pub(crate) async fn newer_tables_are_used_and_unreleased_ones_refused(url: &str)
     let fixture = Fixture::start_with(url, |builder| builder.add_listener(job)).await;
     let template = fixture.template.with_receive_timeout(secs(60));
     assert_eq!(template.receive_and_convert_from("ticks").await.unwrap(), Some(7));
-    fixture.pool.execute("ALTER TABLE corriere_outbox ADD COLUMN message BIGINT").await.unwrap();
     fixture.app.stop().await;
-    let error = builder(&broker(), url).start().await.unwrap_err().to_string();
-    assert!(error.contains("development version"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -40,6 +37,7 @@ async fn schema_is_installed_shared_and_upgraded() {
     service_starts_with_the_script_and_grants_of_the_guide(&database).await;
     services_share_a_database_with_or_without_their_queues(&database.create("db_shared")).await;
     release_keeps_working_through_the_migration_of_its_successor(&database).await;
+    copy_without_our_rows_starts(&database).await;
 }
 
 fn configured(url: &str) -> ApplicationBuilder {
@@ -104,7 +102,7 @@ async fn services_share_a_database_with_or_without_their_queues(url: &str) {
 }
 
 /// Applies the migration of a next release, which adds a column and changes a routine that every handler calls.
-async fn migrate_to_trial_version(url: &str) {
+pub(super) async fn migrate_to_trial_version(url: &str) {
     let current = corriere_postgres::SCHEMA;
     let additions =
         ["ALTER TABLE corriere.queue_messages ADD COLUMN trial integer", "CREATE SEQUENCE corriere.trial"];
@@ -114,13 +112,7 @@ async fn migrate_to_trial_version(url: &str) {
     let (versions, routines) = ([current.versions, &[&additions[..]]].concat(), format!("{before}{send}"));
     let next = Schema { versions: &versions, routines: &[&routines], ..current };
     let source = DataSource::of_application(url).unwrap();
-    or_timeout(async {
-        // On a busy machine, it may give up waiting for the table.
-        while let Err(error) = next.migrate(&source).await {
-            assert!(error.to_string().contains("lock timeout"), "{error}");
-        }
-    })
-    .await;
+    or_timeout(next.migrate(&source)).await.unwrap();
 }
 
 async fn release_keeps_working_through_the_migration_of_its_successor(database: &Database) {
@@ -161,4 +153,19 @@ async fn release_keeps_working_through_the_migration_of_its_successor(database: 
     let calls = rolled_back.number("SELECT last_value FROM corriere_queues.trial").await;
     assert!(calls >= ORDERS, "the older release has replaced the routine");
     rolled_back.stop().await;
+}
+
+async fn copy_without_our_rows_starts(database: &Database) {
+    let url = database.create("db_copy");
+    let original = Shop::start(with_database_url(&url)).await;
+    original.order(1).await.unwrap();
+    original.app.stop().await;
+    let tables = "SELECT string_agg('corriere_queues.' || tablename, ', ') FROM pg_tables WHERE schemaname = 'corriere_queues'";
+    database
+        .execute("db_copy", &format!("TRUNCATE {} RESTART IDENTITY", database.execute("db_copy", tables)));
+
+    let copy = Shop::start(with_database_url(&url).add_listener(booking())).await;
+    copy.order(2).await.unwrap();
+    assert_eq!(copy.receive("booked").await, 2);
+    copy.stop().await;
 }

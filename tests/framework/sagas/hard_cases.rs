@@ -61,7 +61,7 @@ pub(super) async fn parallel_messages_on_two_applications_lose_no_update_and_nev
         .bean(Fault::default())
         .clock(app.clock().clone())
         .connection_factory("broker", vm_factory(app.broker(), ""))
-        .set("data_sources.db.outbox_lease", LONG_LEASE)
+        .set("data_sources.db.lease", LONG_LEASE)
         .set("data_sources.db.url", url);
     let other = other.start().await.unwrap();
     // The start races with the first entries.
@@ -240,7 +240,7 @@ pub(super) async fn failure_is_not_recorded_after_a_duplicate_has_succeeded(url:
     let shared = Arc::clone(&barrier);
     let app =
         test_app(url).customize(move |builder| builder.error_handler(SlowErrorHandler(Arc::clone(&shared))));
-    let app = app.listeners(Tally::DEFS).set("data_sources.db.outbox_lease", LONG_LEASE).start().await;
+    let app = app.listeners(Tally::DEFS).set("data_sources.db.lease", LONG_LEASE).start().await;
     app.send(OPENINGS, &entry("a", 1)).await;
     assert_eq!(app.take_one(TOTALS).await, 1);
 
@@ -257,7 +257,7 @@ pub(super) async fn failure_is_not_recorded_after_a_duplicate_has_succeeded(url:
 
 pub(super) async fn state_timeouts_and_early_messages_survive_a_crash(url: &str) {
     // The crash can leave the relay's lease behind.
-    let app = test_app(url).listeners(Tally::DEFS).set("data_sources.db.outbox_lease", "5s").start().await;
+    let app = test_app(url).listeners(Tally::DEFS).set("data_sources.db.lease", "5s").start().await;
     app.send(OPENINGS, &action("a", Action::SetAlarm(60))).await;
     app.send(ENTRIES, &entry("b", 10)).await;
     app.idle().await;
@@ -359,7 +359,9 @@ pub(super) async fn steps_that_wait_for_one_instance_take_no_connections(url: &s
     let session = connection.create_session(corriere::core::AcknowledgeMode::Auto).await.unwrap();
     let consumer = session.create_consumer(&"spare".parse().unwrap()).await.unwrap();
     let delivery = or_timeout(consumer.receive()).await.unwrap().unwrap();
-    let begin = || Box::pin(store.begin("tally", "added", "hot", &delivery));
+    let converter = Arc::new(corriere_templates::JsonConverter::new());
+    let invocation = Invocation::new("tally", delivery, converter, Default::default());
+    let begin = || Box::pin(store.begin("tally", "added", "hot", &invocation));
     let _first = begin().await.unwrap();
 
     // The pool has ten connections.
@@ -411,7 +413,7 @@ pub(super) async fn unprocessed_timeout_is_sent_less_and_less_often(url: &str) {
 
 /// Queues in PostgreSQL have no wildcards, so the database only holds the saga.
 async fn start_with_wildcard(url: &str) -> RunningTestApp {
-    let app = test_app(url).provider("corriere").set("data_sources.db.outbox_lease", LONG_LEASE);
+    let app = test_app(url).provider("corriere").set("data_sources.db.lease", LONG_LEASE);
     app.listeners([Tally::OPENED, Tally::ADDED.queue("entries.*")]).start().await
 }
 

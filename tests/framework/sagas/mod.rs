@@ -27,7 +27,7 @@ async fn start(url: &str) -> RunningTestApp {
 }
 
 async fn start_with(url: &str, listeners: impl IntoIterator<Item = ListenerDef>) -> RunningTestApp {
-    test_app(url).listeners(listeners).set("data_sources.db.outbox_lease", LONG_LEASE).start().await
+    test_app(url).listeners(listeners).set("data_sources.db.lease", LONG_LEASE).start().await
 }
 
 fn test_app(url: &str) -> TestApp {

@@ -136,7 +136,7 @@ async fn each_step_happens_once_although_the_broker_restarts() {
         .bean(Fault::default())
         .clock(clock.clone())
         .url(format!("failover:({})?maxReconnectDelay=20", proxy.url()))
-        .set("data_sources.db.outbox_lease", LONG_LEASE)
+        .set("data_sources.db.lease", LONG_LEASE)
         .set("data_sources.db.url", database_url(directory.path()));
     let app = builder.start().await.unwrap();
     let store = app.bean::<Bean<SagaStore>>("db").unwrap();

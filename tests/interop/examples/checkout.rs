@@ -188,7 +188,7 @@ async fn check_out_despite_kills_and_disorder(broker_name: &str, data: DataSet) 
     let broker = broker.start().await.unwrap();
     let mut config = format!(
         "connection_factories.default.url = '{}'\n\
-         data_sources.shop = {{ url = '{}', outbox_lease = '1s' }}\n",
+         data_sources.shop = {{ url = '{}', lease = '1s' }}\n",
         broker.listen_urls()[0],
         database.url()
     );

@@ -66,7 +66,7 @@ impl Setup {
     }
 
     pub(super) fn with_database(self, url: &str) -> Self {
-        Self { database: format!("[data_sources.db]\nurl = '{url}'\noutbox_lease = '4s'\n"), ..self }
+        Self { database: format!("[data_sources.db]\nurl = '{url}'\nlease = '4s'\n"), ..self }
     }
 
     pub(super) fn with_sqlite(self) -> Self {

@@ -218,7 +218,7 @@ async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) ->
     }
     fill(if matches!(obstacle, Obstacle::None) { backlog } else { MESSAGES + 10 }, 0, 0);
     // A renewal lets the cursor advance.
-    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM {name}.queue_clients", sql("SELECT now()"));
+    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM {name}.queue_leases", sql("SELECT now()"));
     wait_for_sql(database, &renewed, "t").await;
 
     let (consumer, mut total) = (consumer(&peer, 0).await, 0.0);

@@ -17,7 +17,7 @@ async fn processes_that_start_together_migrate_once_and_refuse_an_incompatible_s
     join_all(processes.iter().map(|process| process.connect(""))).await;
     assert_eq!(schema.sql("SELECT version FROM corriere_schema WHERE component = 'queue'"), "1");
 
-    schema.sql("UPDATE corriere_schema SET version = 99");
+    schema.sql("CREATE OR REPLACE VIEW corriere_schema (component, version) AS VALUES ('queue', 99::bigint)");
     let error = schema.process("").factory("").create_connection().await.unwrap_err().to_string();
     assert!(error.contains("version 99") && !error.contains(PASSWORD), "{error}");
 }
@@ -51,10 +51,8 @@ async fn user_who_may_create_nothing_works_after_an_administrator_has_run_the_sc
     send(&peer, ["fail 1", "up 1"]).await;
     calls.wait_for(4).await;
     peer.dead_letters(&jobs(), 1).await;
-    let renewed = format!(
-        "SELECT bool_or(renewed_at > '{}') FROM queue_clients",
-        Schema("by_hand").sql("SELECT now()")
-    );
+    let renewed =
+        format!("SELECT bool_or(renewed_at > '{}') FROM queue_leases", Schema("by_hand").sql("SELECT now()"));
     Schema("by_hand").wait_for(&renewed, "t").await;
     Schema("by_hand").wait_for("SELECT count(*) FROM queue_messages", "0").await;
     or_timeout(container.stop()).await;
@@ -82,7 +80,7 @@ async fn ten_idle_listeners_share_a_few_connections_and_statements() {
     let (statements, limit) = (statements() - before, 3.0 * start.elapsed().as_secs_f64() + 5.0);
     assert!(statements <= limit, "{statements} statements in {:?}", start.elapsed());
     assert!(
-        count("SELECT count(*) FROM pg_stat_activity WHERE datname = 'idle' AND usename IS NOT NULL") <= 6.0
+        count("SELECT count(*) FROM pg_stat_activity WHERE datname = 'idle' AND usename IS NOT NULL") <= 5.0
     );
     join_all(containers.iter().map(ListenerContainer::stop)).await;
 }

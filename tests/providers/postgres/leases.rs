@@ -14,7 +14,7 @@ async fn slow_handler_keeps_its_message_beyond_the_lease_but_not_those_behind_it
 
     let (idle, calls) = listen(&schema.process(""), "", "1");
     let has_outlived =
-        format!("SELECT renewed_at - lease > '{claimed_at}' FROM queue_clients WHERE lease = '3 s'");
+        format!("SELECT renewed_at - lease > '{claimed_at}' FROM queue_leases WHERE lease = '3 s'");
     schema.wait_for(&has_outlived, "t").await;
     assert_eq!(calls.wait_for(1).await, [first("prefetched")]);
 
@@ -134,7 +134,7 @@ async fn login_that_takes_longer_than_a_renewal_may_does_not_end_the_lease() {
     let schema = Schema("slow_login");
     let peer = schema.process("postgres.lease=7000&options[post_auth_delay]=4");
     let connection = peer.factory("").create_connection().await.unwrap();
-    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM queue_clients", schema.sql("SELECT now()"));
+    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM queue_leases", schema.sql("SELECT now()"));
     schema.wait_for(&renewed, "t").await;
     assert!(connection.is_open());
 }
@@ -148,7 +148,7 @@ async fn lease_is_renewed_while_the_only_thread_of_the_runtime_is_blocked() {
     let holder = consumer(&peer, 0).await;
     let delivery = next(&holder).await;
     let has_outlived =
-        format!("SELECT bool_or(renewed_at - lease > '{}') FROM queue_clients", schema.sql("SELECT now()"));
+        format!("SELECT bool_or(renewed_at - lease > '{}') FROM queue_leases", schema.sql("SELECT now()"));
     assert!((0..300).any(|_| {
         std::thread::sleep(Duration::from_millis(200));
         schema.sql(&has_outlived) == "t"
@@ -162,11 +162,11 @@ async fn newcomer_takes_a_lapsed_client_id_but_ends_other_leases_only_once_they_
     let schema = Schema("newcomer");
     schema.process("").connect("").await.close().await.unwrap();
     schema.sql(
-        "INSERT INTO queue_clients (process, client_id, renewed_at, lease) \
-         VALUES (0, 'shop', now() - interval '1 day', '1 s'), (0, 'other', now() - interval '1 day', '1 h'), \
-         (0, 'missed', now() - interval '1 day', '1 h')",
+        "INSERT INTO queue_leases (process, renewed_at, lease) \
+         VALUES (1, now() - interval '1 day', '1 s'), (2, now() - interval '1 day', '1 h'), (3, now() - interval '1 day', '1 h'); \
+         INSERT INTO queue_clients (process, client_id) VALUES (1, 'shop'), (2, 'other'), (3, 'missed')",
     );
     let _connection = schema.process("").connect("jms.clientID=shop").await;
-    schema.sql("UPDATE queue_clients SET missed_at = now() - interval '7 h' WHERE client_id = 'missed'");
-    schema.wait_for("SELECT client_id FROM queue_clients WHERE process = 0", "other").await;
+    schema.sql("UPDATE queue_leases SET missed_at = now() - interval '7 h' WHERE process = 3");
+    schema.wait_for("SELECT client_id FROM queue_clients WHERE process BETWEEN 1 AND 3", "other").await;
 }

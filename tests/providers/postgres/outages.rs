@@ -115,7 +115,7 @@ async fn outage_beyond_the_lease_costs_neither_a_running_job_nor_a_subscription(
 
     proxy.go_offline();
     wait_until("the listener reports the outage", || container.status().connection_error.is_some()).await;
-    schema.wait_for("SELECT bool_and(renewed_at + lease < now()) FROM queue_clients", "t").await;
+    schema.wait_for("SELECT bool_and(renewed_at + lease < now()) FROM queue_leases", "t").await;
     assert!(subscriber.try_receive_unacked().is_none(), "a message starts although its lease may have ended");
     // A connection with nothing to lose does not keep its caller waiting.
     or_timeout(sender.send(&jobs(), &message("refused"), &SendOptions::default())).await.unwrap_err();
@@ -147,7 +147,7 @@ async fn connection_ends_if_the_next_server_does_not_know_its_claim() {
     send(&process, ["job"]).await;
     let holder = consumer(&process, 0).await;
     let delivery = next(&holder).await;
-    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM queue_clients", schema.sql("SELECT now()"));
+    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM queue_leases", schema.sql("SELECT now()"));
     schema.wait_for(&renewed, "t").await;
     schema.sql("UPDATE queue_messages SET state = 'ready', consumer = NULL");
     proxy.cut();

@@ -72,7 +72,7 @@ async fn message_that_commits_late_still_arrives_before_the_next_one_of_its_send
     send(&peer, ["early", "early"]).await;
     let consumer = consumer(&peer, 0).await;
     // A renewal would move the cursor past the open transaction, if it ignored that.
-    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM queue_clients", schema.sql("SELECT now()"));
+    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM queue_leases", schema.sql("SELECT now()"));
     schema.wait_for(&renewed, "t").await;
     for _ in 0..2 {
         next(&consumer).await.acknowledge().await.unwrap();

@@ -54,7 +54,7 @@ async fn each_occurrence_leaves_one_row_although_processes_are_killed() {
     let config = |enabled: bool| {
         format!(
             "connection_factories.default.url = '{broker_url}'\n\
-             data_sources.db = {{ url = '{database_url}', outbox_lease = '2s' }}\n\
+             data_sources.db = {{ url = '{database_url}', lease = '2s' }}\n\
              listeners.exclusive_job.enabled = {enabled}\nlisteners.overlapping_job.enabled = {enabled}"
         )
     };

@@ -135,7 +135,7 @@ impl Suite<'_> {
         };
         self.database().execute(name, &format!("SET ROLE corriere; {EFFECTS_TABLE}"));
         // The outbox repeats a send that is not confirmed within half of its lease, and a busy Kafka needs over 5 s.
-        let lease = if scenario.handler == Handler::Inbox { ", outbox_lease = '30s'" } else { "" };
+        let lease = if scenario.handler == Handler::Inbox { ", lease = '30s'" } else { "" };
         // Each instance reaches the broker under another address.
         format!("data_sources.db = {{ url = '{url}', broker_id = 'suite'{lease} }}")
     }

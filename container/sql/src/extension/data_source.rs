@@ -17,15 +17,16 @@ use corriere_container::retry_table::{RetryTable, stores_retries};
 use corriere_core::ConnectionFactory;
 use corriere_database::{DataSource, Dialect, SqlError};
 use sqlx::pool::PoolOptions;
-use sqlx::{Any, Database, Executor};
+use sqlx::{Any, Executor};
+use tokio_util::sync::DropGuard;
 
 #[cfg(feature = "postgres")]
 use super::own_pool::OwnPool;
-use super::startup::wait_for_database;
 use super::{schema, target};
+use crate::database::Database;
 use crate::dead_letters::DeadLetterTable;
 use crate::inbox::transaction_arguments;
-use crate::outbox::failover::Failover;
+use crate::jobs::Jobs;
 use crate::outbox::{Outbox, OutboxOptions};
 use crate::retries::Retries;
 use crate::saga::SagaStore;
@@ -34,10 +35,8 @@ use crate::saga::SagaStore;
 const DIRECT_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// Its default for sagas, and for a relay that rests.
 const RESTING_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The size of the pool for collected dead letters.
-const DEAD_LETTER_CONNECTIONS: u32 = 2;
-/// The size of the pool for stored retries.
-const RETRY_CONNECTIONS: u32 = 4;
+/// How long an unused connection of the application's pools stays open, at least.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// An `sqlx::Pool` type that a data source bean can be injected as.
 struct PoolType {
@@ -45,20 +44,22 @@ struct PoolType {
     add_to: AddPool,
 }
 
-type AddPool = fn(BeanInstance, &DataSource, &DataSourceConfig, &Outbox) -> Result<BeanInstance, SqlError>;
+type AddPool = fn(BeanInstance, &DataSource, &DataSourceConfig, &Database) -> Result<BeanInstance, SqlError>;
 
 impl PoolType {
-    fn of<DB: Database>() -> Self
+    fn of<DB: sqlx::Database>() -> Self
     where
         for<'c> &'c mut DB::Connection: Executor<'c>,
     {
         Self {
             request: BeanRequest::of::<sqlx::Pool<DB>>(),
-            add_to: |bean, source, table, outbox| {
-                let options = PoolOptions::<DB>::new().max_connections(table.max_connections);
-                let options = outbox.failover().guard(source, options.acquire_timeout(table.acquire_timeout));
-                let pool = source.pool(options)?;
-                outbox.watch_pool(&pool);
+            add_to: |bean, source, table, database| {
+                let options = PoolOptions::<DB>::new()
+                    .max_connections(table.max_connections)
+                    .acquire_timeout(table.acquire_timeout)
+                    .idle_timeout(POOL_IDLE_TIMEOUT);
+                let pool = source.pool(database.failover().guard(source, options))?;
+                database.watch_pool(&pool);
                 Ok(bean.and(Bean::new(pool)))
             },
         }
@@ -151,76 +152,87 @@ fn define_valid(
     let (table, target) = (table.clone(), target::describe(plan, source.clone(), factory));
     let is_test = plan.is_test;
     let is_send_only = plan.configuration.application.send_only;
+    let is_worker = !is_send_only && !plan.listeners.is_empty();
     let build = async move {
         #[cfg(feature = "postgres")]
         let rotation = super::credentials::follow(&source, own_pool.as_ref(), &queue_factory)
             .await
             .map_err(BeanBuildError::Constructor)?;
-        if !is_test {
-            wait_for_database(&source).await;
-        }
-        let (target, failover) = (target(), Arc::<Failover>::default());
-        let options = outbox_options(&table, target.queues.is_some(), is_test);
-        let outbox =
-            Outbox::start(source.clone(), target, Arc::clone(&failover), options.clone(), clock.clone());
-        let outbox = Bean::new(outbox.await.map_err(BeanBuildError::Constructor)?);
+        let target = target();
+        let (database, tasks) = Database::new(source.clone(), table.lease, target.queues.is_some());
         #[cfg(feature = "postgres")]
-        if let Some(task) = rotation {
-            outbox.adopt(task);
+        if let Some(rotation) = rotation {
+            database.spawn(async { _ = rotation.await });
         }
+        if !is_test {
+            database.wait_until_available().await;
+        }
+        let options = outbox_options(&table, target.queues.is_some(), is_test);
+        let outbox = Outbox::start(database.clone(), target, options.clone(), clock.clone()).await;
+        let outbox = Bean::new(outbox.map_err(BeanBuildError::Constructor)?);
+        if is_worker {
+            database.pin_renewer();
+        }
+        let jobs = Bean::new(Jobs { database: database.clone(), route: Arc::clone(outbox.route()) });
         let mut bean =
-            BeanInstance::new(outbox.clone()).and_interface::<_, dyn JobStores>(&outbox, Some(|it| it));
+            BeanInstance::new(outbox.clone()).and_interface::<_, dyn JobStores>(&jobs, Some(|it| it));
         // A test is one instance, whose limits follow its manual clock.
         if !is_test {
-            bean = bean.and_interface::<_, dyn ServiceStore>(&outbox, Some(|it| it));
+            bean = bean.and_interface::<_, dyn ServiceStore>(&Bean::new(database.clone()), Some(|it| it));
         }
         let pool_source = if is_test { source.suspending() } else { source.clone() };
         for pool in &pools {
-            bean = (pool.add_to)(bean, &pool_source, &table, &outbox).map_err(build_error)?;
+            bean = (pool.add_to)(bean, &pool_source, &table, &database).map_err(build_error)?;
         }
         #[cfg(feature = "postgres")]
         if let Some(pool) = own_pool {
-            bean = pool.add_to(bean, &source, &outbox).await.map_err(build_error)?;
+            bean = pool.add_to(bean, &database).await.map_err(build_error)?;
         }
         if table.collect_dead_letters {
-            let options = PoolOptions::<Any>::new().max_connections(DEAD_LETTER_CONNECTIONS);
-            let options = failover.guard(&source, options.acquire_timeout(table.acquire_timeout));
-            let pool = source.pool(options).map_err(build_error)?;
-            let letters = DeadLetterTable::open(&source, pool, outbox.clone()).await.map_err(build_error)?;
+            let letters = DeadLetterTable::open(database.clone()).await.map_err(build_error)?;
             bean = bean.and_interface::<_, dyn LetterTable>(&Bean::new(letters), Some(|it| it));
         }
         if has_retries {
-            let options = PoolOptions::<Any>::new().max_connections(RETRY_CONNECTIONS);
-            let options = failover.guard(&source, options.acquire_timeout(table.acquire_timeout));
-            let pool = source.pool(options).map_err(build_error)?;
-            let store = outbox.clone().into_arc();
-            let retries =
-                Retries::open(&source, pool, table.outbox_lease, store).await.map_err(build_error)?;
+            let retries = Retries::open(database.clone()).await.map_err(build_error)?;
             bean = bean.and_interface::<_, dyn RetryTable>(&Bean::new(retries), Some(|it| it));
         }
         let mut store = None;
         if !sagas.is_empty()
             && let Some(pool) = bean.cloned::<sqlx::AnyPool>()
         {
-            let started =
-                SagaStore::start(source, pool, outbox.clone().into_arc(), options, clock, &sagas).await;
+            let started = SagaStore::start(pool, outbox.clone().into_arc(), options, clock, &sagas).await;
             bean = bean.and(store.insert(Bean::new(started.map_err(build_error)?)).clone());
         }
-        Ok(bean.closed_by(Bean::new((outbox, store, is_send_only)), CloseKind::Async, |running| {
+        let running = Running { outbox, store, is_send_only, _tasks: tasks };
+        Ok(bean.closed_by(Bean::new(running), CloseKind::Async, |running| {
             Box::pin(async move {
-                let (outbox, store, is_send_only) = &*running;
-                if let Some(store) = store {
-                    store.stop();
-                }
-                if *is_send_only {
-                    outbox.flush().await;
-                }
-                outbox.stop().await;
+                running.stop().await;
                 Ok(())
             })
         }))
     };
     Ok((types, Box::new(|_| Box::pin(build))))
+}
+
+/// What stops when a data source's bean is closed. Dropping it ends the database's background tasks at once.
+struct Running {
+    outbox: Bean<Outbox>,
+    store: Option<Bean<SagaStore>>,
+    is_send_only: bool,
+    _tasks: DropGuard,
+}
+
+impl Running {
+    async fn stop(&self) {
+        if let Some(store) = &self.store {
+            store.stop();
+        }
+        if self.is_send_only {
+            self.outbox.flush().await;
+        }
+        self.outbox.stop().await;
+        self.outbox.database().close().await;
+    }
 }
 
 fn outbox_options(table: &DataSourceConfig, is_direct: bool, is_test: bool) -> OutboxOptions {
@@ -236,7 +248,6 @@ fn outbox_options(table: &DataSourceConfig, is_direct: bool, is_test: bool) -> O
         } else {
             poll_interval
         },
-        lease: table.outbox_lease,
         inbox_retention: table.inbox_retention,
     }
 }

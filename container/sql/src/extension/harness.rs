@@ -8,7 +8,7 @@ use corriere_container::application::{Application, ApplicationBuilder};
 use corriere_container::harness;
 use corriere_container::listener::{Invocation, ListenerDef};
 use corriere_core::{ConnectionFactory, ConnectionId};
-use corriere_database::{DataSource, Dialect, SqlError};
+use corriere_database::{DEFAULT_SCHEMA, DataSource, Dialect, SqlError};
 use sha2::{Digest, Sha256};
 use sqlx::{Connection, Executor};
 
@@ -41,13 +41,19 @@ impl TestSchema {
             let digest = Sha256::digest(ConnectionId::unique().as_str());
             let name = format!("corriere_test_{:02x?}", &digest[..8]).replace([',', ' ', '[', ']'], "");
             run(&source, &format!("CREATE SCHEMA {name}; CREATE SCHEMA {name}_queues")).await?;
-            let mut options = format!("postgres.schema={name}_queues&application_name={name}");
+            schemas.push(Self { source: source.clone(), name: name.clone() });
+            let configured = document.text_in_each("data_sources", "schema");
+            let configured =
+                configured.iter().find(|(path, _)| path.strip_suffix("schema") == key.strip_suffix("url"));
+            install_send(&url, configured.map_or(DEFAULT_SCHEMA, |(_, schema)| schema)).await?;
+            let mut options = format!(
+                "postgres.schema={name}_queues&application_name={name}&options[corriere_test.schema]={name}_queues"
+            );
             if !url.contains("search_path") {
                 // Extensions are usually installed in `public`.
                 options.push_str(&format!("&options[search_path]={name},{name}_queues,public"));
             }
             document.set(key, with_options(&url, &options));
-            schemas.push(Self { source, name });
         }
         Ok(schemas)
     }
@@ -76,6 +82,22 @@ impl Drop for TestSchema {
             tracing::warn!(schema = self.name, %error, "cannot drop the test's schema");
         }
     }
+}
+
+/// Makes sure that the application's triggers find the function `send` in `schema`, which passes a test's messages on to that
+/// test's own schema. Queues that exist are left alone, because a running service may use them.
+async fn install_send(url: &str, schema: &str) -> Result<(), SqlError> {
+    let source = DataSource::of_application(&with_options(url, &format!("postgres.schema={schema}")))?;
+    let mut connection = source.connect().await?;
+    let select =
+        sqlx::query("SELECT 1 FROM pg_views WHERE schemaname = $1 AND viewname = 'messages'").bind(schema);
+    let is_installed = select.fetch_optional(&mut connection).await.map_err(source.error("query"))?.is_some();
+    if !is_installed {
+        #[cfg(feature = "postgres")]
+        corriere_postgres::SCHEMA.migrate_on(&mut connection, &source).await?;
+    }
+    _ = connection.close().await;
+    Ok(())
 }
 
 async fn run(source: &DataSource, statements: &str) -> Result<(), SqlError> {
@@ -131,13 +153,13 @@ pub fn default_queues(document: &Document) -> Option<ConnectionFactory> {
 /// Fails if the database is unavailable.
 pub async fn release_leases(outbox: &Outbox) -> sqlx::Result<()> {
     outbox.stop_relay().await;
-    outbox.expire_job_leases().await
+    outbox.database().end_all_leases().await
 }
 
 /// Makes the pools of a crashed application connect again, because the test may still use them. Their sockets have ended
 /// with its runtime.
 pub fn replace_connections(outbox: &Outbox) {
-    outbox.replace_connections();
+    outbox.database().failover().replace_connections(std::time::Instant::now());
 }
 
 /// Returns whether the listener has an `Inbox` argument or belongs to a saga.

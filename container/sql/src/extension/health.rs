@@ -77,7 +77,7 @@ async fn check_database(outbox: &Outbox, timeout: Duration) -> ComponentHealth {
     if let Some(detail) = failure {
         return ComponentHealth::new(HealthStatus::Down, detail);
     }
-    if outbox.failover().is_recovering() {
+    if outbox.database().failover().is_recovering() {
         return ComponentHealth::new(
             HealthStatus::Down,
             "the pool's connections do not answer; replacing them",

@@ -8,9 +8,8 @@ use corriere_container::application::{ConfigNotice, PlannedListener};
 use corriere_container::extension::{ListenerPlans, in_definition, vm_name};
 use corriere_container::listener_container::ContainerSettings;
 use corriere_core::RedeliveryOverrides;
-use corriere_database::Dialect;
 
-use crate::inbox::{TrackResponder, WatchTransaction, transaction_arguments};
+use crate::inbox::{WatchTransaction, transaction_arguments};
 use crate::saga::{SagaInput, SagaLayer};
 
 /// What a listener is, and what it should be instead.
@@ -32,13 +31,7 @@ pub(super) fn plan(plan: &mut ListenerPlans<'_>) {
 }
 
 fn add_layers(plan: &mut ListenerPlans<'_>) {
-    let mut dialects =
-        plan.configuration.data_sources.values().map(|table| Dialect::from_url(&table.url.value.0));
-    let has_sqlite = dialects.any(|dialect| matches!(dialect, Ok(Dialect::Sqlite)));
     for PlannedListener { listener, settings, .. } in &mut *plan.listeners {
-        if has_sqlite {
-            settings.layers.push(Arc::new(TrackResponder));
-        }
         if listener.saga.is_some() {
             settings.options.redelivery = saga_redelivery(settings, plan.configuration);
             // A saga orders its sends by instance, and a group would take its reply out of that order.

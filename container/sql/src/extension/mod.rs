@@ -11,7 +11,6 @@ mod listeners;
 mod own_pool;
 mod publishers;
 mod schema;
-mod startup;
 mod target;
 
 use async_trait::async_trait;

@@ -6,12 +6,12 @@ use std::time::Duration;
 use corriere_container::application::ApplicationBuilder;
 use corriere_container::beans::{Bean, BeanInstance};
 use corriere_container::extension::DataSourcePlan;
-use corriere_database::{DataSource, Dialect, SqlError};
+use corriere_database::{Dialect, SqlError};
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{ConnectOptions, Executor, PgPool};
 
-use crate::outbox::Outbox;
-use crate::outbox::failover::{Failover, read_only_query};
+use crate::database::Database;
+use crate::database::failover::{Failover, read_only_query};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the connections are examined after a disturbance. A busy one is reached only when it is idle.
@@ -48,13 +48,13 @@ impl OwnPool {
     pub(super) async fn add_to(
         self,
         bean: BeanInstance,
-        source: &DataSource,
-        outbox: &Outbox,
+        database: &Database,
     ) -> Result<BeanInstance, SqlError> {
+        let source = database.source();
         let select = source.namespace().sql("SELECT 1 FROM corriere_inbox WHERE false");
         self.pool.execute(select).await.map_err(source.error("use the given pool for the inbox in"))?;
-        tokio::spawn(sweep(self.pool.clone(), Arc::downgrade(outbox.failover())));
-        outbox.watch_pool(&self.pool);
+        tokio::spawn(sweep(self.pool.clone(), Arc::downgrade(database.failover())));
+        database.watch_pool(&self.pool);
         Ok(bean.and(Bean::new(self.pool)))
     }
 }

@@ -6,7 +6,8 @@ use sqlx::Pool;
 
 use super::unit_of_work::{UnitOfWork, WAIT_FOR_DATABASE};
 use super::{Inbox, InboxError};
-use crate::outbox::{Driver, Outbox};
+use crate::database::Driver;
+use crate::outbox::Outbox;
 
 impl<DB: Driver> FromDelivery for Inbox<DB> {
     const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<Pool<DB>>(), BeanRequest::of::<Outbox>()];
@@ -19,10 +20,7 @@ impl<DB: Driver> FromDelivery for Inbox<DB> {
             return work.take_inbox(&outbox).ok_or_else(|| ListenerError::new(WAIT_FOR_DATABASE, reason));
         }
         UnitOfWork::check(invocation, &outbox)?;
-        let (inbox, transaction) =
-            Self::begin(&pool, &outbox, invocation.listener(), invocation.deliveries())
-                .await
-                .map_err(begin_error)?;
+        let (inbox, transaction) = Self::begin(&pool, &outbox, invocation).await.map_err(begin_error)?;
         UnitOfWork::new(invocation, outbox).with_transaction(transaction).join(invocation);
         Ok(inbox)
     }

@@ -2,13 +2,15 @@
 //!
 //! On MySQL and SQLite, inserting a key does that. On PostgreSQL, a transaction that has written keeps the whole database
 //! from removing dead rows, which slows every queue down. There, an advisory lock stands in for the key until the commit.
-//! The table's primary key still has the last word.
+//! The table's primary key still has the last word. The key is looked up in a short transaction before the handler's, which
+//! then neither holds up a migration of the table, nor conflicts with other handlers at a higher isolation level.
 
 use std::collections::VecDeque;
 use std::fmt::Write;
 use std::time::{Duration, Instant};
 
-use corriere_core::{ConnectionId, Delivery};
+use corriere_container::listener::Invocation;
+use corriere_core::ConnectionId;
 use corriere_database::{Dialect, Namespace};
 use corriere_templates::requests;
 use parking_lot::Mutex;
@@ -16,8 +18,9 @@ use sha2::{Digest, Sha256};
 use sqlx::Pool;
 
 use super::InboxError;
-use crate::outbox::begin::BeginStatement;
-use crate::outbox::{Driver, HandlerTransaction, Outbox};
+use crate::database::begin::BeginStatement;
+use crate::database::{Driver, HandlerTransaction};
+use crate::outbox::Outbox;
 
 /// How many keys of a batch are locked. The server's lock table has room for 64 locks per connection.
 const MAX_LOCKS: usize = 50;
@@ -26,6 +29,13 @@ const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// How long a redelivered message waits for its key before it takes the holder for its former consumer.
 const PATIENCE: Duration = Duration::from_secs(5);
 const REMEMBERED_EVICTIONS: usize = 1_000;
+/// The time beyond a listener's `timeout` for which its transaction may be idle, so that the timeout comes first.
+const IDLE_MARGIN: Duration = Duration::from_secs(1);
+
+const BEGIN_LOOKUP: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
+/// The numbers of rows by which [`KeyLock::lock_script`] answers, because the drivers return only their sum.
+const LOCKED_ROWS: u64 = 2;
+const DUPLICATE_ROWS: u64 = 3;
 
 /// The latest locks whose holders this process has ended. The holder can also be a live duplicate, which will return the
 /// favour, so each eviction makes the next one wait longer until one of the two can finish.
@@ -54,22 +64,22 @@ impl KeyLock {
         Self { namespace: outbox.route().namespace.clone(), listener, keys, token: ConnectionId::unique() }
     }
 
-    /// Begins the transaction for `deliveries`, as soon as no other has one of the keys. Cancel safe.
+    /// Begins the transaction for the messages of `invocation`, as soon as no other has one of the keys. Cancel safe.
     pub(crate) async fn begin<DB: Driver>(
         &self,
         outbox: &Outbox,
         pool: &Pool<DB>,
         statement: BeginStatement,
-        deliveries: &[Delivery],
+        invocation: &Invocation,
     ) -> Result<HandlerTransaction<DB>, InboxError> {
         if self.keys.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err(InboxError::Duplicate);
         }
-        let is_redelivered = deliveries.iter().any(|delivery| delivery.headers().redelivered());
+        let is_redelivered = invocation.deliveries().iter().any(|delivery| delivery.headers().redelivered());
         let mut busy_since = None;
         loop {
-            let attempt = || self.try_begin(outbox, pool, statement, deliveries);
-            let mut transaction = match outbox.failover().repeating(attempt).await? {
+            let attempt = || self.try_begin(outbox, pool, statement, invocation);
+            let mut transaction = match outbox.database().failover().repeating(attempt).await? {
                 Attempt::Locked(transaction) => return Ok(transaction),
                 Attempt::Busy(transaction) => transaction,
                 Attempt::Refused(error) => return Err(error),
@@ -90,18 +100,32 @@ impl KeyLock {
         outbox: &Outbox,
         pool: &Pool<DB>,
         statement: BeginStatement,
-        deliveries: &[Delivery],
+        invocation: &Invocation,
     ) -> sqlx::Result<Attempt<DB>> {
         // A request may use the reserve, because its callers may be the handlers that hold all the rest.
-        let is_request = deliveries.iter().any(|delivery| requests::is_request(delivery.message()));
-        let permit = if is_request { None } else { Some(outbox.handler_shares.acquire(pool).await?) };
-        let mut transaction = HandlerTransaction::begin(pool, statement, permit).await?;
-        if !outbox.route().enlist::<DB>(&mut transaction, deliveries).await? {
-            return Ok(Attempt::Refused(InboxError::LeaseLost));
-        }
+        let is_request =
+            invocation.deliveries().iter().any(|delivery| requests::is_request(delivery.message()));
+        let permit =
+            if is_request { None } else { Some(outbox.database().handler_shares().acquire(pool).await?) };
         if outbox.dialect() == Dialect::Postgres {
-            return self.try_lock(transaction).await;
+            let mut transaction = HandlerTransaction::begin(pool, |_| Some(BEGIN_LOOKUP), permit).await?;
+            let script =
+                self.lock_script(statement(Dialect::Postgres).unwrap_or("BEGIN"), invocation.timeout());
+            let rows = DB::execute_script(&mut transaction, self.namespace.sql(&script)).await?;
+            if rows >= DUPLICATE_ROWS {
+                return Ok(Attempt::Refused(InboxError::Duplicate));
+            }
+            // This also ends an abandoned transaction for the same message, which has the lock.
+            if !outbox.route().enlist::<DB>(&mut transaction, invocation.deliveries()).await? {
+                return Ok(Attempt::Refused(InboxError::LeaseLost));
+            }
+            return Ok(if rows == LOCKED_ROWS {
+                Attempt::Locked(transaction)
+            } else {
+                Attempt::Busy(transaction)
+            });
         }
+        let mut transaction = HandlerTransaction::begin(pool, statement, permit).await?;
         let insert = "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";
         for key in &self.keys {
             if let Err(error) =
@@ -113,27 +137,24 @@ impl KeyLock {
         Ok(Attempt::Locked(transaction))
     }
 
-    async fn try_lock<DB: Driver>(
-        &self,
-        mut transaction: HandlerTransaction<DB>,
-    ) -> sqlx::Result<Attempt<DB>> {
+    /// Returns the statements that look the keys up, and then `begin` the handler's transaction with their locks. They select
+    /// [`LOCKED_ROWS`] if all is well, fewer if another transaction has a lock, and [`DUPLICATE_ROWS`] or more for a known key.
+    fn lock_script(&self, begin: &str, timeout: Option<Duration>) -> String {
         let locks: Vec<_> = self.locks().map(|lock| format!("pg_try_advisory_xact_lock({lock})")).collect();
-        let keys: Vec<_> = self.keys.iter().map(|key| literal(key)).collect();
-        let (locks, keys) = (locks.join(" AND "), keys.join(", "));
-        let (listener, token) = (literal(&self.listener), literal(self.token.as_str()));
-        // The first statement fails on a standby, before the handler has run in vain. The last one needs a snapshot from
-        // after the lock. If it were prepared, it could keep the sequential scan that was planned for an empty table.
-        let script = format!(
+        let locks = locks.join(" AND ");
+        let keys = Vec::from_iter(self.keys.iter().map(|key| literal(key))).join(", ");
+        let listener = literal(&self.listener);
+        let token = literal(self.token.as_str());
+        let extension = timeout.map(extend_idle_timeout).unwrap_or_default();
+        // The first statement fails on a standby, before the handler has run in vain. The lookup needs a snapshot from after
+        // the lock. If it were prepared, it could keep the sequential scan that was planned for an empty table.
+        format!(
             "DELETE FROM corriere_inbox WHERE false; \
-             SELECT set_config('corriere.inbox', {token}, false) WHERE {locks}; \
-             SELECT 1 FROM corriere_inbox WHERE listener = {listener} AND message_key IN ({keys}) \
-             AND current_setting('corriere.inbox', true) = {token}"
-        );
-        Ok(match DB::execute_script(&mut transaction, self.namespace.sql(&script)).await? {
-            0 => Attempt::Busy(transaction),
-            1 => Attempt::Locked(transaction),
-            _ => Attempt::Refused(InboxError::Duplicate),
-        })
+             SELECT 1 WHERE {locks}; \
+             SELECT generate_series(1, {DUPLICATE_ROWS}) FROM corriere_inbox WHERE listener = {listener} AND message_key IN ({keys}); \
+             COMMIT; {begin}; \
+             SELECT set_config('corriere.inbox', {token}, false){extension} WHERE {locks}"
+        )
     }
 
     /// Makes the keys part of the commit. Fails if the transaction has been rolled back, in which case `COMMIT` would still
@@ -201,6 +222,17 @@ impl KeyLock {
         let digest = Sha256::digest(format!("{schema}\0{}\0{key}", self.listener));
         i64::from_be_bytes(std::array::from_fn(|index| digest[index])) & i64::MAX
     }
+}
+
+/// Returns a further column for a `SELECT`, which lets the transaction be idle for `timeout`. It neither shortens the user's
+/// limit, nor sets one if there is none.
+fn extend_idle_timeout(timeout: Duration) -> String {
+    const SETTING: &str = "'idle_in_transaction_session_timeout'";
+    let millis = timeout.saturating_add(IDLE_MARGIN).as_millis().min(i32::MAX as u128);
+    format!(
+        ", CASE WHEN current_setting({SETTING})::interval BETWEEN '1 ms' AND '{millis} ms' \
+         THEN set_config({SETTING}, '{millis}', true) ELSE '' END"
+    )
 }
 
 fn insert_error(error: sqlx::Error) -> InboxError {

@@ -1,5 +1,6 @@
 //! Cancels a handler whose transaction can never commit. It may be waiting for a statement on a dead connection.
 
+use std::error::Error as StdError;
 use std::time::Instant;
 
 use async_trait::async_trait;
@@ -7,6 +8,8 @@ use corriere_container::beans::BeanArgument;
 use corriere_container::listener::{Invocation, ListenerError, Outcome};
 use corriere_container::middleware::{Middleware, Next};
 
+use super::InboxError;
+use super::unit_of_work::is_idle_timeout;
 use crate::outbox::Outbox;
 
 /// The layer of a listener with this argument, which opens a transaction.
@@ -22,11 +25,23 @@ impl Middleware for WatchTransaction {
         };
         // The argument reports a missing bean.
         let Ok(outbox) = outbox else { return next.run(invocation).await };
-        let outcome = outbox.failover().unless_lost(Instant::now(), next.run(invocation)).await;
-        outcome.unwrap_or_else(|error| Outcome::Failed(ListenerError::redeliver(error).into_interruption()))
+        // A listener can be registered at any time.
+        outbox.database().pin_renewer();
+        match outbox.database().failover().unless_lost(Instant::now(), next.run(invocation)).await {
+            Ok(Outcome::Failed(error)) if has_idled_too_long(&error) => {
+                Outcome::Failed(ListenerError::new(error.disposition(), InboxError::IdleTimeout))
+            }
+            Ok(outcome) => outcome,
+            Err(error) => Outcome::Failed(ListenerError::redeliver(error).into_interruption()),
+        }
     }
 
     fn excludes_others(&self) -> bool {
         true
     }
+}
+
+fn has_idled_too_long(error: &ListenerError) -> bool {
+    let causes = std::iter::successors(Some(error.source() as &dyn StdError), |error| (*error).source());
+    causes.filter_map(|cause| cause.downcast_ref()).any(is_idle_timeout)
 }

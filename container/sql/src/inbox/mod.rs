@@ -2,7 +2,6 @@
 //! messages.
 
 mod argument;
-mod deadlock;
 mod key_lock;
 mod layer;
 mod unit_of_work;
@@ -11,6 +10,7 @@ use std::fmt::Debug;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
+use corriere_container::listener::Invocation;
 use corriere_core::{Delivery, Message};
 use futures_util::future::BoxFuture;
 use sqlx::{Any, Pool};
@@ -18,12 +18,12 @@ use thiserror::Error;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 pub(crate) use self::argument::{begin_error, transaction_arguments};
-pub(crate) use self::deadlock::TrackResponder;
 pub(crate) use self::key_lock::KeyLock;
 pub(crate) use self::layer::WatchTransaction;
 pub(crate) use self::unit_of_work::UnitOfWork;
-use crate::outbox::begin::BEGIN_WRITE;
-use crate::outbox::{Driver, HandlerTransaction, Outbox, Route, keys};
+use crate::database::begin::BEGIN_WRITE;
+use crate::database::{Driver, HandlerTransaction};
+use crate::outbox::{Outbox, Route, keys};
 
 /// A handler argument that applies the handler's database changes exactly once per message.
 ///
@@ -75,6 +75,12 @@ pub enum InboxError {
     /// The connection to the queues has ended while the handler was running, so the message will be delivered again.
     #[error("the lease on the message has ended, so the inbox transaction was rolled back")]
     LeaseLost,
+    /// PostgreSQL has ended the transaction, because the handler ran no statement for too long.
+    #[error(
+        "PostgreSQL ended the inbox transaction after its `idle_in_transaction_session_timeout`; give the listener a \
+         `timeout` that covers the handler, which extends that limit"
+    )]
+    IdleTimeout,
     /// The database is unreachable or rejected a statement.
     #[error("the inbox transaction failed: {0}")]
     Database(#[from] sqlx::Error),
@@ -104,17 +110,20 @@ pub(crate) async fn commit<DB: Driver>(
 }
 
 impl<DB: Driver> Inbox<DB> {
-    /// Begins the transaction for `deliveries`. Waits while another transaction is processing one of their duplicates.
+    /// Begins the transaction for the messages of `invocation`. Waits while another transaction is processing one of their duplicates.
     async fn begin(
         pool: &Pool<DB>,
         outbox: &Outbox,
-        listener: &str,
-        deliveries: &[Delivery],
+        invocation: &Invocation,
     ) -> Result<(Self, Box<dyn InboxTransaction>), InboxError> {
-        let keys: Option<Vec<_>> = deliveries.iter().map(Delivery::message).map(keys::inbox_key).collect();
-        let lock =
-            KeyLock::new(outbox, keys::bounded(listener.to_owned()), keys.ok_or(InboxError::MissingKey)?);
-        let transaction = Arc::new(Mutex::new(lock.begin(outbox, pool, BEGIN_WRITE, deliveries).await?));
+        let keys: Option<Vec<_>> =
+            invocation.deliveries().iter().map(Delivery::message).map(keys::inbox_key).collect();
+        let lock = KeyLock::new(
+            outbox,
+            keys::bounded(invocation.listener().to_owned()),
+            keys.ok_or(InboxError::MissingKey)?,
+        );
+        let transaction = Arc::new(Mutex::new(lock.begin(outbox, pool, BEGIN_WRITE, invocation).await?));
         let inbox = Self(Arc::clone(&transaction).lock_owned().await);
         Ok((inbox, Box::new(OpenTransaction { transaction, route: Arc::clone(outbox.route()), lock })))
     }

@@ -7,14 +7,12 @@ use async_trait::async_trait;
 use corriere_container::beans::Bean;
 use corriere_container::listener::{Disposition, Invocation, ListenerError, Participant};
 use corriere_core::client::SendCapture;
-use corriere_database::Dialect;
-use corriere_templates::requests;
+use corriere_database::{is_read_only, is_shutdown};
 use parking_lot::Mutex;
 
-use super::deadlock::{Writer, is_awaited_by_writer};
 use super::{Inbox, InboxError, InboxTransaction, Work};
-use crate::outbox::failover::{is_read_only, is_shutdown};
-use crate::outbox::{Driver, Outbox};
+use crate::database::Driver;
+use crate::outbox::Outbox;
 
 /// The disposition for errors that are not the message's fault, such as a database outage. The attempt does
 /// not count towards the redelivery limit, so an outage cannot dead-letter messages.
@@ -35,7 +33,6 @@ pub(crate) struct UnitOfWork {
     /// handler has released a message, so the transaction must not commit.
     redelivery_requests: u64,
     begun_at: Instant,
-    _writer: Option<Writer>,
 }
 
 /// The participant. It is empty after a commit or a rollback.
@@ -49,24 +46,13 @@ impl UnitOfWork {
             let reason = "a listener with an `Inbox` argument must have the same `connection_factory` as its data source";
             return Err(ListenerError::new(WAIT_FOR_DATABASE, reason));
         }
-        if outbox.dialect() != Dialect::Sqlite
-            || !requests::is_request(invocation.message())
-            || !is_awaited_by_writer(invocation.message(), outbox)
-        {
-            return Ok(());
-        }
-        Err(ListenerError::reject(format!(
-            "listener `{}` needs the write lock of the SQLite database, which a caller's `Inbox` transaction holds \
-             while it waits for the reply; send a message instead of a request, or use PostgreSQL or MariaDB",
-            invocation.listener()
-        )))
+        Ok(())
     }
 
     /// Starts to collect the handler's sends for `outbox`. Call this once the transaction has begun.
     pub(crate) fn new(invocation: &Invocation, outbox: Bean<Outbox>) -> Self {
         let session = invocation.session();
         Self {
-            _writer: (outbox.dialect() == Dialect::Sqlite).then(|| Writer::register(session, &outbox)),
             inbox: Mutex::default(),
             transaction: None,
             begun_at: Instant::now(),
@@ -126,7 +112,7 @@ impl Participant for Slot {
     }
 
     async fn commit(&mut self, invocation: &Invocation) -> Result<(), ListenerError> {
-        let Some(UnitOfWork { inbox, transaction, sends, outbox, redelivery_requests, begun_at, .. }) =
+        let Some(UnitOfWork { inbox, transaction, sends, outbox, redelivery_requests, begun_at }) =
             self.0.take()
         else {
             return Ok(());
@@ -143,12 +129,12 @@ impl Participant for Slot {
         let sends = sends.finish();
         let has_sends = !sends.is_empty();
         let commit = transaction.commit(Work { sends, deliveries: invocation.deliveries() });
-        match outbox.failover().unless_lost(begun_at, commit).await {
+        match outbox.database().failover().unless_lost(begun_at, commit).await {
             Ok(result) => result.map_err(commit_error)?,
             Err(error) => return Err(ListenerError::redeliver(error).into_interruption()),
         }
         if has_sends {
-            outbox.announce_sends();
+            outbox.route().announce_sends();
         }
         Ok(())
     }
@@ -159,15 +145,21 @@ fn commit_error(error: InboxError) -> ListenerError {
     let is_outage = match &error {
         // The next delivery of a duplicate is skipped.
         InboxError::LeaseLost | InboxError::Duplicate => true,
-        InboxError::Database(error) => {
-            is_read_only(error) || is_shutdown(error) || is_serialization_failure(error)
-        }
+        InboxError::Database(error) if is_idle_timeout(error) => return InboxError::IdleTimeout.into(),
+        InboxError::Database(error) => is_read_only(error) || is_shutdown(error) || is_contention(error),
         _ => false,
     };
     if is_outage { ListenerError::new(WAIT_FOR_DATABASE, error).into_outage() } else { error.into() }
 }
 
-/// At the isolation level `SERIALIZABLE`, the inbox's own reads and writes make unrelated messages conflict.
-fn is_serialization_failure(error: &sqlx::Error) -> bool {
-    error.as_database_error().is_some_and(|error| error.code().as_deref() == Some("40001"))
+/// Returns whether one of our statements has met a serialization failure, a deadlock, or the user's limit on the time of a
+/// statement or of the wait for a lock.
+fn is_contention(error: &sqlx::Error) -> bool {
+    let Some(error) = error.as_database_error() else { return false };
+    matches!(error.code().as_deref(), Some("40001" | "40P01" | "55P03" | "57014" | "70100"))
+        || error.message().starts_with("Lock wait timeout exceeded")
+}
+
+pub(super) fn is_idle_timeout(error: &sqlx::Error) -> bool {
+    error.as_database_error().is_some_and(|error| error.code().as_deref() == Some("25P03"))
 }

@@ -8,12 +8,13 @@ use std::error::Error as StdError;
 use std::time::Duration;
 
 use corriere_core::ConnectionFactory;
-use corriere_database::DataSource;
 use parking_lot::Mutex;
-use sqlx::{AnyPool, Row};
+use sqlx::Row;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::keys;
+use super::tables::add_lease_row;
+use crate::database::Database;
 
 /// The start of the name of an embedded broker.
 pub(crate) const EMBEDDED: &str = "embedded:";
@@ -39,8 +40,7 @@ pub(crate) struct BrokerName {
 #[derive(Debug)]
 pub(super) struct BrokerRecord {
     own: BrokerName,
-    source: DataSource,
-    pool: AnyPool,
+    database: Database,
     /// The name that the database had at the last look.
     recorded: Mutex<String>,
 }
@@ -69,14 +69,13 @@ impl BrokerRecord {
     pub(super) async fn register(
         own: BrokerName,
         factory: &ConnectionFactory,
-        source: DataSource,
-        pool: AnyPool,
+        database: Database,
     ) -> Result<Self, Box<dyn StdError + Send + Sync>> {
         let own = BrokerName { name: keys::bounded(own.name), ..own };
-        let record = Self { recorded: Mutex::new(own.name.clone()), own, source, pool };
+        let record = Self { recorded: Mutex::new(own.name.clone()), own, database };
         let (start, mut first_renewal) = (Instant::now(), None);
         loop {
-            let entry = record.read().await.map_err(record.source.error("query"))?;
+            let entry = record.read().await.map_err(record.database.source().error("query"))?;
             let has_renewed = *first_renewal.get_or_insert(entry.renewed_at) != entry.renewed_at;
             // The recorded time is in the future if the database's clock has been set back.
             let is_gone = entry.is_vacant() || (!has_renewed && start.elapsed() > MAX_SILENCE);
@@ -85,7 +84,7 @@ impl BrokerRecord {
                 if !is_free {
                     record.check_connection(factory, &entry.name).await?;
                 }
-                if record.replace(&entry.name).await.map_err(record.source.error("write to"))? {
+                if record.replace(&entry.name).await.map_err(record.database.source().error("write to"))? {
                     return Ok(record);
                 }
             } else if has_renewed || !entry.is_embedded() {
@@ -108,7 +107,8 @@ impl BrokerRecord {
         };
         Err(format!(
             "database `{}` stays with the broker `{recorded}`, because the new broker `{}` accepts no connection: {reason}",
-            self.source, self.own.name
+            self.database.source(),
+            self.own.name
         ))
     }
 
@@ -137,7 +137,7 @@ impl BrokerRecord {
             }
         }
         if !self.is_own(&name) && self.successor().is_none() {
-            tracing::warn!(database = %self.source, broker = name, "the database now feeds another broker; this relay stops publishing");
+            tracing::warn!(database = %self.database.source(), broker = name, "the database now feeds another broker; this relay stops publishing");
         }
         *self.recorded.lock() = name;
         Ok(())
@@ -147,9 +147,9 @@ impl BrokerRecord {
     pub(super) async fn release(&self) {
         if self.is_embedded() {
             let update = "UPDATE corriere_outbox_lease SET broker_renewed_at = 0 WHERE broker = ?";
-            let update = sqlx::query(self.source.namespace().sql(update)).bind(&self.own.name);
+            let update = self.database.statement(update).bind(&self.own.name);
             // After a failure, the name lapses by itself.
-            _ = timeout(RENEWAL_INTERVAL, update.execute(&self.pool)).await;
+            _ = timeout(RENEWAL_INTERVAL, self.database.execute(update)).await;
         }
     }
 
@@ -159,7 +159,11 @@ impl BrokerRecord {
 
     async fn read(&self) -> sqlx::Result<Entry> {
         let select = "SELECT broker, broker_renewed_at, {now} - broker_renewed_at FROM corriere_outbox_lease";
-        let row = sqlx::query(self.source.namespace().sql(select)).fetch_one(&self.pool).await?;
+        let Some(row) = self.database.fetch_optional(self.database.statement(select)).await? else {
+            // Somebody has emptied the tables.
+            add_lease_row(&self.database).await?;
+            return Ok(Entry { name: String::new(), renewed_at: 0, silence: Duration::ZERO });
+        };
         let silence = Duration::from_millis(row.try_get::<i64, _>(2)?.max(0).unsigned_abs());
         Ok(Entry { name: keys::text(&row, 0)?, renewed_at: row.try_get(1)?, silence })
     }
@@ -168,20 +172,20 @@ impl BrokerRecord {
     async fn replace(&self, recorded: &str) -> sqlx::Result<bool> {
         let update =
             "UPDATE corriere_outbox_lease SET broker = ?, broker_renewed_at = {now} WHERE broker = ?";
-        let update = sqlx::query(self.source.namespace().sql(update)).bind(&self.own.name).bind(recorded);
-        Ok(update.execute(&self.pool).await?.rows_affected() > 0)
+        let update = self.database.statement(update).bind(&self.own.name).bind(recorded);
+        Ok(self.database.execute(update).await? > 0)
     }
 
     fn conflict(&self, entry: &Entry) -> String {
         let (database, recorded, BrokerName { name, data_source, .. }) =
-            (&self.source, &entry.name, &self.own);
+            (self.database.source(), &entry.name, &self.own);
         let table = format!("data_sources.{data_source}");
         let replace = if entry.is_embedded() {
             "to replace that broker, stop its application first".to_owned()
         } else {
             format!("to move to the new broker, set `{table}.previous_broker = \"{recorded}\"`")
         };
-        let separate = match self.source.namespace().schema() {
+        let separate = match self.database.namespace().schema() {
             Some(_) => format!("give a separate service its own `{table}.schema`"),
             None => "give a separate service its own database".to_owned(),
         };

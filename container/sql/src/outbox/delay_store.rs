@@ -7,30 +7,35 @@ use corriere_core::Message;
 use corriere_core::client::DelayStore;
 use corriere_core::provider::ProviderError;
 use corriere_database::{Dialect, column};
-use sqlx::{Any, Transaction};
 
-use super::begin::BeginWrite;
-use super::failover::in_time;
 use super::relay::Relay;
 use super::row::{self, NewRow};
 use super::{delay, keys};
+use crate::database::Transaction;
+use crate::database::begin::BEGIN_WRITE;
+use crate::database::failover::in_time;
 
 #[async_trait]
 impl DelayStore for Relay {
     fn is_open(&self) -> bool {
-        !self.writers.is_closed()
+        !self.is_closed()
     }
 
     async fn hold(&self, messages: Vec<Arc<Message>>) -> Result<(), ProviderError> {
         let Some(first) = messages.first() else { return Ok(()) };
         let (message_id, destination) = (first.original_id().unwrap_or_default(), keys::destination(first));
         let reason = |error: sqlx::Error| {
-            format!("the outbox in `{}` cannot hold the delayed message: {error}", self.source)
+            format!("the outbox in `{}` cannot hold the delayed message: {error}", self.database.source())
         };
-        let transaction = match self.failover.repeating(|| self.writers.begin_write()).await {
+        let begun = if self.is_closed() {
+            Err(sqlx::Error::PoolClosed)
+        } else {
+            self.database.failover().repeating(|| self.database.begin(BEGIN_WRITE)).await
+        };
+        let transaction = match begun {
             Ok(transaction) => transaction,
             // The sender itself may hold SQLite's write lock, which no retry would change.
-            Err(error @ sqlx::Error::Database(_)) if self.source.dialect() == Dialect::Sqlite => {
+            Err(error @ sqlx::Error::Database(_)) if self.database.dialect() == Dialect::Sqlite => {
                 return Err(ProviderError::Store { reason: reason(error) });
             }
             // An outage is back pressure, and only this kind remains so when it surfaces at a commit.
@@ -50,10 +55,9 @@ impl DelayStore for Relay {
     async fn discard(&self, messages: &[Arc<Message>]) {
         for message in messages {
             let Some(id) = &message.headers().message_id else { continue };
-            let delete = self.tables.namespace.sql("DELETE FROM corriere_outbox WHERE message_key = ?");
-            let delete = sqlx::query(delete).bind(id.to_string()).execute(&self.writers);
-            if let Err(error) = in_time(delete).await {
-                tracing::warn!(database = %self.source, %error, "cannot roll back delayed messages; they will be delivered");
+            let delete = self.database.statement("DELETE FROM corriere_outbox WHERE message_key = ?");
+            if let Err(error) = self.database.execute(delete.bind(id.to_string())).await {
+                tracing::warn!(database = %self.database.source(), %error, "cannot roll back delayed messages; they will be delivered");
                 return;
             }
         }
@@ -63,7 +67,7 @@ impl DelayStore for Relay {
 impl Relay {
     async fn insert_delayed(
         &self,
-        mut transaction: Transaction<'static, Any>,
+        mut transaction: Transaction<'_>,
         messages: Vec<Arc<Message>>,
     ) -> sqlx::Result<()> {
         let insert = "INSERT INTO corriere_outbox (created_at, due_at, message_key, destination, message_group, headers, body) \
@@ -74,7 +78,7 @@ impl Relay {
             let mut message = Arc::unwrap_or_clone(message);
             row::prepare(&mut message)?;
             let NewRow { key, destination, group, stored } = NewRow::of(&message, None);
-            let query = sqlx::query(self.tables.namespace.sql(insert)).bind(column(due));
+            let query = self.database.statement(insert).bind(column(due));
             let query = query.bind(key).bind(destination).bind(group);
             query.bind(stored.headers).bind(&*stored.body).execute(&mut *transaction).await?;
         }

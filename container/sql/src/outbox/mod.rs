@@ -1,16 +1,11 @@
 //! The transactional outbox.
 
-pub(crate) mod begin;
 pub(crate) mod broker_record;
 mod delay;
 mod delay_store;
-mod driver;
 mod entry;
-pub(crate) mod failover;
-mod handler_transaction;
 mod holds;
 mod install;
-mod job;
 pub(crate) mod keys;
 mod operations;
 mod publish;
@@ -22,37 +17,26 @@ mod route;
 pub(crate) mod row;
 mod send;
 mod send_target;
-mod sentinel;
-mod service_store;
 mod statement;
 pub(crate) mod tables;
 mod withdraw;
 
 use std::error::Error as StdError;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use corriere_container::application::Error;
 use corriere_core::id::ConnectionId;
 use corriere_core::{Clock, ConnectionFactory, Destination};
-use corriere_database::{DataSource, Dialect, SqlError};
+use corriere_database::{Dialect, SqlError};
 use corriere_templates::outboxes;
 use parking_lot::Mutex;
-use sqlx::pool::PoolOptions;
-use sqlx::{Any, Database, Pool};
-use tokio::sync::Notify;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-pub use self::begin::BeginWrite;
 use self::broker_record::{BrokerName, BrokerRecord};
-pub use self::driver::{Driver, SqlConnection};
-use self::failover::{Failover, PING_TIMEOUT, in_time};
-use self::handler_transaction::HandlerShares;
-pub(crate) use self::handler_transaction::HandlerTransaction;
 pub use self::keys::MESSAGE_KEY;
 pub use self::operations::FailingRow;
 pub(crate) use self::queues::Queues;
@@ -64,6 +48,7 @@ use self::send_target::SendTarget;
 pub use self::statement::SendStatement;
 pub use self::tables::OutboxStatus;
 use self::tables::Tables;
+use crate::database::Database;
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -89,46 +74,37 @@ pub(crate) struct Target {
 pub struct Outbox {
     relay: Arc<Relay>,
     task: Mutex<Option<AbortOnDropHandle<()>>>,
-    /// The tasks that find and replace dead connections, and renew their login.
-    watchers: Mutex<JoinSet<()>>,
-    pub(crate) handler_shares: HandlerShares,
 }
 
 impl Outbox {
     /// Creates or upgrades the outbox and inbox tables, and starts the relay, a background task that
-    /// publishes the outbox's messages to `target`. The relay has two database connections of its own,
-    /// so that a busy application cannot starve it. It publishes nothing until [`Outbox::open`].
+    /// publishes the outbox's messages to `target`. It publishes nothing until [`Outbox::open`].
     ///
     /// # Errors
     /// Fails if the database is unreachable or feeds another broker, a privilege is missing, or the schema was created by a
     /// newer version of Corriere.
     pub(crate) async fn start(
-        source: DataSource,
+        database: Database,
         target: Target,
-        failover: Arc<Failover>,
         options: OutboxOptions,
         clock: Clock,
     ) -> Result<Self, Box<dyn StdError + Send + Sync>> {
         let queue_schema = target.queues.as_ref().map(Queues::schema);
-        install::tables(&source, queue_schema).await?;
-        let pool =
-            |size| source.pool(failover.guard(&source, PoolOptions::<Any>::new().max_connections(size)));
-        let (own, writers) = (pool(2)?, pool(4)?);
+        install::tables(&database, queue_schema).await?;
+        let source = database.source().clone();
         let tables = Tables {
-            pool: own,
-            namespace: source.namespace().clone(),
+            database: database.clone(),
             clock,
             holder: ConnectionId::unique().to_string(),
             average_size: AtomicUsize::new(0),
         };
         tables.check_privileges().await.map_err(source.error("use the outbox and inbox tables in"))?;
+        tables::add_lease_row(&database).await.map_err(source.error("write to"))?;
         if let Some(queues) = &target.queues {
             queues.migrate().await?;
         }
         let broker = match target.name {
-            Some(name) => {
-                Some(BrokerRecord::register(name, &target.factory, source.clone(), writers.clone()).await?)
-            }
+            Some(name) => Some(BrokerRecord::register(name, &target.factory, database.clone()).await?),
             None => None,
         };
         let name = broker.as_ref().map_or_else(|| target.factory.url().to_owned(), BrokerRecord::expected);
@@ -136,43 +112,24 @@ impl Outbox {
         let send_target = send_target.map_err(source.error("write to"))?;
         let relay = Arc::new(Relay {
             route: Route::new(source.namespace().clone(), target.factory, target.queues),
-            source,
+            database,
             tables,
-            writers,
             broker,
             send_target,
-            failover,
             options,
-            wakeup: Notify::new(),
             stop: CancellationToken::new(),
+            is_closed: AtomicBool::new(false),
             last_status: Mutex::default(),
         });
         relay.route.factory.add_delay_store(Arc::<Relay>::downgrade(&relay));
         outboxes::register(Arc::<Relay>::downgrade(&relay));
         let task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&relay).run()));
-        let mut watchers = JoinSet::new();
-        sentinel::start(Arc::clone(&relay), &mut watchers).await.map_err(relay.source.error("connect to"))?;
-        Ok(Self {
-            relay,
-            task: Mutex::new(Some(task)),
-            watchers: Mutex::new(watchers),
-            handler_shares: HandlerShares::default(),
-        })
+        Ok(Self { relay, task: Mutex::new(Some(task)) })
     }
 
-    pub(crate) fn failover(&self) -> &Arc<Failover> {
-        &self.relay.failover
-    }
-
-    /// Makes the data source's recovery from a failover include `pool`, which the application uses.
-    pub(crate) fn watch_pool<DB: Database>(&self, pool: &Pool<DB>) {
-        self.watchers.lock().spawn(Arc::clone(self.failover()).restore(pool.clone()));
-    }
-
-    /// Keeps `task` running until the outbox stops.
-    #[cfg(feature = "postgres")]
-    pub(crate) fn adopt(&self, task: AbortOnDropHandle<()>) {
-        self.watchers.lock().spawn(async { _ = task.await });
+    /// Returns the database that has the outbox, in which a handler's transaction runs too.
+    pub(crate) fn database(&self) -> &Database {
+        &self.relay.database
     }
 
     /// Lets the relay publish. Call this method once the application's subscriptions exist.
@@ -194,14 +151,9 @@ impl Outbox {
         &self.relay.route
     }
 
-    /// Call this method after the commit of a transaction that has used [`Route::send`].
-    pub(crate) fn announce_sends(&self) {
-        self.relay.announce_sends();
-    }
-
     /// Fails if the database is unreachable or read-only.
     pub(crate) async fn probe(&self) -> Result<(), SqlError> {
-        self.relay.probe().await.map_err(self.relay.source.error("write to"))
+        self.relay.probe().await.map_err(self.database().source().error("write to"))
     }
 
     /// Returns the broker to which another application has moved the database.
@@ -219,12 +171,12 @@ impl Outbox {
     #[doc(hidden)]
     #[must_use]
     pub fn dialect(&self) -> Dialect {
-        self.relay.source.dialect()
+        self.database().source().dialect()
     }
 
     /// Makes the relay check for rows now. Call this method after a commit to avoid waiting for the next poll.
     pub fn wake(&self) {
-        self.relay.wakeup.notify_one();
+        self.relay.route.wakeup.notify_one();
     }
 
     /// Queries the database for the backlog of messages that have not been published yet.
@@ -232,7 +184,7 @@ impl Outbox {
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn status(&self) -> Result<OutboxStatus, Error> {
-        in_time(self.relay.tables.status()).await.map_err(|error| self.query_error(error))
+        self.relay.tables.status().await.map_err(|error| self.query_error(error))
     }
 
     /// Returns the backlog as of the relay's last successful measurement. The relay measures it every 5 s.
@@ -246,25 +198,21 @@ impl Outbox {
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn is_idle(&self) -> Result<bool, Error> {
-        Ok(!in_time(self.relay.tables.has_due_rows()).await.map_err(|error| self.query_error(error))?)
+        Ok(!self.relay.tables.has_due_rows().await.map_err(|error| self.query_error(error))?)
     }
 
     fn query_error(&self, error: sqlx::Error) -> Error {
-        Error::Database(self.relay.source.error("query")(error).into())
+        Error::Database(self.database().source().error("query")(error).into())
     }
 
     /// Stops the relay after its current batch. The remaining rows are published by another instance or after
     /// the next start.
     pub async fn stop(&self) {
         self.stop_relay().await;
-        self.watchers.lock().abort_all();
         if let Some(broker) = &self.relay.broker {
             broker.release().await;
         }
-        for pool in [&self.relay.tables.pool, &self.relay.writers] {
-            // A dead connection may never return to its pool.
-            _ = timeout(PING_TIMEOUT, pool.close()).await;
-        }
+        self.relay.is_closed.store(true, Ordering::Relaxed);
     }
 
     /// Gives the relay a moment to publish the rows that are due. A command would otherwise exit before the next poll.
@@ -285,24 +233,5 @@ impl Outbox {
         if let Some(task) = task {
             _ = task.await;
         }
-    }
-
-    /// Makes the data source's pools discard their open connections.
-    pub(crate) fn replace_connections(&self) {
-        self.relay.failover.replace_connections(std::time::Instant::now());
-    }
-
-    /// Ends the lease of every job. Only the test kit may do this, because it knows that no job is running.
-    pub(crate) async fn expire_job_leases(&self) -> sqlx::Result<()> {
-        let pool = &self.relay.writers;
-        // An aborted job's request for its lease may still be on its way.
-        let is_quiet = async {
-            while pool.num_idle() < pool.size() as usize {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        };
-        _ = timeout(PING_TIMEOUT, is_quiet).await;
-        let expire = self.relay.tables.namespace.sql("UPDATE corriere_jobs SET expires_at = 0");
-        sqlx::query(expire).execute(&self.relay.tables.pool).await.map(drop)
     }
 }

@@ -5,9 +5,9 @@
 use corriere_core::provider::ProviderError;
 use corriere_core::{ConnectionFactory, Delivery, Message};
 
-use super::driver::Driver;
 use super::entry::Entry;
-use super::handler_transaction::HandlerTransaction;
+use crate::database::Driver;
+use crate::database::HandlerTransaction;
 
 #[derive(Debug)]
 pub(crate) enum Queues {}

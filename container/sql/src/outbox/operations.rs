@@ -42,23 +42,19 @@ impl Outbox {
             "SELECT id, destination, message_group, attempts, COALESCE(last_error, ''), {{now}} - created_at, \
              retry_at - {{now}} FROM corriere_outbox WHERE attempts > 0 ORDER BY id LIMIT {MAX_LISTED_ROWS}"
         );
-        let rows = sqlx::query(self.route().namespace.sql(&select)).fetch_all(&self.relay.writers).await;
+        let rows = self.database().fetch_all(self.database().statement(&select)).await;
         let rows = rows.and_then(|rows| rows.iter().map(read_row).collect::<sqlx::Result<Vec<_>>>());
-        rows.map_err(self.relay.source.error("query"))
+        rows.map_err(self.database().source().error("query"))
     }
 
     /// Returns the message of a failing row, or `None` if there is no such row or it is corrupt.
     pub async fn failing_message(&self, id: i64) -> Result<Option<Message>, SqlError> {
         let select = self
-            .route()
-            .namespace
-            .sql("SELECT headers, body FROM corriere_outbox WHERE id = ? AND attempts > 0");
-        let found = sqlx::query(select)
-            .bind(id)
-            .try_map(|row| stored(&row, 0))
-            .fetch_optional(&self.relay.writers)
-            .await;
-        Ok(found.map_err(self.relay.source.error("query"))?.and_then(|stored| stored.decode()))
+            .database()
+            .statement("SELECT headers, body FROM corriere_outbox WHERE id = ? AND attempts > 0");
+        let found = self.database().fetch_optional(select.bind(id)).await;
+        let found = found.and_then(|row| row.map(|row| stored(&row, 0)).transpose());
+        Ok(found.map_err(self.database().source().error("query"))?.and_then(|stored| stored.decode()))
     }
 
     /// Makes a failing row due now. Returns `false` if there is no such row.
@@ -80,9 +76,9 @@ impl Outbox {
     }
 
     async fn change_row(&self, statement: &str, id: i64) -> Result<bool, SqlError> {
-        let statement = self.route().namespace.sql(&format!("{statement} WHERE id = ? AND attempts > 0"));
-        let result = sqlx::query(statement).bind(id).execute(&self.relay.writers).await;
-        Ok(result.map_err(self.relay.source.error("write to"))?.rows_affected() > 0)
+        let statement = self.database().statement(&format!("{statement} WHERE id = ? AND attempts > 0"));
+        let result = self.database().execute(statement.bind(id)).await;
+        Ok(result.map_err(self.database().source().error("write to"))? > 0)
     }
 }
 

@@ -130,7 +130,7 @@ impl Batch<'_> {
             }
             Ok(Err(error)) => error.to_string(),
             Err(_) => {
-                format!("the broker did not confirm the send within {limit:?} (half of `outbox_lease`)")
+                format!("the broker did not confirm the send within {limit:?} (half of `lease`)")
             }
         };
         self.count_rejection(destination);

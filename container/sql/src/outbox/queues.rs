@@ -7,11 +7,9 @@ use corriere_core::{ConnectionFactory, Delivery, Message};
 use corriere_postgres::{Connection, Placement, QueueError};
 use sqlx::{AnyConnection, PgConnection};
 
-use super::driver::Driver;
 use super::entry::Entry;
-use super::handler_transaction::HandlerTransaction;
-
-const MIGRATION_RETRIES: u32 = 4;
+use crate::database::Driver;
+use crate::database::HandlerTransaction;
 
 #[derive(Debug)]
 pub(crate) struct Queues(corriere_postgres::Queues);
@@ -47,16 +45,7 @@ impl Queues {
     }
 
     pub(super) async fn migrate(&self) -> Result<(), ProviderError> {
-        // The server has just answered, so it is probably only slow.
-        for _ in 0..MIGRATION_RETRIES {
-            match self.0.migrate().await {
-                Err(error @ ProviderError::Unreachable { .. }) => {
-                    tracing::warn!(%error, "cannot prepare the queues; retrying");
-                }
-                result => return result,
-            }
-        }
-        self.0.migrate().await
+        self.0.migrate_when_available().await
     }
 
     pub(crate) async fn send<DB: Driver>(

@@ -3,22 +3,21 @@
 
 use std::error::Error as StdError;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use corriere_core::{AcknowledgeMode, Connection, Session};
-use corriere_database::DataSource;
 use parking_lot::Mutex;
-use sqlx::AnyPool;
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::broker_record::{BrokerRecord, RENEWAL_INTERVAL};
-use super::failover::{Failover, RESPONSE_TIMEOUT};
 use super::publish::publish;
 use super::route::Route;
 use super::send_target::SendTarget;
 use super::tables::{OutboxStatus, Tables};
+use crate::database::Database;
+use crate::database::failover::RESPONSE_TIMEOUT;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// If a destination rejects this many sends in one batch, the relay stops sending to that destination for the
@@ -38,28 +37,21 @@ pub(crate) struct OutboxOptions {
     pub(crate) poll_interval: Duration,
     /// How often it checks while it rests. Only a delayed row, or one of another process, waits for that.
     pub(crate) resting_poll_interval: Duration,
-    /// How long other application instances wait before they take over the messages that a crashed relay was
-    /// sending.
-    pub(crate) lease: Duration,
     /// How long the inbox remembers the key of a processed message.
     pub(crate) inbox_retention: Duration,
 }
 
 #[derive(Debug)]
 pub(super) struct Relay {
-    pub(super) source: DataSource,
+    pub(super) database: Database,
     pub(super) tables: Tables,
-    /// The connections for delayed sends and jobs. They must not starve the relay, and the application's handlers
-    /// may be holding all of their own.
-    pub(super) writers: AnyPool,
     pub(super) route: Arc<Route>,
     /// `None` under the test kit.
     pub(super) broker: Option<BrokerRecord>,
     pub(super) send_target: Option<SendTarget>,
-    pub(super) failover: Arc<Failover>,
     pub(super) options: OutboxOptions,
-    pub(super) wakeup: Notify,
     pub(super) stop: CancellationToken,
+    pub(super) is_closed: AtomicBool,
     pub(super) last_status: Mutex<OutboxStatus>,
 }
 
@@ -78,17 +70,15 @@ impl Relay {
         tokio::join!(self.publish_until_stopped(), self.stop.run_until_cancelled(background));
     }
 
-    /// Makes the relay publish the rows of a transaction that has just committed, if it needs the relay.
-    pub(super) fn announce_sends(&self) {
-        if !self.route.is_direct() {
-            self.wakeup.notify_one();
-        }
+    /// Returns whether the outbox has stopped, so that it must take no further delayed message.
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed) || self.database.is_closed()
     }
 
     /// Fails if the database cannot be written.
     pub(super) async fn probe(&self) -> sqlx::Result<()> {
-        let result = self.failover.repeating(|| self.tables.probe()).await;
-        self.failover.observe(&result);
+        let result = self.database.failover().repeating(|| self.tables.probe()).await;
+        self.database.failover().observe(&result);
         result
     }
 
@@ -102,14 +92,14 @@ impl Relay {
         }
         let mut worked_at = Instant::now();
         while !self.stop.is_cancelled() {
-            let limit = self.options.lease.saturating_add(RESPONSE_TIMEOUT);
+            let limit = self.database.lease_length().saturating_add(RESPONSE_TIMEOUT);
             let result = timeout(limit, self.publish_batch(&mut state)).await;
             let result = result.unwrap_or_else(|_| Err(format!("no response within {limit:?}").into()));
             match (&result, std::mem::replace(&mut is_failing, result.is_err())) {
                 (Err(error), false) => {
-                    tracing::warn!(database = %self.source, %error, "outbox relay failed; retrying");
+                    tracing::warn!(database = %self.database.source(), %error, "outbox relay failed; retrying");
                 }
-                (Ok(_), true) => tracing::info!(database = %self.source, "outbox relay recovered"),
+                (Ok(_), true) => tracing::info!(database = %self.database.source(), "outbox relay recovered"),
                 _ => {}
             }
             let pause = async {
@@ -132,7 +122,7 @@ impl Relay {
         let is_resting = resting_poll_interval > poll_interval && worked_at.elapsed() > TIME_UNTIL_REST;
         tokio::select! {
             () = sleep(if is_resting { resting_poll_interval } else { poll_interval }) => {}
-            () = self.wakeup.notified() => *worked_at = Instant::now(),
+            () = self.route.wakeup.notified() => *worked_at = Instant::now(),
             () = self.route.sending.notified(), if is_resting => *worked_at = Instant::now(),
         }
     }
@@ -147,23 +137,24 @@ impl Relay {
             return Ok(false);
         };
         let Some(session) = session? else { return Ok(false) };
-        state.suspended.retain(|(_, since)| since.elapsed() < self.options.lease);
+        state.suspended.retain(|(_, since)| since.elapsed() < self.database.lease_length());
         let skipped: Vec<_> = state.suspended.iter().map(|(destination, _)| destination.clone()).collect();
         let broker = self.broker.as_ref().map(BrokerRecord::expected);
-        let claim = || self.tables.claim(self.options.lease, broker.clone(), skipped.clone());
-        let Some(rows) = self.failover.repeating(claim).await? else {
+        let claim = || self.tables.claim(self.database.lease_length(), broker.clone(), skipped.clone());
+        let Some(rows) = self.database.failover().repeating(claim).await? else {
             return Ok(false);
         };
         let has_rows = !rows.is_empty();
         let result =
-            publish(&session, rows, &self.route.holds, self.options.lease, self.tables.clock.now()).await;
+            publish(&session, rows, &self.route.holds, self.database.lease_length(), self.tables.clock.now())
+                .await;
         if let Some((first_id, error)) = result.failed.first() {
             let rows = result.failed.len();
-            tracing::warn!(database = %self.source, rows, first_id, error, "cannot publish outbox rows; they will be retried");
+            tracing::warn!(database = %self.database.source(), rows, first_id, error, "cannot publish outbox rows; they will be retried");
             // Closing the connection discards any sends that are still waiting in it.
             state.broker = None;
         }
-        self.failover.repeating(|| self.tables.complete(&result)).await?;
+        self.database.failover().repeating(|| self.tables.complete(&result)).await?;
         let rejecting = result.rejections.into_iter().filter(|(_, count)| *count >= REJECTIONS_TO_SUSPEND);
         state.suspended.extend(rejecting.map(|(destination, _)| (destination, Instant::now())));
         Ok(has_rows)
@@ -173,7 +164,9 @@ impl Relay {
         &self,
         state: &mut PublisherState,
     ) -> Result<Option<Session>, Box<dyn StdError + Send + Sync>> {
-        if !state.must_learn_capabilities && !self.failover.repeating(|| self.tables.has_due_rows()).await? {
+        if !state.must_learn_capabilities
+            && !self.database.failover().repeating(|| self.tables.has_due_rows()).await?
+        {
             return Ok(None);
         }
         Ok(Some(self.session(state).await?))
@@ -206,13 +199,13 @@ impl Relay {
                 self.probe().await?;
                 broker.refresh().await
             };
-            let result = self.failover.repeating(round).await;
+            let result = self.database.failover().repeating(round).await;
             match (&result, std::mem::replace(&mut is_failing, result.is_err())) {
                 (Err(error), false) => {
-                    tracing::warn!(database = %self.source, %error, "cannot write to the database");
+                    tracing::warn!(database = %self.database.source(), %error, "cannot write to the database");
                 }
                 (Ok(()), true) => {
-                    tracing::info!(database = %self.source, "the database accepts writes again");
+                    tracing::info!(database = %self.database.source(), "the database accepts writes again");
                 }
                 _ => {}
             }
@@ -223,10 +216,10 @@ impl Relay {
     /// unavailable.
     async fn measure(&self) {
         loop {
-            match self.failover.repeating(|| self.tables.status()).await {
+            match self.database.failover().repeating(|| self.tables.status()).await {
                 Ok(status) => *self.last_status.lock() = status,
                 Err(error) => {
-                    tracing::warn!(database = %self.source, %error, "cannot measure the outbox lag");
+                    tracing::warn!(database = %self.database.source(), %error, "cannot measure the outbox lag");
                 }
             }
             sleep(MAINTENANCE_INTERVAL).await;
@@ -236,11 +229,16 @@ impl Relay {
     async fn expire_keys(&self) {
         let retention = self.options.inbox_retention;
         loop {
-            let pause = match self.failover.repeating(|| self.tables.delete_expired_keys(retention)).await {
+            let pause = match self
+                .database
+                .failover()
+                .repeating(|| self.tables.delete_expired_keys(retention))
+                .await
+            {
                 Ok(true) => MAINTENANCE_INTERVAL,
                 Ok(false) => KEY_SEARCH_INTERVAL,
                 Err(error) => {
-                    tracing::warn!(database = %self.source, %error, "cannot delete expired inbox keys");
+                    tracing::warn!(database = %self.database.source(), %error, "cannot delete expired inbox keys");
                     MAINTENANCE_INTERVAL
                 }
             };

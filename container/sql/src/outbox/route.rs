@@ -8,13 +8,13 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::driver::Driver;
-use super::failover::in_time;
-use super::handler_transaction::HandlerTransaction;
 use super::holds::Holds;
 use super::keys;
 use super::queues::Queues;
 use super::row::{self, NewRow, WITHDRAWAL};
+use crate::database::Driver;
+use crate::database::HandlerTransaction;
+use crate::database::failover::in_time;
 
 static RUNNING: Mutex<Vec<Weak<Route>>> = Mutex::new(Vec::new());
 
@@ -30,6 +30,8 @@ pub(crate) struct Route {
     pub(super) holds: Holds,
     /// Notified when this process is about to write a message, which ends the relay's rest.
     pub(super) sending: Notify,
+    /// Notified when rows have been committed, which ends the relay's wait for its next poll.
+    pub(super) wakeup: Notify,
     /// The factory of a test's own template, which leads to the same broker as `factory`.
     pub(crate) test_factory: OnceLock<ConnectionFactory>,
 }
@@ -37,8 +39,9 @@ pub(crate) struct Route {
 impl Route {
     /// Creates a route, which [`Route::running`] lists until it is dropped.
     pub(super) fn new(namespace: Namespace, factory: ConnectionFactory, queues: Option<Queues>) -> Arc<Self> {
-        let (opened, holds, sending, test_factory) = Default::default();
-        let route = Arc::new(Self { namespace, factory, queues, opened, holds, sending, test_factory });
+        let (opened, holds, sending, wakeup, test_factory) = Default::default();
+        let route =
+            Arc::new(Self { namespace, factory, queues, opened, holds, sending, wakeup, test_factory });
         let mut running = RUNNING.lock();
         running.retain(|route| route.strong_count() > 0);
         running.push(Arc::downgrade(&route));
@@ -63,6 +66,13 @@ impl Route {
     /// Returns whether the queues are in this database.
     pub(crate) fn is_direct(&self) -> bool {
         self.queues.is_some()
+    }
+
+    /// Makes the relay publish the rows of a transaction that has just committed, if it needs the relay.
+    pub(crate) fn announce_sends(&self) {
+        if !self.is_direct() {
+            self.wakeup.notify_one();
+        }
     }
 
     /// Returns the queues if `message` can be inserted into them, and `None` if it belongs in the outbox.

@@ -11,8 +11,8 @@ use corriere_database::Namespace;
 use corriere_provider_kit::plain::row::Stored;
 use sqlx::any::AnyRow;
 
-use super::driver::Driver;
 use super::keys::{self, MESSAGE_KEY};
+use crate::database::Driver;
 
 /// The limit on a row's headers and properties. It leaves room for the message id and the `JMSXUserID` that the
 /// message gets when it is published.

@@ -4,9 +4,9 @@ use corriere_core::{Message, MessageId};
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, SendBuilder, TemplateError};
 use serde::Serialize;
 
-use super::driver::{Driver, SqlConnection};
 use super::recipient::{Recipient, outbox_error};
 use super::statement::SendStatement;
+use crate::database::{Driver, SqlConnection};
 
 /// Sends messages as part of a database transaction.
 ///

@@ -25,7 +25,7 @@ impl SendTarget {
         factory: &ConnectionFactory,
         queue_schema: Option<&str>,
     ) -> sqlx::Result<Option<Self>> {
-        if tables.namespace.dialect() != Dialect::Postgres {
+        if tables.database.namespace().dialect() != Dialect::Postgres {
             return Ok(None);
         }
         let provider = factory.provider().ok();
@@ -37,15 +37,16 @@ impl SendTarget {
              SET broker = excluded.broker, queue_schema = excluded.queue_schema, \
              refused_arguments = excluded.refused_arguments, refused_characters = excluded.refused_characters \
              WHERE (known.broker, known.queue_schema) IS DISTINCT FROM (excluded.broker, excluded.queue_schema)",
-            tables.namespace.qualified("send_target")
+            tables.database.namespace().qualified("send_target")
         );
-        sqlx::query(tables.namespace.sql(&upsert))
+        let upsert = tables
+            .database
+            .statement(&upsert)
             .bind(broker)
             .bind(queue_schema.unwrap_or_default())
             .bind(profile.map(|profile| refused_arguments(profile.capabilities)).unwrap_or_default())
-            .bind(provider.as_deref().map(refused_characters).unwrap_or_default())
-            .execute(&tables.pool)
-            .await?;
+            .bind(provider.as_deref().map(refused_characters).unwrap_or_default());
+        tables.database.execute(upsert).await?;
         if !factory.url().starts_with("postgres") {
             warn_about_queued_messages(tables, broker).await?;
         }
@@ -54,19 +55,19 @@ impl SendTarget {
 
     /// Records the capabilities of a connection. Only that can tell Corriere's server from ActiveMQ.
     pub(super) async fn update(&self, tables: &Tables, capabilities: Capabilities) -> sqlx::Result<()> {
-        let table = tables.namespace.qualified("send_target");
+        let table = tables.database.namespace().qualified("send_target");
         let update =
             format!("UPDATE {table} SET refused_arguments = string_to_array(?, ',') WHERE broker = ?");
-        let update = sqlx::query(tables.namespace.sql(&update)).bind(refused_arguments(capabilities));
-        update.bind(&self.broker).execute(&tables.pool).await.map(drop)
+        let update = tables.database.statement(&update).bind(refused_arguments(capabilities));
+        tables.database.execute(update.bind(&self.broker)).await.map(drop)
     }
 }
 
 /// They stem from before a move to another broker, or from a `send` before the application's first start.
 async fn warn_about_queued_messages(tables: &Tables, broker: &str) -> sqlx::Result<()> {
-    let view = tables.namespace.qualified("messages");
-    let select = sqlx::query(tables.namespace.sql(&format!("SELECT 1 FROM {view} LIMIT 1")));
-    if select.fetch_optional(&tables.pool).await?.is_some() {
+    let view = tables.database.namespace().qualified("messages");
+    let select = tables.database.statement(&format!("SELECT 1 FROM {view} LIMIT 1"));
+    if tables.database.fetch_optional(select).await?.is_some() {
         tracing::warn!(view, broker, "the database's queues have messages, which do not move to this broker");
     }
     Ok(())

@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use sqlx::SqlStr;
 
-use super::driver::{Driver, SqlConnection};
 use super::entry::Entry;
 use super::queues::Queues;
 use super::recipient::{Recipient, outbox_error};
 use super::row::NewRow;
+use crate::database::{Driver, SqlConnection};
 
 /// Half of what PostgreSQL and SQLite allow for a statement.
 const MAX_STATEMENT_BYTES: usize = 512 * 1024 * 1024;

@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use corriere_core::{Clock, Timestamp};
-use corriere_database::{Dialect, Namespace, Schema, column};
+use corriere_database::{Dialect, Schema, column};
 use corriere_provider_kit::plain::row::Stored;
-use futures_util::TryStreamExt;
 use sqlx::any::AnyRow;
 use sqlx::query::Query;
-use sqlx::{AnyPool, Executor, Row};
+use sqlx::{FromRow, Row};
 
 use super::row::stored;
+use crate::database::{Database, insert_if_new};
 
 pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "outbox",
@@ -27,15 +27,13 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
         "CREATE INDEX corriere_outbox_due ON corriere_outbox (due_at, id)",
         "CREATE TABLE IF NOT EXISTS corriere_outbox_lease (id BIGINT PRIMARY KEY, holder {key} NOT NULL, \
          expires_at BIGINT NOT NULL, broker {key} NOT NULL, broker_renewed_at BIGINT NOT NULL)",
-        "DELETE FROM corriere_outbox_lease",
-        "INSERT INTO corriere_outbox_lease VALUES (1, '', 0, '', 0)",
         "CREATE TABLE IF NOT EXISTS corriere_inbox (listener {key} NOT NULL, message_key {key} NOT NULL, \
          processed_at BIGINT NOT NULL, PRIMARY KEY (listener, message_key))",
         "CREATE INDEX corriere_inbox_age ON corriere_inbox (processed_at)",
         "CREATE TABLE IF NOT EXISTS corriere_service (kind {key} NOT NULL, name {key} NOT NULL, version BIGINT NOT NULL, \
          content {blob} NOT NULL, expires_at BIGINT NOT NULL, PRIMARY KEY (kind, name))",
         "CREATE TABLE IF NOT EXISTS corriere_jobs (job {key} PRIMARY KEY, claimed BIGINT NOT NULL, \
-         completed BIGINT NOT NULL, failed BIGINT NOT NULL, holder {key} NOT NULL, expires_at BIGINT NOT NULL)",
+         completed BIGINT NOT NULL, failed BIGINT NOT NULL)",
     ]],
     routines: &[],
     oldest_compatible: 1,
@@ -88,8 +86,7 @@ pub(super) struct BatchResult {
 
 #[derive(Debug)]
 pub(super) struct Tables {
-    pub(super) pool: AnyPool,
-    pub(super) namespace: Namespace,
+    pub(super) database: Database,
     /// The clock of due times.
     pub(super) clock: Clock,
     /// The name under which this process holds the relay lease.
@@ -104,20 +101,22 @@ impl Tables {
     }
 
     pub(super) async fn has_due_rows(&self) -> sqlx::Result<bool> {
-        let select = self.namespace.sql(&format!("SELECT id {DUE_ROWS} ORDER BY due_at, id LIMIT 1"));
-        Ok(sqlx::query(select).bind(self.now()).fetch_optional(&self.pool).await?.is_some())
+        let select = self.database.statement(&format!("SELECT id {DUE_ROWS} ORDER BY due_at, id LIMIT 1"));
+        Ok(self.database.fetch_optional(select.bind(self.now())).await?.is_some())
     }
 
     /// Fails if the database cannot be written. Changes no rows.
     pub(super) async fn probe(&self) -> sqlx::Result<()> {
-        if self.namespace.dialect() == Dialect::Sqlite {
+        if self.database.dialect() == Dialect::Sqlite {
             // A write would wait for the running handler.
             return self.has_due_rows().await.map(drop);
         }
-        self.pool
-            .execute(self.namespace.sql("UPDATE corriere_outbox_lease SET holder = holder WHERE 1 = 0"))
-            .await
-            .map(drop)
+        self.run("UPDATE corriere_outbox_lease SET holder = holder WHERE 1 = 0").await
+    }
+
+    /// Runs a statement that has no arguments.
+    async fn run(&self, statement: &str) -> sqlx::Result<()> {
+        self.database.execute(self.database.statement(statement)).await.map(drop)
     }
 
     /// Acquires the relay lease and returns the next batch in insertion order, omitting rows for the `skipped`
@@ -128,19 +127,20 @@ impl Tables {
         broker: Option<String>,
         skipped: Vec<String>,
     ) -> sqlx::Result<Option<Vec<OutboxRow>>> {
-        let mut connection = self.pool.acquire().await?;
         let acquire = format!(
             "UPDATE corriere_outbox_lease SET holder = ?, expires_at = {{now}} + ? \
              WHERE (holder = ? OR expires_at NOT BETWEEN {{now}} AND {{now}} + ?) {}",
             if broker.is_some() { "AND broker = ?" } else { "" }
         );
-        let acquire = sqlx::query(self.namespace.sql(&acquire))
+        let acquire = self
+            .database
+            .statement(&acquire)
             .bind(&self.holder)
             .bind(millis(lease))
             .bind(&self.holder)
             .bind(max_lease_millis(lease));
         let acquire = broker.into_iter().fold(acquire, Query::bind);
-        if acquire.execute(&mut *connection).await?.rows_affected() == 0 {
+        if self.database.execute(acquire).await? == 0 {
             return Ok(None);
         }
         let limit = row_limit(self.average_size.load(Ordering::Relaxed));
@@ -152,18 +152,13 @@ impl Tables {
                  ORDER BY due_at, id LIMIT {limit}",
                 "AND destination <> ? ".repeat(skipped.len())
             );
-            let select = sqlx::query(self.namespace.sql(&select)).bind(self.now());
+            let select = self.database.statement(&select).bind(self.now());
             let select = skipped.iter().cloned().fold(select, Query::bind);
-            let mut rows = select.fetch(&mut *connection);
-            while bytes < MAX_BATCH_BYTES
-                && let Some(row) = rows.try_next().await?
+            for row in
+                self.database.fetch_page(select, MAX_BATCH_BYTES.saturating_sub(bytes), read_row).await?
             {
-                // Key columns are binary in MySQL and text in the other databases.
-                let group = row.try_get(1).map(String::into_bytes).or_else(|_| row.try_get(1))?;
-                let message = stored(&row, 4)?;
-                bytes += message.size();
-                let (age, was_delayed) = (duration(row.try_get(2)?), row.try_get::<i64, _>(3)? > 0);
-                batch.push(OutboxRow { id: row.try_get(0)?, group, age, was_delayed, message });
+                bytes += row.message.size();
+                batch.push(row);
             }
         }
         self.average_size.store(bytes / batch.len().max(1), Ordering::Relaxed);
@@ -174,13 +169,14 @@ impl Tables {
     ///
     /// Each statement commits by itself, so that a process that stalls here holds no database locks.
     pub(super) async fn complete(&self, result: &BatchResult) -> sqlx::Result<()> {
-        let mut connection = self.pool.acquire().await?;
         if !result.published.is_empty() {
-            connection.execute(self.namespace.sql(&self.delete_statement(&result.published))).await?;
+            // Preparing a statement that is never repeated would push a useful one out of the cache.
+            let delete = self.database.statement(&self.delete_statement(&result.published)).persistent(false);
+            self.database.execute(delete).await?;
         }
         for (id, due) in &result.delayed {
-            let delay = self.namespace.sql("UPDATE corriere_outbox SET due_at = ? WHERE id = ?");
-            sqlx::query(delay).bind(column(*due)).bind(id).execute(&mut *connection).await?;
+            let delay = self.database.statement("UPDATE corriere_outbox SET due_at = ? WHERE id = ?");
+            self.database.execute(delay.bind(column(*due)).bind(id)).await?;
         }
         for (id, error) in &result.failed {
             // The delay grows from 1 s to about 1 min. The jitter separates a row that breaks the connection from
@@ -192,10 +188,11 @@ impl Tables {
             // Printable ASCII is valid in every database encoding.
             let printable = |c| if (' '..='~').contains(&c) { c } else { '?' };
             let error: String = error.chars().take(1_000).map(printable).collect();
-            sqlx::query(self.namespace.sql(postpone)).bind(error).bind(id).execute(&mut *connection).await?;
+            self.database.execute(self.database.statement(postpone).bind(error).bind(id)).await?;
         }
-        let release = self.namespace.sql("UPDATE corriere_outbox_lease SET expires_at = 0 WHERE holder = ?");
-        sqlx::query(release).bind(&self.holder).execute(&mut *connection).await.map(drop)
+        let release =
+            self.database.statement("UPDATE corriere_outbox_lease SET expires_at = 0 WHERE holder = ?");
+        self.database.execute(release.bind(&self.holder)).await.map(drop)
     }
 
     /// Returns the id and the encoded message of each row that has the given key and destination. Omits a delayed row
@@ -203,8 +200,8 @@ impl Tables {
     pub(super) async fn find(&self, key: &str, destination: &str) -> sqlx::Result<Vec<(i64, Stored)>> {
         let select = "SELECT id, headers, body FROM corriere_outbox \
                       WHERE message_key = ? AND destination = ? AND due_at NOT BETWEEN 1 AND ?";
-        let select = sqlx::query(self.namespace.sql(select)).bind(key).bind(destination).bind(self.now());
-        select.fetch_all(&self.pool).await?.iter().map(number_and_message).collect()
+        let select = self.database.statement(select).bind(key).bind(destination).bind(self.now());
+        self.database.fetch_all(select).await?.iter().map(number_and_message).collect()
     }
 
     /// Returns the due time and the encoded message of each row for `destination` that is not due yet.
@@ -212,30 +209,28 @@ impl Tables {
         let select = "SELECT due_at, headers, body FROM corriere_outbox WHERE due_at > ? AND destination = ? \
                       ORDER BY due_at, id LIMIT ?";
         let select =
-            sqlx::query(self.namespace.sql(select)).bind(self.now()).bind(destination).bind(i64::from(limit));
-        select.fetch_all(&self.pool).await?.iter().map(number_and_message).collect()
+            self.database.statement(select).bind(self.now()).bind(destination).bind(i64::from(limit));
+        self.database.fetch_all(select).await?.iter().map(number_and_message).collect()
     }
 
     /// Deletes a row. Returns `false` if the row no longer exists.
     pub(super) async fn delete(&self, id: i64) -> sqlx::Result<bool> {
-        let delete = sqlx::query(self.namespace.sql("DELETE FROM corriere_outbox WHERE id = ?")).bind(id);
-        Ok(delete.execute(&self.pool).await?.rows_affected() > 0)
+        let delete = self.database.statement("DELETE FROM corriere_outbox WHERE id = ?");
+        Ok(self.database.execute(delete.bind(id)).await? > 0)
     }
 
     /// Returns the expiry time of the relay lease, or `None` if no relay is publishing. The time changes with each
     /// batch.
-    pub(super) async fn current_lease(&self, lease: Duration) -> sqlx::Result<Option<i64>> {
+    pub(super) async fn current_lease(&self) -> sqlx::Result<Option<i64>> {
         let select =
             "SELECT expires_at FROM corriere_outbox_lease WHERE expires_at BETWEEN {now} AND {now} + ?";
-        sqlx::query_scalar(self.namespace.sql(select))
-            .bind(max_lease_millis(lease))
-            .fetch_optional(&self.pool)
-            .await
+        let select = self.database.statement(select).bind(max_lease_millis(self.database.lease_length()));
+        self.database.fetch_optional(select).await?.map(|row| row.try_get(0)).transpose()
     }
 
     fn delete_statement(&self, ids: &[i64]) -> String {
         let ids: Vec<_> = ids.iter().map(i64::to_string).collect();
-        if self.namespace.dialect() != Dialect::MySql {
+        if self.database.dialect() != Dialect::MySql {
             return format!("DELETE FROM corriere_outbox WHERE id IN ({})", ids.join(","));
         }
         // MySQL can execute an `IN` list as a table scan, which would wait for every uncommitted outbox row.
@@ -250,8 +245,9 @@ impl Tables {
         let select = "SELECT COUNT(*), COUNT(NULLIF(attempts, 0)), \
             COALESCE({now} - MIN(CASE WHEN due_at > created_at THEN due_at ELSE created_at END), 0) \
             FROM corriere_outbox WHERE due_at <= ?";
-        let (pending, failing, lag): (i64, i64, i64) =
-            sqlx::query_as(self.namespace.sql(select)).bind(self.now()).fetch_one(&self.pool).await?;
+        let (pending, failing, lag): (i64, i64, i64) = FromRow::from_row(
+            &self.database.fetch_one(self.database.statement(select).bind(self.now())).await?,
+        )?;
         Ok(OutboxStatus {
             pending: pending.unsigned_abs(),
             failing: failing.unsigned_abs(),
@@ -263,13 +259,11 @@ impl Tables {
     pub(super) async fn delete_expired_keys(&self, retention: Duration) -> sqlx::Result<bool> {
         let select = "SELECT COALESCE(MAX(processed_at), 0) FROM (SELECT processed_at FROM corriere_inbox \
                       WHERE processed_at < {now} - ? ORDER BY processed_at LIMIT 100000) expired";
-        let newest: i64 = sqlx::query_scalar(self.namespace.sql(select))
-            .bind(millis(retention))
-            .fetch_one(&self.pool)
-            .await?;
+        let select = self.database.statement(select).bind(millis(retention));
+        let newest: i64 = self.database.fetch_one(select).await?.try_get(0)?;
         if newest > 0 {
-            let delete = self.namespace.sql("DELETE FROM corriere_inbox WHERE processed_at <= ?");
-            sqlx::query(delete).bind(newest).execute(&self.pool).await?;
+            let delete = self.database.statement("DELETE FROM corriere_inbox WHERE processed_at <= ?");
+            self.database.execute(delete.bind(newest)).await?;
         }
         Ok(newest > 0)
     }
@@ -277,8 +271,8 @@ impl Tables {
     /// Fails if the database user lacks a privilege that the outbox or the inbox needs. Changes no rows.
     pub(super) async fn check_privileges(&self) -> sqlx::Result<()> {
         // SQLite has only the permissions of its file.
-        if self.namespace.dialect() == Dialect::Sqlite {
-            return self.pool.execute("DELETE FROM corriere_outbox WHERE 1 = 0").await.map(drop);
+        if self.database.dialect() == Dialect::Sqlite {
+            return self.run("DELETE FROM corriere_outbox WHERE 1 = 0").await;
         }
         for statement in [
             "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, headers, body) \
@@ -295,10 +289,26 @@ impl Tables {
             "INSERT INTO corriere_jobs SELECT * FROM corriere_jobs WHERE 1 = 0",
             "UPDATE corriere_jobs SET claimed = 0 WHERE 1 = 0",
         ] {
-            self.pool.execute(self.namespace.sql(statement)).await?;
+            self.run(statement).await?;
         }
         Ok(())
     }
+}
+
+/// Adds the only row of `corriere_outbox_lease` if it is missing, as in a new database or a copy without rows.
+pub(super) async fn add_lease_row(database: &Database) -> sqlx::Result<()> {
+    let row = "INTO corriere_outbox_lease (id, holder, expires_at, broker, broker_renewed_at) VALUES (1, '', 0, '', 0)";
+    database.execute(database.statement(&insert_if_new(database.dialect(), row))).await.map(drop)
+}
+
+/// Returns a row of a batch with the size of its message.
+fn read_row(row: &AnyRow) -> sqlx::Result<(OutboxRow, usize)> {
+    // Key columns are binary in MySQL and text in the other databases.
+    let group = row.try_get(1).map(String::into_bytes).or_else(|_| row.try_get(1))?;
+    let message = stored(row, 4)?;
+    let size = message.size();
+    let was_delayed = row.try_get::<i64, _>(3)? > 0;
+    Ok((OutboxRow { id: row.try_get(0)?, group, age: duration(row.try_get(2)?), was_delayed, message }, size))
 }
 
 fn number_and_message(row: &AnyRow) -> sqlx::Result<(i64, Stored)> {
@@ -314,7 +324,7 @@ fn row_limit(average_size: usize) -> usize {
 
 /// Returns the longest time that a valid relay lease can have left. A lease with more was taken before the database's
 /// clock was set back. The margin allows for a slow statement, and for a holder with a longer `lease`.
-pub(super) fn max_lease_millis(lease: Duration) -> i64 {
+fn max_lease_millis(lease: Duration) -> i64 {
     millis(lease.saturating_add(Duration::from_secs(60)))
 }
 
@@ -324,7 +334,7 @@ pub(crate) fn millis(duration: Duration) -> i64 {
 }
 
 /// Converts milliseconds to a duration, which is zero if they are negative.
-pub(super) fn duration(millis: i64) -> Duration {
+pub(crate) fn duration(millis: i64) -> Duration {
     Duration::from_millis(millis.max(0).unsigned_abs())
 }
 

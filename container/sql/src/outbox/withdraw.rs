@@ -10,7 +10,6 @@ use corriere_core::{
 use corriere_database::Dialect;
 use corriere_templates::outboxes::{self, Listing, RunningOutbox, Withdrawal};
 
-use super::failover::in_time;
 use super::keys;
 use super::relay::Relay;
 use super::row::WITHDRAWAL;
@@ -20,7 +19,7 @@ const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 impl RunningOutbox for Relay {
     fn publishes_to(&self, factory: &ConnectionFactory) -> bool {
         let brokers = self.route.factory.broker_urls();
-        !self.tables.pool.is_closed() && factory.broker_urls().iter().any(|url| brokers.contains(url))
+        !self.is_closed() && factory.broker_urls().iter().any(|url| brokers.contains(url))
     }
 
     fn withdraw<'a>(&'a self, destination: &'a Destination, id: &'a str) -> Withdrawal<'a> {
@@ -30,9 +29,7 @@ impl RunningOutbox for Relay {
     fn list<'a>(&'a self, destination: &'a Destination, limit: u32) -> Listing<'a> {
         Box::pin(async move {
             let mut list = Vec::new();
-            for (due, encoded) in
-                in_time(self.tables.delayed(&keys::bounded(destination.to_string()), limit)).await?
-            {
+            for (due, encoded) in self.tables.delayed(&keys::bounded(destination.to_string()), limit).await? {
                 let message = encoded.decode().ok_or("the `headers` column is corrupt")?;
                 list.push((Timestamp(due.unsigned_abs()), message));
             }
@@ -46,7 +43,7 @@ impl Relay {
     /// transaction can delete a row. A row that may be on its way to a scheduler cannot be left to the commit.
     fn session_with_write_lock(&self) -> Option<Session> {
         let session = Session::current()?;
-        let is_writer = self.source.dialect() == Dialect::Sqlite
+        let is_writer = self.database.dialect() == Dialect::Sqlite
             && session.is_capturing()
             && session.connection().factory().is_same(&self.route.factory)
             && outboxes::publishing_to(&self.route.factory).len() == 1;
@@ -62,7 +59,7 @@ impl Relay {
         let (key, name) = (keys::bounded(id.to_owned()), keys::bounded(destination.to_string()));
         let mut is_deleted = false;
         // Usually the row is gone. Reading first then takes no lock, which the caller's own transaction might hold.
-        for (row, message) in in_time(self.tables.find(&key, &name)).await? {
+        for (row, message) in self.tables.find(&key, &name).await? {
             if message.decode().is_some_and(|it| matches!(Schedule::of(&it), Ok(Some(_)))) {
                 if let Some(session) = self.session_with_write_lock() {
                     let mut withdrawal = Message::new(Body::Empty);
@@ -72,12 +69,12 @@ impl Relay {
                     session.send(destination, &withdrawal, &SendOptions::default()).await?;
                     return Ok(true);
                 }
-                is_deleted |= in_time(self.tables.delete(row)).await?;
+                is_deleted |= self.tables.delete(row).await?;
             }
         }
         // A relay in any process may have read the row already. It holds the lease until it has published the row.
-        if is_deleted && let Some(lease) = in_time(self.tables.current_lease(self.options.lease)).await? {
-            while in_time(self.tables.current_lease(self.options.lease)).await? == Some(lease) {
+        if is_deleted && let Some(lease) = self.tables.current_lease().await? {
+            while self.tables.current_lease().await? == Some(lease) {
                 tokio::time::sleep(LEASE_POLL_INTERVAL).await;
             }
         }

@@ -160,8 +160,7 @@ impl SagaCall {
     ) -> Result<Self, ListenerError> {
         let (store, outbox) = (invocation.bean::<SagaStore>()?, invocation.bean::<Outbox>()?);
         UnitOfWork::check(invocation, &outbox)?;
-        let (step, inbox) =
-            store.begin(saga, route.name, key, invocation.delivery()).await.map_err(begin_error)?;
+        let (step, inbox) = store.begin(saga, route.name, key, invocation).await.map_err(begin_error)?;
         UnitOfWork::new(invocation, outbox).with_inbox(inbox).join(invocation);
         let (context, key) = (context(invocation)?, step.instance.key());
         context.target = Some(SagaTarget {

@@ -88,8 +88,7 @@ impl FailedStep<'_> {
         target: &SagaTarget,
     ) -> Result<Custody, InboxError> {
         let message = self.invocation.message();
-        let (mut step, inbox) =
-            store.begin(saga, &target.route, &target.key, self.invocation.delivery()).await?;
+        let (mut step, inbox) = store.begin(saga, &target.route, &target.key, self.invocation).await?;
         drop(inbox);
         let instance = &mut step.instance;
         if instance.place_of(message) == Place::Premature {

@@ -18,6 +18,7 @@ use crate::application::plan::factories::{NamedFactory, vm_name};
 use crate::application::plan::{PlanInputs, PlannedListener, plan_additional_listeners};
 use crate::beans::Beans;
 use crate::config::{ConfigError, Document};
+use crate::controls::{key_of, key_with_id};
 use crate::listener::ListenerDef;
 use crate::listener_container::{
     ContainerError, ContainerSet, DeliveryObserver, ListenerContainer, StopReport, WeakContainerSet,
@@ -116,7 +117,8 @@ impl ListenerRegistry {
     async fn register_one(&self, listener: ListenerDef) -> Result<(), Error> {
         let launcher = self.launcher(listener.id)?;
         let Some(mut planned) = launcher.plan(listener)? else { return Ok(()) };
-        let container = launcher.start(&mut planned)?;
+        let key = key_with_id(&planned);
+        let container = launcher.start(&mut planned, key)?;
         let subscribed = launcher.wait_until_subscribed(&container).await;
         if subscribed.is_err() {
             launcher.containers.remove(&container).await;
@@ -167,9 +169,11 @@ impl Launcher {
     /// Starts the given listeners, and lets their handlers run once they have subscribed.
     pub(super) async fn start_all(&self, listeners: &mut [PlannedListener]) -> Result<(), Error> {
         self.membership.load().await?;
-        for planned in listeners {
-            self.start(planned)?;
+        let keys = Vec::from_iter(listeners.iter().map(|planned| key_of(planned, listeners)));
+        for (planned, key) in listeners.iter_mut().zip(keys) {
+            self.start(planned, key)?;
         }
+        self.membership.report_unmatched_pauses();
         let containers = self.containers.all();
         try_join_all(containers.iter().map(|container| self.wait_until_subscribed(container))).await?;
         for container in &containers {
@@ -199,7 +203,8 @@ impl Launcher {
         Ok(plan_additional_listeners(&configuration, &inputs, self.factories.clone())?.pop())
     }
 
-    fn start(&self, planned: &mut PlannedListener) -> Result<ListenerContainer, Error> {
+    /// Starts a listener whose shared controls are stored under `key`.
+    fn start(&self, planned: &mut PlannedListener, key: String) -> Result<ListenerContainer, Error> {
         let settings = &mut planned.settings;
         settings.beans = Arc::clone(&self.beans);
         settings.started = Some(self.started.clone());
@@ -208,7 +213,7 @@ impl Launcher {
             settings.converter = self.beans.named::<dyn MessageConverter>(name)?.into_arc();
         }
         self.sends.observe(&settings.send_chain, &settings.factory);
-        self.membership.equip(planned.listener.id, settings);
+        self.membership.equip(key, settings);
         if let Some(job) = &planned.job {
             settings.job = Some(create_job(planned.listener.id, job, settings)?);
         }

@@ -74,8 +74,7 @@ fn effective_settings(text: &str) -> String {
     effective_settings.push(format!("{:?}", journal_options(&broker, Path::new("data"))));
     effective_settings.push(format!("{} {:?}", broker.store.journaled, broker.store.lease_duration));
     for (_, table) in configuration.data_sources.iter() {
-        let times =
-            [table.acquire_timeout, table.outbox_poll_interval, table.outbox_lease, table.inbox_retention];
+        let times = [table.acquire_timeout, table.outbox_poll_interval, table.lease, table.inbox_retention];
         effective_settings
             .push(format!("{} {times:?} {}", table.max_connections, table.collect_dead_letters));
     }

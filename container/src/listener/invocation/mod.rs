@@ -4,6 +4,7 @@ mod participant;
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::{Delivery, Message, Session};
@@ -29,6 +30,8 @@ pub struct Invocation {
     pub(crate) was_duplicate: bool,
     /// Whether the message is a dead letter that an operator retries.
     pub(crate) is_dead_letter: bool,
+    /// The listener's `timeout`, once its time has begun to run.
+    pub(crate) timeout: Option<Duration>,
     converter: Arc<dyn MessageConverter>,
     beans: Arc<Beans>,
     /// Tells the container whether a blocking handler is still running.
@@ -59,12 +62,19 @@ impl Invocation {
             participants: Vec::new(),
             was_duplicate: false,
             is_dead_letter: false,
+            timeout: None,
             converter,
             beans,
             thread: None,
             shutdown: None,
             argument,
         }
+    }
+
+    /// Returns how long the handler may run, if its listener has a `timeout`. Middleware that runs outside that limit gets `None`.
+    #[must_use]
+    pub fn timeout(&self) -> Option<Duration> {
+        self.timeout
     }
 
     /// Selects the handler argument to extract next.

@@ -27,7 +27,8 @@ pub struct DataSourceConfig {
     #[key(equivalent = "`spring.datasource.url`")]
     pub url: Setting<Password>,
     /// The size of the pool. Each running handler with an `Inbox` argument uses one connection, and together they leave
-    /// a fifth of the pool free. Corriere opens four additional connections, and up to three more for jobs and delayed sends.
+    /// a fifth of the pool free. Beside the pool, Corriere opens two connections when idle and up to seven when busy,
+    /// or five and eight together with queues in this database.
     #[key(default = 10, min = 1, max = 10_000, equivalent = "`spring.datasource.hikari.maximum-pool-size`")]
     pub max_connections: u32,
     /// How long a caller waits for a connection from the pool.
@@ -54,10 +55,11 @@ pub struct DataSourceConfig {
     /// pass through the relay, and the default is 3 s.
     #[key(default = "100ms", positive)]
     pub outbox_poll_interval: Duration,
-    /// How long other instances wait before they take over the batch of a relay that crashed. The relay uses a
-    /// tenth of this time as its send timeout.
+    /// How long an instance can be silent before the others take over its stored retries, its permits of `shared_concurrency`,
+    /// its action on dead letters and the batch of its relay. The run of a recurring job gets six times as long. The relay uses a
+    /// tenth of this time as its send timeout. Queues in PostgreSQL have the URL option `postgres.lease`.
     #[key(default = "10s", positive)]
-    pub outbox_lease: Duration,
+    pub lease: Duration,
     /// How long the inbox remembers a processed message. A duplicate that arrives later is processed again.
     #[key(default = "168h", positive)]
     pub inbox_retention: Duration,

@@ -126,6 +126,20 @@ impl Consumer {
         self.receiver.try_next(self.session.inner(), false, None).ok()?.delivery
     }
 
+    /// Waits until the prefetch buffer has a message, and leaves it there. Returns `false` if the consumer is closed. Cancel
+    /// safe.
+    ///
+    /// # Errors
+    /// Returns [`JmsError::Provider`] if the connection is lost.
+    #[doc(hidden)]
+    pub async fn wait_for_message(&self) -> Result<bool, JmsError> {
+        match self.receiver.request_message(self.session.inner()).await {
+            Ok(()) => Ok(true),
+            Err(CloseReason::Closed) => Ok(false),
+            Err(CloseReason::Failed(error)) => Err(error.into()),
+        }
+    }
+
     /// Waits for the next message, and returns it together with the rest of the prefetch buffer. In `Auto` and
     /// `DupsOk` mode, one ack covers all of them, and any earlier message that is still unacknowledged. Cancel
     /// safe.

@@ -10,6 +10,7 @@ use super::ack_batch::pipeline_acks;
 use super::handler::run_handler;
 use super::receiver::{Next, Receiver};
 use super::{AcknowledgeMode, Delivery, Release, Session, SessionInner};
+use crate::client::buffer::CloseReason;
 use crate::panic::catch_panic;
 use crate::provider::Cause;
 
@@ -24,7 +25,15 @@ where
     F: Fn(Delivery) -> R + Send + Sync + 'static,
     R: Future<Output = Result<(), ListenerFailure>> + Send + 'static,
 {
-    while receiver.wait_for_message(&session).await {
+    loop {
+        match receiver.wait_for_message(&session).await {
+            Ok(()) => {}
+            Err(CloseReason::Closed) => return,
+            Err(CloseReason::Failed(error)) => {
+                tracing::error!(%error, "message listener stopped");
+                return;
+            }
+        }
         let Some(listener_lock) = session.upgrade().map(|session| session.listener_lock()) else { return };
         // The listeners of a session run one at a time.
         let _guard = listener_lock.acquire().await;

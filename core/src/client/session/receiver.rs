@@ -156,9 +156,14 @@ impl Receiver {
         }
     }
 
-    /// Waits for a message without keeping the session alive. Returns `false` if the consumer closes or
-    /// fails.
-    pub(super) async fn wait_for_message(&self, session: &Weak<SessionInner>) -> bool {
+    /// Like [`Self::wait_for_message`], but a pull consumer asks the broker for one.
+    pub(super) async fn request_message(&self, session: &Arc<SessionInner>) -> Result<(), CloseReason> {
+        let _pull = self.pull.as_deref().map(|pull| PullGuard::begin(session, self.subscription, pull));
+        self.wait_for_message(&Arc::downgrade(session)).await
+    }
+
+    /// Waits for a message without keeping the session alive. Fails if the consumer closes or fails.
+    pub(super) async fn wait_for_message(&self, session: &Weak<SessionInner>) -> Result<(), CloseReason> {
         let warning = warn_while_unstarted(session.clone());
         tokio::pin!(warning);
         loop {
@@ -167,18 +172,15 @@ impl Receiver {
             changed.as_mut().enable();
             let Some(is_started) = session.upgrade().map(|session| session.connection().sink().is_started())
             else {
-                return false;
+                return Err(CloseReason::Closed);
             };
             match self.buffer.close_reason() {
-                Some(CloseReason::Closed) => return false,
-                Some(CloseReason::Failed(error)) => {
-                    tracing::error!(%error, "message listener stopped");
-                    return false;
-                }
-                None if is_started && self.buffer.len() > 0 && !self.buffer.is_suspended() => return true,
+                Some(reason) => return Err(reason),
+                None if is_started && self.buffer.len() > 0 && !self.buffer.is_suspended() => return Ok(()),
                 None => {
                     if let Some(session) = session.upgrade() {
                         session.before_wait(self.subscription);
+                        self.grant(&session);
                     }
                 }
             }

@@ -21,13 +21,16 @@ DECLARE
 BEGIN
     SELECT consumer.*, client.process INTO v_me
     FROM corriere.queue_consumers AS consumer JOIN corriere.queue_clients AS client ON client.id = consumer.client
-    WHERE consumer.id = p_consumer AND consumer.epoch = p_epoch AND NOT client.has_ended;
+    WHERE consumer.id = p_consumer AND consumer.epoch = p_epoch AND client.ending IS NULL;
     IF NOT FOUND THEN
         RAISE 'the lease of consumer % has ended', p_consumer USING ERRCODE = 'CQ001';
     END IF;
     FOR v_other IN
         SELECT consumer.id, consumer.is_exclusive,
-            client.process <> v_me.process AND NOT client.has_ended AND client.renewed_at < v_me.created_at AS is_silent
+            client.process <> v_me.process AND NOT client.has_ended AND NOT EXISTS (
+                SELECT FROM corriere.queue_leases
+                WHERE process = client.process AND renewed_at >= v_me.created_at AND client.ending IS NULL
+            ) AS is_silent
         FROM corriere.queue_consumers AS consumer JOIN corriere.queue_clients AS client ON client.id = consumer.client
         WHERE consumer.queue = v_me.queue AND consumer.id <> p_consumer
     LOOP

@@ -1,15 +1,36 @@
 -- HOUSEKEEPING
 
--- Looks for work in all queues of a process: the lowest ready id of each, and the time until its next delay ends.
+-- Looks for work in all queues of a process: the lowest ready id of each, and the time until its next delay ends. One look
+-- into an index passes all the empty queues up to the next that has messages.
 CREATE OR REPLACE FUNCTION corriere.queue_poll(
-    p_queues text[], OUT has_lapsed_clients boolean, OUT first_ids bigint[], OUT delays_ms bigint[]
+    p_queues text[], OUT ending_clients bigint[], OUT first_ids bigint[], OUT delays_ms bigint[]
 ) LANGUAGE plpgsql AS $$
+DECLARE
+    v_queue text COLLATE "C";
+    v_place integer;
+    v_last text COLLATE "C" := (SELECT max(name COLLATE "C") FROM unnest(p_queues) AS name);
+    v_next_ready text COLLATE "C" := '';
+    v_next_delayed text COLLATE "C" := '';
 BEGIN
-    has_lapsed_clients := EXISTS (SELECT FROM corriere.queue_clients WHERE has_ended OR renewed_at + lease < now());
-    SELECT
-        array_agg((SELECT min(first_id) FROM corriere.queue_heads(name, 0))),
-        array_agg(corriere.queue_next_delay_ms(name))
-    INTO first_ids, delays_ms FROM unnest(p_queues) AS name;
+    ending_clients := ARRAY (SELECT id FROM corriere.queue_clients WHERE ending IS NOT NULL);
+    first_ids := array_fill(NULL::bigint, ARRAY [cardinality(p_queues)]);
+    delays_ms := first_ids;
+    FOR v_queue, v_place IN SELECT * FROM unnest(p_queues) WITH ORDINALITY AS polled (name, place) ORDER BY name COLLATE "C" LOOP
+        IF v_next_ready < v_queue THEN
+            SELECT queue INTO v_next_ready FROM corriere.queue_messages
+            WHERE state = 'ready' AND queue BETWEEN v_queue AND v_last ORDER BY queue, priority, id LIMIT 1;
+        END IF;
+        IF v_next_delayed < v_queue THEN
+            SELECT queue INTO v_next_delayed FROM corriere.queue_messages
+            WHERE state IN ('scheduled', 'retrying') AND queue BETWEEN v_queue AND v_last ORDER BY queue, state, due_at LIMIT 1;
+        END IF;
+        IF v_next_ready = v_queue THEN
+            first_ids[v_place] := (SELECT min(first_id) FROM corriere.queue_heads(v_queue, 0));
+        END IF;
+        IF v_next_delayed = v_queue THEN
+            delays_ms[v_place] := corriere.queue_next_delay_ms(v_queue);
+        END IF;
+    END LOOP;
 END $$;
 
 -- Publishes scheduled messages of topics that are due, and returns the topic of each.

@@ -1,6 +1,7 @@
 -- WHAT USERS CALL
 --
--- The view `messages` and the function `send` are documented, and stay compatible. All else here serves them.
+-- The view `messages`, the function `send` and the grant on `send_as_owner` are documented, and stay compatible.
+-- All else here serves them.
 
 -- Returns null unless the bytes are JSON that PostgreSQL can hold.
 CREATE OR REPLACE FUNCTION corriere.json_or_null(p_bytes bytea) RETURNS jsonb LANGUAGE plpgsql STABLE STRICT AS $$
@@ -38,17 +39,55 @@ CREATE OR REPLACE VIEW corriere.messages AS
     LATERAL (SELECT corriere.json_or_null(convert_to(message.headers, 'UTF8')) AS headers) AS parsed;
 
 -- Sends JSON in the caller's transaction, and returns the id of the message. `payload` can be `json`, `jsonb` or text.
+--
+-- Converting the payload can run a cast of the caller, so this function has the caller's rights and search path, and
+-- qualifies each name.
 CREATE OR REPLACE FUNCTION corriere.send(
     destination text, payload anycompatible, group_id text DEFAULT NULL, delay interval DEFAULT NULL,
     priority integer DEFAULT NULL, duplicate_id text DEFAULT NULL, replace_key text DEFAULT NULL, headers jsonb DEFAULT NULL
 ) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    v_body bytea := convert_to(payload::text::json::text, 'UTF8');
+    v_json pg_catalog.json := payload::pg_catalog.text::pg_catalog.json;
+    -- The connections of a `#[corriere::test]` name the schema of that test, so that a trigger cannot reach real queues.
+    v_test_schema pg_catalog.text := pg_catalog.current_setting('corriere_test.schema', true);
+    v_id pg_catalog.text;
+BEGIN
+    IF v_test_schema OPERATOR(pg_catalog.<>) '' THEN
+        EXECUTE pg_catalog.format('SELECT %I.send_json($1, $2, $3, $4, $5, $6, $7, $8, true)', v_test_schema) INTO v_id
+        USING destination, v_json, group_id, delay, priority, duplicate_id, replace_key, headers;
+        RETURN v_id;
+    END IF;
+    IF pg_catalog.has_table_privilege('corriere.queue_messages', 'INSERT') THEN
+        RETURN corriere.send_json(destination, v_json, group_id, delay, priority, duplicate_id, replace_key, headers, true);
+    END IF;
+    RETURN corriere.send_as_owner(destination, v_json, group_id, delay, priority, duplicate_id, replace_key, headers);
+END $$;
+
+-- Lets a role send that has no rights on the tables. It takes only built-in types, and calls only this schema's functions.
+CREATE OR REPLACE FUNCTION corriere.send_as_owner(text, json, text, interval, integer, text, text, jsonb)
+RETURNS text LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN corriere.send_json($1, $2, $3, $4, $5, $6, $7, $8, false);
+END $$;
+REVOKE ALL ON FUNCTION corriere.send_as_owner FROM PUBLIC;
+
+-- Checks the arguments of `send`, and stores the message. Whoever may write `send_target` chooses the other schema that has
+-- the queues, so its code runs only if `p_may_leave_schema`.
+CREATE OR REPLACE FUNCTION corriere.send_json(
+    destination text, payload json, group_id text, delay interval, priority integer, duplicate_id text, replace_key text,
+    headers jsonb, p_may_leave_schema boolean
+) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    v_body bytea := convert_to(payload::text, 'UTF8');
     v_headers bytea;
     v_entry corriere.send_entry;
     v_target corriere.send_target;
 BEGIN
     SELECT * INTO v_target FROM corriere.send_target;
+    IF v_target.queue_schema <> 'corriere' AND NOT p_may_leave_schema THEN
+        RAISE 'the queues are in schema %; call the function send there', v_target.queue_schema
+            USING ERRCODE = 'insufficient_privilege';
+    END IF;
     v_entry.destination := corriere.send_destination(destination, v_target);
     PERFORM corriere.send_require(octet_length(v_body) <= 256 * 1024 * 1024, 'payload', 'JSON of up to 256 MiB'),
         corriere.send_require(delay IS NULL OR delay <= interval '1000 years', 'delay', 'at most 1000 years'),
@@ -83,7 +122,7 @@ BEGIN
     v_entry.start := 1;
     v_entry.headers_size := octet_length(v_headers);
     v_entry.body_size := octet_length(v_body);
-    PERFORM corriere.send_batch(json_build_array(v_entry)::text, v_headers || v_body, false);
+    PERFORM corriere.send_entries(ARRAY [v_entry], v_headers || v_body, false, v_target);
     RETURN v_entry.id;
 END $$;
 
@@ -158,23 +197,33 @@ CREATE OR REPLACE FUNCTION corriere.send_bounded(p_text text) RETURNS text LANGU
     END
 $$;
 
--- Stores checked messages in order, each in the outbox or in the queues. `p_entries` is a JSON array of `send_entry`.
--- Any driver can bind one text and one string of bytes, but not all have arrays.
+-- Stores checked messages. `p_entries` is a JSON array of `send_entry`. Any driver can bind one text and one string of bytes,
+-- but not all have arrays.
 CREATE OR REPLACE FUNCTION corriere.send_batch(p_entries text, p_bytes bytea, p_notifies boolean)
-RETURNS void LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan SET jit = off AS $$
+RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-    v_entries corriere.send_entry[] := ARRAY (SELECT json_populate_recordset(NULL::corriere.send_entry, p_entries::json));
-    v_schema text;
+    v_target corriere.send_target;
 BEGIN
-    SELECT queue_schema INTO v_schema FROM corriere.send_target;
-    IF FOUND OR EXISTS (SELECT FROM unnest(v_entries) WHERE is_held) THEN
-        v_entries := corriere.send_to_outbox(v_entries, p_bytes, v_schema IS NULL);
+    SELECT * INTO v_target FROM corriere.send_target;
+    PERFORM corriere.send_entries(
+        ARRAY (SELECT json_populate_recordset(NULL::corriere.send_entry, p_entries::json)), p_bytes, p_notifies, v_target
+    );
+END $$;
+
+-- Stores checked messages in order, each in the outbox or in the queues.
+CREATE OR REPLACE FUNCTION corriere.send_entries(
+    p_entries corriere.send_entry[], p_bytes bytea, p_notifies boolean, p_target corriere.send_target
+) RETURNS void LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan SET jit = off AS $$
+BEGIN
+    IF p_target.id IS NOT NULL OR EXISTS (SELECT FROM unnest(p_entries) WHERE is_held) THEN
+        p_entries := corriere.send_to_outbox(p_entries, p_bytes, p_target.queue_schema IS NULL);
     END IF;
-    IF v_schema <> 'corriere' THEN
-        EXECUTE format('SELECT %I.send_batch($1, $2, $3)', v_schema) USING to_json(v_entries)::text, p_bytes, p_notifies;
-    ELSIF cardinality(v_entries) > 0 THEN
-        PERFORM corriere.send_to_queues(v_entries, p_bytes);
-        PERFORM pg_notify('corriere', '0 ' || destination) FROM unnest(v_entries) WHERE p_notifies GROUP BY destination;
+    IF p_target.queue_schema <> 'corriere' THEN
+        EXECUTE format('SELECT %I.send_batch($1, $2, $3)', p_target.queue_schema)
+        USING to_json(p_entries)::text, p_bytes, p_notifies;
+    ELSIF cardinality(p_entries) > 0 THEN
+        PERFORM corriere.send_to_queues(p_entries, p_bytes);
+        PERFORM pg_notify('corriere', '0 ' || destination) FROM unnest(p_entries) WHERE p_notifies GROUP BY destination;
     END IF;
 END $$;
 

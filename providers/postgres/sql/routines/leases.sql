@@ -6,8 +6,10 @@ RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     v_client bigint;
 BEGIN
-    INSERT INTO corriere.queue_clients (process, client_id, renewed_at, lease)
-    VALUES (p_process, p_client_id, clock_timestamp(), p_lease_ms * interval '1 millisecond')
+    INSERT INTO corriere.queue_leases (process, renewed_at, lease)
+    VALUES (p_process, clock_timestamp(), p_lease_ms * interval '1 millisecond')
+    ON CONFLICT (process) DO UPDATE SET version = DEFAULT, renewed_at = excluded.renewed_at, missed_at = NULL;
+    INSERT INTO corriere.queue_clients (process, client_id) VALUES (p_process, p_client_id)
     ON CONFLICT DO NOTHING RETURNING id INTO v_client;
     RETURN v_client;
 END $$;
@@ -22,7 +24,7 @@ DECLARE
     v_new_queue text := 'subscription://' || p_name || '#' || pg_current_xact_id();
     v_subscription corriere.queue_subscriptions;
 BEGIN
-    PERFORM FROM corriere.queue_clients WHERE id = p_client AND NOT has_ended FOR SHARE;
+    PERFORM FROM corriere.queue_clients WHERE id = p_client AND ending IS NULL FOR SHARE;
     IF NOT FOUND THEN
         RAISE 'the lease of client % has ended', p_client USING ERRCODE = 'CQ001';
     END IF;
@@ -125,7 +127,7 @@ BEGIN
     RETURN corriere.queue_purge(p_destination);
 END $$;
 
--- Ends a client with all that it holds: for its own process `p_owner`, or else only if it is still missed. Returns the
+-- Ends a client with all that it holds: for its own process `p_owner`, or else only if no lease covers it. Returns the
 -- numbers of messages that were deleted with its subscriptions and its temporary queues.
 CREATE OR REPLACE FUNCTION corriere.queue_end_client(
     p_client bigint, p_owner bigint, OUT unsubscribed bigint, OUT temporary bigint
@@ -136,11 +138,10 @@ DECLARE
 BEGIN
     unsubscribed := 0;
     temporary := 0;
-    -- No client could renew its lease while the server was down.
-    UPDATE corriere.queue_clients SET has_ended = true, client_id = NULL
-    WHERE id = p_client AND coalesce(process = p_owner, has_ended OR missed_at IS NOT NULL)
-    RETURNING CASE WHEN process = p_owner OR renewed_at < pg_postmaster_start_time() THEN 'lost' ELSE 'crashed' END
-    INTO v_ending;
+    UPDATE corriere.queue_clients
+    SET has_ended = true, client_id = NULL, ending = CASE WHEN process = p_owner THEN 'lost' ELSE ending END
+    WHERE id = p_client AND coalesce(process = p_owner, ending IS NOT NULL)
+    RETURNING ending INTO v_ending;
     IF NOT FOUND THEN
         RETURN;
     END IF;
@@ -158,37 +159,72 @@ BEGIN
     DELETE FROM corriere.queue_clients WHERE id = p_client;
 END $$;
 
--- Renews the leases of a process's clients, and returns those that have ended. It waits for no lock on a queue or a
--- message.
+-- Renews the lease of a process, and returns those of its clients `p_clients` that the lease no longer covers. It waits for
+-- no lock on a queue or a message. `others` has four numbers for each other lease: its process, its version, and the
+-- milliseconds of its length and since it was missed.
 --
 -- Ids commit out of order. A transaction keeps a lock on the sequence from its first id until its end, so all ids up to
 -- `last_id` are final once the transactions `senders` have ended. No other transaction matters, whatever it writes.
 CREATE OR REPLACE FUNCTION corriere.queue_renew(
-    p_process bigint, p_clients bigint[], OUT lost bigint[], OUT last_id bigint, OUT senders text[]
+    p_process bigint, p_clients bigint[], OUT lost bigint[], OUT others bigint[], OUT last_id bigint, OUT senders text[]
 ) LANGUAGE plpgsql SET lock_timeout = '2s' AS $$
+DECLARE
+    v_lease interval;
 BEGIN
     SELECT CASE WHEN is_called THEN last_value ELSE 0 END INTO last_id FROM corriere.queue_message_ids;
     senders := ARRAY (
         SELECT virtualtransaction FROM pg_locks
         WHERE relation = 'corriere.queue_message_ids'::regclass AND mode = 'RowExclusiveLock'
     );
-    WITH renewed AS (
-        UPDATE corriere.queue_clients SET renewed_at = clock_timestamp(), missed_at = NULL
-        WHERE id = ANY (p_clients) AND process = p_process AND NOT has_ended RETURNING id
-    )
-    SELECT ARRAY (SELECT unnest(p_clients) EXCEPT SELECT id FROM renewed) INTO lost;
-END $$;
-
--- Marks the clients as missed whose leases have lapsed, and returns all that are missed or have ended.
-CREATE OR REPLACE FUNCTION corriere.queue_lapsed_clients()
-RETURNS TABLE (id bigint, client_id text, has_ended boolean, lease_ms bigint, missed_ms bigint) LANGUAGE sql AS $$
-    UPDATE corriere.queue_clients SET missed_at = now() WHERE id IN (
-        SELECT id FROM corriere.queue_clients WHERE missed_at IS NULL AND (has_ended OR renewed_at + lease < now())
+    UPDATE corriere.queue_leases SET version = DEFAULT, renewed_at = clock_timestamp(), missed_at = NULL
+    WHERE process = p_process RETURNING lease INTO v_lease;
+    lost := ARRAY (
+        SELECT unnest(p_clients)
+        EXCEPT SELECT id FROM corriere.queue_clients WHERE process = p_process AND ending IS NULL AND v_lease IS NOT NULL
+    );
+    -- The process has failed to close such a client, or has never learnt that it was opened.
+    UPDATE corriere.queue_clients SET ending = 'lost' WHERE id IN (
+        SELECT id FROM corriere.queue_clients
+        WHERE process = p_process AND ending IS NULL AND opened_at < now() - v_lease AND id NOT IN (SELECT unnest(p_clients))
         FOR NO KEY UPDATE SKIP LOCKED
     );
-    SELECT id, client_id, has_ended, (extract(epoch FROM lease) * 1000)::bigint,
-        (extract(epoch FROM now() - missed_at) * 1000)::bigint
-    FROM corriere.queue_clients WHERE missed_at IS NOT NULL;
+
+    UPDATE corriere.queue_leases SET missed_at = now() WHERE process IN (
+        SELECT process FROM corriere.queue_leases WHERE missed_at IS NULL AND renewed_at + lease < now() FOR UPDATE SKIP LOCKED
+    );
+    others := ARRAY (
+        SELECT unnest(ARRAY [
+            process, version, extract(epoch FROM lease) * 1000, coalesce(extract(epoch FROM now() - missed_at) * 1000, 0)
+        ]::bigint[])
+        FROM corriere.queue_leases WHERE process <> p_process
+    );
+END $$;
+
+-- Ends the lease of a process, unless it has been renewed since it had `p_version`. Returns the clients that it has covered.
+CREATE OR REPLACE FUNCTION corriere.queue_end_lease(p_process bigint, p_version bigint) RETURNS bigint[] LANGUAGE plpgsql AS $$
+DECLARE
+    v_ending text;
+    v_clients bigint[];
+BEGIN
+    -- No process could renew its lease while the server was down.
+    DELETE FROM corriere.queue_leases WHERE process = p_process AND version = p_version
+    RETURNING CASE WHEN renewed_at < pg_postmaster_start_time() THEN 'lost' ELSE 'crashed' END INTO v_ending;
+    IF NOT FOUND THEN
+        RETURN '{}';
+    END IF;
+    WITH uncovered AS (
+        UPDATE corriere.queue_clients SET ending = v_ending WHERE process = p_process AND NOT has_ended RETURNING id
+    )
+    SELECT coalesce(array_agg(id), '{}') INTO v_clients FROM uncovered;
+    RETURN v_clients;
+END $$;
+
+-- Returns the lease of the process that has a client id, if a whole lease has passed since its renewal.
+CREATE OR REPLACE FUNCTION corriere.queue_lapsed_holder(p_client_id text)
+RETURNS TABLE (process bigint, version bigint, lease_ms bigint) LANGUAGE sql AS $$
+    SELECT process, version, (extract(epoch FROM lease) * 1000)::bigint
+    FROM corriere.queue_leases JOIN corriere.queue_clients USING (process)
+    WHERE client_id = p_client_id AND renewed_at + lease < now();
 $$;
 
 -- LOST ANSWERS AND DEAD TRANSACTIONS
@@ -233,9 +269,22 @@ END $$;
 -- false if another consumer may have the message. Ends the transaction of an earlier attempt whose connection was lost.
 CREATE OR REPLACE FUNCTION corriere.queue_enlist(p_client bigint, p_id bigint, p_consumer bigint)
 RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    v_is_held boolean;
 BEGIN
     PERFORM corriere.queue_lock('client ' || p_client, false);
-    IF EXISTS (SELECT FROM corriere.queue_messages WHERE id = p_id AND consumer IS DISTINCT FROM p_consumer) THEN
+    -- Rolling this block back releases its locks on the tables, which would hold up a migration for as long as the handler
+    -- runs. It does not read the message, because that would make serializable handlers conflict.
+    BEGIN
+        v_is_held := p_id IS NULL OR EXISTS (
+            SELECT FROM corriere.queue_consumers AS consumer JOIN corriere.queue_clients AS client ON client.id = consumer.client
+            WHERE consumer.id = p_consumer AND client.ending IS NULL
+        );
+        RAISE SQLSTATE 'CQ002';
+    EXCEPTION WHEN SQLSTATE 'CQ002' THEN
+        NULL;
+    END;
+    IF NOT v_is_held THEN
         RETURN false;
     END IF;
     IF p_id IS NOT NULL AND NOT corriere.queue_evict('message ' || p_id) THEN

@@ -5,23 +5,26 @@
 
 -- TABLES
 
-DO $$
-BEGIN
-    IF to_regclass('corriere.queue_versions') IS NOT NULL THEN
-        RAISE 'schema % has the queues of a development version of Corriere, which cannot be upgraded; '
-            'drain them with that version, and drop the schema', 'corriere';
-    END IF;
-END $$;
+-- The lease of a process, which covers all that its clients hold. It ends when another process deletes this row.
+CREATE TABLE corriere.queue_leases (
+    process bigint PRIMARY KEY,
+    -- The transaction of the latest renewal, which differs from the previous one whatever the clock does.
+    version bigint NOT NULL DEFAULT pg_current_xact_id()::text::bigint,
+    renewed_at timestamptz NOT NULL,
+    lease interval NOT NULL,
+    -- When somebody first noticed that a whole lease has passed. A renewal still saves it.
+    missed_at timestamptz
+);
 
--- A connection of an application, with the lease that covers all that it holds.
+-- A connection of an application.
 CREATE TABLE corriere.queue_clients (
     id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     process bigint NOT NULL,
     client_id text UNIQUE,
-    renewed_at timestamptz NOT NULL,
-    lease interval NOT NULL,
-    -- When somebody first noticed that the lease has lapsed. A renewal still saves it, until it has ended.
-    missed_at timestamptz,
+    opened_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    -- `lost` or `crashed`, once no lease covers the client. Any process may then end it.
+    ending text,
+    -- Whether its messages have been returned, except for those that an open transaction has locked.
     has_ended boolean NOT NULL DEFAULT false
 );
 

@@ -60,7 +60,7 @@ impl Instance {
         if !self.settings().listens || replace(&mut self.announcements.lock().is_running, true) {
             return None;
         }
-        self.database.runtime.spawn(Arc::clone(self).keep_announcing());
+        self.database.runtime().spawn(Arc::clone(self).keep_announcing());
         Some(format!("{NONE} {destination}"))
     }
 
@@ -81,7 +81,7 @@ impl Instance {
         let (mut announcements, now) = (self.announcements.lock(), Instant::now());
         announcements.pending.insert((destination, transaction), Timing { since: now, next_check: now });
         if !replace(&mut announcements.is_running, true) {
-            self.database.runtime.spawn(Arc::clone(self).keep_announcing());
+            self.database.runtime().spawn(Arc::clone(self).keep_announcing());
         }
     }
 

@@ -64,7 +64,8 @@ impl Instance {
     async fn probe_until_silent(&self, mut arrivals: watch::Receiver<()>) -> Result<(), Failure> {
         loop {
             arrivals.mark_unchanged();
-            self.database.fetch_all(self.database.statement("SELECT pg_notify('corriere', 'probe')")).await?;
+            let probe = self.database.statement("SELECT pg_notify('corriere', 'probe')");
+            self.database.fetch_all(probe.in_background()).await?;
             if timeout(PROBE_TIMEOUT, arrivals.changed()).await.is_err()
                 && !self.misses_notifications.swap(true, Ordering::Relaxed)
             {

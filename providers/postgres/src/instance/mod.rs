@@ -28,15 +28,15 @@ pub(crate) use self::watch::Watch;
 use crate::client::Client;
 use crate::database::{Database, within};
 use crate::failure::Failure;
-use crate::lease::Lease;
 use crate::migrations::migrate;
 use crate::record::millis;
 use crate::settings::Settings;
+use corriere_database::lease::{Renewal, Witness};
 
 static INSTANCES: Mutex<Vec<Weak<Instance>>> = Mutex::new(Vec::new());
 
 pub(crate) struct Instance {
-    pub(crate) database: Database,
+    pub(crate) database: Arc<Database>,
     /// A random number that tells this instance from all others. Never 0.
     process: i64,
     /// Whether the schema has been checked since the last outage.
@@ -50,7 +50,8 @@ pub(crate) struct Instance {
     poll_requested: Notify,
     /// Whether a probe has shown that `LISTEN` does not work.
     misses_notifications: AtomicBool,
-    lease: Mutex<Lease>,
+    /// The renewals of this instance's lease, and the leases of the other processes.
+    witness: Mutex<Witness<i64>>,
 }
 
 #[derive(Default)]
@@ -68,7 +69,7 @@ impl Instance {
         instances.retain(|instance| instance.strong_count() > 0);
         let mut known = instances.iter().filter_map(Weak::upgrade);
         if let Some(instance) =
-            known.find(|it| it.database.runtime.id() == runtime.id() && it.database.is_for(settings, login))
+            known.find(|it| it.database.runtime().id() == runtime.id() && it.database.is_for(settings, login))
         {
             return instance;
         }
@@ -83,7 +84,7 @@ impl Instance {
             announcements: Mutex::default(),
             poll_requested: Notify::new(),
             misses_notifications: AtomicBool::new(false),
-            lease: Mutex::new(Lease::new(settings.lease, Instant::now())),
+            witness: Mutex::new(Witness::new(settings.lease, Instant::now())),
         });
         instances.push(Arc::downgrade(&instance));
         instance
@@ -93,8 +94,8 @@ impl Instance {
         &self.database.settings
     }
 
-    fn lease(&self) -> Lease {
-        *self.lease.lock()
+    fn last_renewal(&self) -> Renewal {
+        self.witness.lock().own()
     }
 
     fn clients(&self) -> Vec<Arc<Client>> {
@@ -118,7 +119,7 @@ impl Instance {
         Ok(())
     }
 
-    /// Registers a connection in the database, and renews its lease from now on.
+    /// Registers a connection in the database, and renews the instance's lease from now on.
     pub(crate) async fn open_client(
         self: &Arc<Self>,
         context: Arc<Context>,
@@ -149,9 +150,9 @@ impl Instance {
         let mut clients = self.clients.lock();
         clients.all.push(Arc::clone(&client));
         if !std::mem::replace(&mut clients.has_upkeep, true) {
-            *self.lease.lock() = Lease::new(self.settings().lease, Instant::now());
+            *self.witness.lock() = Witness::new(self.settings().lease, Instant::now());
             self.final_id.store(0, Ordering::Release);
-            self.database.runtime.spawn(Arc::clone(self).keep_up());
+            self.database.runtime().spawn(Arc::clone(self).keep_up());
         }
         Ok(client)
     }

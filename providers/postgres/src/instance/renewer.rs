@@ -1,49 +1,29 @@
-//! Renews the leases of an instance's clients, on a thread and a connection of its own. A handler that blocks the
-//! application's runtime therefore loses no message.
+//! Renews the lease of an instance, which covers all of its clients, on a thread and a connection of its own.
 //!
 //! A dead socket, a slow login and a full pooler all look like silence. An attempt is therefore not replaced when it is
 //! late, which would cost it its place in the pooler's queue. Another one starts beside it, and the first answer counts.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 use sqlx::{PgConnection, Row};
-use tokio::runtime::Builder;
-use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
-use tracing::dispatcher;
 
 use super::Instance;
 use crate::database::{only_row, within};
 use crate::failure::Failure;
-use crate::lease::{patience, renewal_interval};
+use crate::record::duration;
+use corriere_database::lease::{LeaseRow, patience, renewal_interval, run_on_own_thread};
 
 /// The number of attempts that can wait at once, which determines their timeout.
 const MAX_ATTEMPTS: u32 = 5;
 
 /// Renews until there are no clients, or the future is dropped. Fails if the thread cannot start, or panics.
 pub(super) async fn keep_renewing(instance: Arc<Instance>) -> io::Result<()> {
-    let (mut done, result) = oneshot::channel();
-    let log = dispatcher::get_default(Clone::clone);
-    thread::Builder::new().name("corriere-lease".to_owned()).spawn(move || {
-        let _log = dispatcher::set_default(&log);
-        let renewals = async {
-            tokio::select! {
-                () = Renewer::new(instance).run() => {}
-                () = done.closed() => {}
-            }
-        };
-        let result = Builder::new_current_thread().enable_all().build().map(|runtime| {
-            runtime.block_on(renewals);
-            // A name lookup may hang.
-            runtime.shutdown_background();
-        });
-        _ = done.send(result);
-    })?;
-    result.await.map_err(io::Error::other)?
+    run_on_own_thread(Renewer::new(instance).run()).await
 }
 
 /// The answer to an attempt.
@@ -52,8 +32,10 @@ struct Renewal {
     sent_at: Instant,
     /// Whether an earlier attempt has failed or is still unanswered.
     is_repeat: bool,
-    /// The clients whose leases had ended.
+    /// The clients that had been ended.
     lost: Vec<i64>,
+    /// The leases of the other processes.
+    others: Vec<LeaseRow<i64>>,
     horizon: Horizon,
 }
 
@@ -86,7 +68,7 @@ impl Renewer {
             length,
             connection: None,
             attempts: JoinSet::new(),
-            next_attempt: now + renewal_interval(length),
+            next_attempt: now,
             obstacle: None,
             last_needed: now,
             horizon: None,
@@ -95,7 +77,7 @@ impl Renewer {
 
     async fn run(mut self) {
         loop {
-            let lease = self.instance.lease();
+            let lease = self.instance.last_renewal();
             let is_in_doubt = lease.is_in_doubt(Instant::now());
             self.suspend_receivers(is_in_doubt);
             tokio::select! {
@@ -119,7 +101,7 @@ impl Renewer {
         }
     }
 
-    /// Returns `None`, and ends the upkeep, if there are no clients, or only lost ones whose leases have lapsed anyway.
+    /// Returns `None`, and ends the upkeep, if there are no clients, or only lost ones and a lease that has lapsed anyway.
     fn clients_to_renew(&mut self) -> Option<Vec<i64>> {
         let mut clients = self.instance.clients.lock();
         let open: Vec<i64> =
@@ -141,7 +123,7 @@ impl Renewer {
         self.attempts.spawn(within(MAX_ATTEMPTS * patience(self.length), attempt));
     }
 
-    fn on_renewed(&mut self, Renewal { connection, sent_at, is_repeat, lost, horizon }: Renewal) {
+    fn on_renewed(&mut self, Renewal { connection, sent_at, is_repeat, lost, others, horizon }: Renewal) {
         self.attempts = JoinSet::new();
         self.connection = Some(connection);
         self.obstacle = None;
@@ -149,7 +131,12 @@ impl Renewer {
         for client in self.instance.clients().iter().filter(|client| lost.contains(&client.id)) {
             client.context.fail("its lease has ended, and other consumers may have its messages");
         }
-        self.instance.lease.lock().on_renewed(sent_at, Instant::now());
+        let mut witness = self.instance.witness.lock();
+        witness.on_renewed(sent_at, Instant::now(), others);
+        if !witness.lapsed(Instant::now()).is_empty() {
+            self.instance.poll_requested.notify_one();
+        }
+        drop(witness);
         if is_repeat {
             tracing::info!(database = self.instance.settings().url, "reconnected to the database");
             self.horizon = None;
@@ -201,5 +188,10 @@ async fn renew(
     let sent_at = Instant::now();
     let row = only_row(statement.bind(instance.process).bind(clients).run_on(&mut connection).await?)?;
     let horizon = Horizon { last_id: row.try_get("last_id")?, senders: row.try_get("senders")? };
-    Ok(Renewal { connection, sent_at, is_repeat, lost: row.try_get("lost")?, horizon })
+    let mut others = Vec::new();
+    for other in row.try_get::<Vec<i64>, _>("others")?.as_chunks().0 {
+        let [id, version, length, missed_for] = *other;
+        others.push(LeaseRow { id, version, length: duration(length), missed_for: duration(missed_for) });
+    }
+    Ok(Renewal { connection, sent_at, is_repeat, lost: row.try_get("lost")?, others, horizon })
 }

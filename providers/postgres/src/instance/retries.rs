@@ -39,8 +39,8 @@ impl Retries {
         failure: Failure,
     ) -> Result<(), Failure> {
         let now = Instant::now();
-        let is_long =
-            now - *self.first_failure.get_or_insert(now) > SHORT_OUTAGE || instance.lease().is_in_doubt(now);
+        let is_long = now - *self.first_failure.get_or_insert(now) > SHORT_OUTAGE
+            || instance.last_renewal().is_in_doubt(now);
         let may_succeed_later = if failure.ends_session() {
             !is_long || client.waits_out_outages()
         } else {

@@ -12,16 +12,8 @@ use super::Instance;
 use crate::client::Client;
 use crate::database::Statement;
 use crate::failure::Failure;
-use crate::lease::{Lapse, max_gap};
 use crate::record::{duration, report_discarded};
-
-struct LapsedClient {
-    id: i64,
-    client_id: Option<String>,
-    /// Whether it has been ended, but could not be cleared away yet.
-    has_ended: bool,
-    lapse: Lapse,
-}
+use corriere_database::lease::max_gap;
 
 impl Instance {
     /// Ends a client whose receivers have been closed.
@@ -31,7 +23,7 @@ impl Instance {
         report_ending(&self.fetch_one(client, self.ending(client.id, Some(self.process))).await?)
     }
 
-    /// Releases what the connections held that were lost or dropped, without waiting for their leases.
+    /// Releases what the connections held that were lost or dropped, without waiting for the next renewal.
     pub(super) async fn end_abandoned_clients(self: &Arc<Self>) -> Result<(), Failure> {
         for client in self.clients() {
             if client.context.has_ended() {
@@ -43,51 +35,52 @@ impl Instance {
         Ok(())
     }
 
-    /// Ends the lapsed clients that the rules of the lease allow this instance to end. Returns whether there were any.
-    pub(super) async fn take_over(&self) -> Result<bool, Failure> {
-        let mut has_taken_over = false;
-        for other in self.lapsed_clients().await? {
-            if other.has_ended || self.lease().may_end(other.lapse, Instant::now()) {
-                self.end_lapsed(&other).await?;
-                has_taken_over = true;
-            }
+    /// Ends the leases that the rules allow this instance to end, and returns their clients.
+    pub(super) async fn end_lapsed_leases(&self) -> Result<Vec<i64>, Failure> {
+        let lapsed = self.witness.lock().lapsed(Instant::now());
+        let mut clients = Vec::new();
+        for lease in lapsed {
+            clients.extend(self.end_lease(lease.id, lease.version).await?);
         }
-        Ok(has_taken_over)
+        Ok(clients)
+    }
+
+    /// Returns to their queues what the `clients` hold, whose lease has ended. Each has a transaction of its own, so that no
+    /// queue stays locked for the sake of another.
+    pub(super) async fn take_over(&self, clients: &[i64]) -> Result<(), Failure> {
+        for client in clients {
+            report_ending(&self.database.fetch_one(self.ending(*client, None)).await?)?;
+        }
+        Ok(())
     }
 
     /// Ends the holder of a client id if its lease has lapsed. Its successor cannot renew a lease of its own first, so it
     /// only leaves the holder the time to return from an outage.
     pub(super) async fn free_client_id(&self, client_id: Option<&str>) -> Result<(), Failure> {
-        let lapsed = self.lapsed_clients().await?;
-        let Some(holder) = lapsed.iter().find(|it| it.client_id.as_deref() == client_id) else {
-            return Ok(());
-        };
-        sleep(max_gap(holder.lapse.length).saturating_sub(holder.lapse.missed_for)).await;
-        self.end_lapsed(holder).await
+        let statement = self.database.statement("SELECT * FROM corriere.queue_lapsed_holder($1)");
+        if let Some(holder) = self.database.fetch_all(statement.bind(client_id)).await?.pop() {
+            sleep(max_gap(duration(holder.try_get("lease_ms")?))).await;
+            self.end_lease(holder.try_get("process")?, holder.try_get("version")?).await?;
+        }
+        let statement = self
+            .database
+            .statement("SELECT ARRAY (SELECT id FROM corriere.queue_clients WHERE ending IS NOT NULL)");
+        let clients: Vec<i64> = self.database.fetch_one(statement).await?.try_get(0)?;
+        self.take_over(&clients).await
     }
 
-    async fn lapsed_clients(&self) -> Result<Vec<LapsedClient>, Failure> {
-        let statement = self.database.statement("SELECT * FROM corriere.queue_lapsed_clients()");
-        let mut lapsed = Vec::new();
-        for row in self.database.fetch_all(statement).await? {
-            lapsed.push(LapsedClient {
-                id: row.try_get("id")?,
-                client_id: row.try_get("client_id")?,
-                has_ended: row.try_get("has_ended")?,
-                lapse: Lapse {
-                    length: duration(row.try_get("lease_ms")?),
-                    missed_for: duration(row.try_get("missed_ms")?),
-                },
-            });
+    /// Ends the lease of a process unless it has been renewed since it had `version`, and returns its clients.
+    async fn end_lease(&self, process: i64, version: i64) -> Result<Vec<i64>, Failure> {
+        let statement = self.database.statement("SELECT corriere.queue_end_lease($1, $2)");
+        let clients: Vec<i64> =
+            self.database.fetch_one(statement.bind(process).bind(version)).await?.try_get(0)?;
+        if !clients.is_empty() {
+            tracing::info!(
+                connections = clients.len(),
+                "taking over from an instance whose lease has lapsed"
+            );
         }
-        Ok(lapsed)
-    }
-
-    async fn end_lapsed(&self, other: &LapsedClient) -> Result<(), Failure> {
-        if !other.has_ended {
-            tracing::info!(client = other.id, "taking over from a connection whose lease has lapsed");
-        }
-        report_ending(&self.database.fetch_one(self.ending(other.id, None)).await?)
+        Ok(clients)
     }
 
     fn ending(&self, id: i64, owner: Option<i64>) -> Statement {

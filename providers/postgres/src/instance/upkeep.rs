@@ -1,7 +1,8 @@
-//! The background work of an instance that has connections: it renews their leases, polls and listens.
+//! The background work of an instance that has connections: it renews their lease, polls and listens.
 //!
 //! Polling alone is correct. Notifications only shorten the wait.
 
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -77,38 +78,44 @@ impl Instance {
         let (watches, interval) = (self.watches(), self.settings().poll_interval());
         let mut queues: Vec<&str> = watches.iter().map(|watch| watch.queue.as_str()).collect();
         queues.push(SCHEDULED_TOPICS);
+        queues.sort_unstable();
+        queues.dedup();
         let statement = self.database.statement(
             "SELECT *, ARRAY (SELECT id FROM corriere.queue_consumers WHERE must_reload) AS must_reload \
              FROM corriere.queue_poll($1)",
         );
-        let row = self.database.fetch_one(statement.bind(queues)).await?;
+        let row = self.database.fetch_one(statement.bind(&queues).in_background()).await?;
         let must_reload: Vec<i64> = row.try_get("must_reload")?;
         let first_ids: Vec<Option<i64>> = row.try_get("first_ids")?;
-        let mut delays: Vec<Option<i64>> = row.try_get("delays_ms")?;
-        let mut pause = delays.pop().flatten().map_or(interval, duration).min(interval);
-        for ((watch, first_id), delay) in watches.iter().zip(first_ids).zip(delays) {
+        let delays: Vec<Option<i64>> = row.try_get("delays_ms")?;
+        let found: HashMap<_, _> = queues.into_iter().zip(first_ids.into_iter().zip(delays)).collect();
+        let (_, topic_delay) = found[SCHEDULED_TOPICS];
+        let mut pause = topic_delay.map_or(interval, duration).min(interval);
+        for watch in &watches {
             if must_reload.contains(&watch.consumer) {
                 watch.request_reload();
             }
-            if let Some(id) = first_id {
-                watch.wake_at(id);
-            } else if delay.is_some_and(|delay| duration(delay) < interval) {
+            match found[watch.queue.as_str()] {
+                (Some(first_id), _) => watch.wake_at(first_id),
                 // The receiver learns the exact time, and sets its own timer.
-                watch.wake();
+                (None, Some(delay)) if duration(delay) < interval => watch.wake(),
+                (None, _) => {}
             }
         }
         drop(watches);
 
         let has_due_topics = pause.is_zero();
-        let has_lapsed_clients: bool = row.try_get("has_lapsed_clients")?;
-        if has_lapsed_clients && self.take_over().await? {
+        let mut ending_clients: Vec<i64> = row.try_get("ending_clients")?;
+        ending_clients.extend(self.end_lapsed_leases().await?);
+        if !ending_clients.is_empty() {
+            self.take_over(&ending_clients).await?;
             pause = pause.min(interval / 4);
         }
         if has_due_topics {
             self.publish_due().await?;
         }
         if Instant::now() >= *sweep_at {
-            let sweep = self.database.statement("SELECT corriere.queue_sweep()");
+            let sweep = self.database.statement("SELECT corriere.queue_sweep()").in_background();
             let has_more: bool = self.database.fetch_one(sweep).await?.try_get(0)?;
             if !has_more {
                 *sweep_at = Instant::now() + SWEEP_INTERVAL;

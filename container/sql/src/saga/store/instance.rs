@@ -10,8 +10,9 @@ use sqlx::{Any, AnyConnection, Row};
 use super::envelope::{self, Envelope, deduplication_key};
 use super::record::{Event, EventKind, Queued, Record, Status};
 use super::tables::{HELD_ROW, RESEND_INTERVAL, TIMEOUT_PREFIX, reschedule, send_copy};
+use crate::database::Driver;
 use crate::outbox::keys::{self, blob, text};
-use crate::outbox::{Driver, Route, row};
+use crate::outbox::{Route, row};
 
 /// The number of messages that one instance can queue. Each step reads and writes their list.
 pub const MAX_QUEUED_MESSAGES: usize = 10_000;

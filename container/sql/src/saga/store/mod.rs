@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::Clock;
-use corriere_database::{DataSource, SqlError};
+use corriere_database::SqlError;
 use parking_lot::Mutex;
 use sqlx::AnyPool;
 use tokio::sync::Notify;
@@ -57,7 +57,6 @@ pub struct SagaStore {
 
 #[derive(Debug)]
 struct Shared {
-    source: DataSource,
     tables: Tables,
     outbox: Arc<Outbox>,
     /// The clock of timeouts. Ages and retention use the database's clock, like the inbox.
@@ -83,20 +82,19 @@ impl SagaStore {
     /// # Errors
     /// Fails if the database is unreachable, or if a newer version of Corriere has created the tables.
     pub(crate) async fn start(
-        source: DataSource,
         pool: AnyPool,
         outbox: Arc<Outbox>,
         options: OutboxOptions,
         clock: Clock,
         sagas: &[&'static str],
     ) -> Result<Self, SqlError> {
-        SCHEMA.migrate(&source).await?;
-        let tables = Tables { pool, namespace: source.namespace().clone() };
+        let database = outbox.database().clone();
+        database.migrate(&SCHEMA).await?;
+        let tables = Tables { pool, namespace: database.namespace().clone(), database };
         let failing = Mutex::new(sagas.iter().map(|&saga| (saga, 0)).collect());
         let (wakeup, ready, inputs, turns, counts) = Default::default();
         let poll_interval = options.resting_poll_interval;
         let shared = Arc::new(Shared {
-            source,
             tables,
             outbox,
             clock,
@@ -161,7 +159,7 @@ impl Shared {
     /// Wakes the background tasks that the committed changes to an instance concern.
     fn announce(&self, saved: Saved) {
         if saved.has_sent {
-            self.outbox.announce_sends();
+            self.outbox.route().announce_sends();
         }
         if saved.first_due.is_some_and(|due| due.since(self.clock.now()) < self.poll_interval) {
             self.wakeup.notify_one();
@@ -173,7 +171,7 @@ impl Shared {
         let horizon = now.saturating_add(self.poll_interval);
         let due = self.tables.release_due(self.outbox.route(), &ready, now, horizon).await?;
         if matches!(due, Due::Released(_)) {
-            self.outbox.announce_sends();
+            self.outbox.route().announce_sends();
         }
         Ok(due)
     }
@@ -181,11 +179,11 @@ impl Shared {
     async fn poll(&self) {
         let mut is_failing = false;
         loop {
-            let result = self.outbox.failover().repeating(|| self.release_due()).await;
+            let result = self.tables.database.failover().repeating(|| self.release_due()).await;
             if let Err(error) = &result
                 && !is_failing
             {
-                tracing::warn!(database = %self.source, %error, "cannot fire saga timeouts; retrying");
+                tracing::warn!(database = %self.tables.database.source(), %error, "cannot fire saga timeouts; retrying");
             }
             is_failing = result.is_err();
             let pause = match result {
@@ -200,8 +198,10 @@ impl Shared {
 
     async fn maintain(&self, retention: Duration) {
         loop {
-            if let Err(error) = self.outbox.failover().repeating(|| self.measure_and_purge(retention)).await {
-                tracing::warn!(database = %self.source, %error, "cannot count failing sagas or delete old ones");
+            if let Err(error) =
+                self.tables.database.failover().repeating(|| self.measure_and_purge(retention)).await
+            {
+                tracing::warn!(database = %self.tables.database.source(), %error, "cannot count failing sagas or delete old ones");
             }
             sleep(MAINTENANCE_INTERVAL).await;
         }

@@ -129,7 +129,7 @@ impl SagaStore {
             )
             .await
         };
-        self.shared.outbox.failover().repeating(read).await
+        self.shared.tables.database.failover().repeating(read).await
     }
 
     /// Sends the failed messages of an instance again. Returns `false` if the instance is not failing.

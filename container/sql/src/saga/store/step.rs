@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-use corriere_core::Delivery;
+use corriere_container::listener::Invocation;
 use futures_util::future::BoxFuture;
 use sqlx::Any;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -11,9 +11,10 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use super::envelope::{self, deduplication_key};
 use super::tables::BEGIN;
 use super::{Instance, SagaStore, Shared};
+use crate::database::HandlerTransaction;
+use crate::database::failover::in_time;
 use crate::inbox::{Inbox, InboxError, InboxTransaction, KeyLock, Work, commit};
-use crate::outbox::failover::in_time;
-use crate::outbox::{HandlerTransaction, keys};
+use crate::outbox::keys;
 
 /// The lock of each instance that a step of this process uses or waits for, by saga and key.
 pub(super) type Turns = HashMap<(String, String), Weak<Mutex<()>>>;
@@ -33,7 +34,7 @@ pub struct Step {
 }
 
 impl SagaStore {
-    /// Begins the transaction in which `method` processes `delivery`, and waits for the lock on the instance `key`.
+    /// Begins the transaction in which `method` processes the message of `invocation`, and waits for the lock on the instance `key`.
     /// Drop the returned `Inbox` before the commit.
     ///
     /// # Errors
@@ -43,9 +44,9 @@ impl SagaStore {
         saga: &str,
         method: &str,
         key: &str,
-        delivery: &Delivery,
+        invocation: &Invocation,
     ) -> Result<(Step, Inbox), InboxError> {
-        let (message, Shared { outbox, tables, .. }) = (delivery.message(), &*self.shared);
+        let (message, Shared { outbox, tables, .. }) = (invocation.message(), &*self.shared);
         let message_key = deduplication_key(message).ok_or(InboxError::MissingKey)?;
         let lock = KeyLock::new(
             outbox,
@@ -53,7 +54,7 @@ impl SagaStore {
             vec![keys::bounded(message_key)],
         );
         let turn = self.wait_for_turn(saga, key).await;
-        let mut transaction = lock.begin(outbox, &tables.pool, BEGIN, std::slice::from_ref(delivery)).await?;
+        let mut transaction = lock.begin(outbox, &tables.pool, BEGIN, invocation).await?;
         let mut instance =
             in_time(Instance::lock(&mut transaction, &tables.namespace, saga, key, self.shared.clock.now()))
                 .await?;

@@ -7,11 +7,12 @@ use corriere_database::{Dialect, Namespace, Schema, column};
 use sqlx::{Any, AnyConnection, AnyPool, Row, Transaction};
 
 use super::record::{Record, Status};
-use crate::outbox::begin::{BeginStatement, begin};
+use crate::database::begin::{BeginStatement, begin};
+use crate::database::{Database, Driver};
+use crate::outbox::Route;
 use crate::outbox::keys::{blob, text};
 use crate::outbox::row::stored;
 use crate::outbox::tables::millis;
-use crate::outbox::{Driver, Route};
 
 pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "saga",
@@ -60,7 +61,10 @@ pub(super) struct Survey {
 
 #[derive(Debug)]
 pub(super) struct Tables {
+    /// The application's pool, for steps and for operators, who may wait for a step's lock.
     pub(super) pool: AnyPool,
+    /// For the background task.
+    pub(super) database: Database,
     pub(super) namespace: Namespace,
 }
 
@@ -102,7 +106,7 @@ impl Tables {
             select = select.bind(saga);
         }
         let (mut due, mut next) = (Vec::new(), horizon);
-        for row in select.fetch_all(&self.pool).await? {
+        for row in self.database.fetch_all(select).await? {
             let due_at = Timestamp(row.try_get::<i64, _>(3)?.max(0).unsigned_abs());
             if due_at <= now {
                 due.push(row);
@@ -116,7 +120,7 @@ impl Tables {
         // This transaction never waits for a row, so it cannot deadlock with a step or with another process.
         let lock = if self.namespace.dialect() == Dialect::Sqlite { "" } else { "FOR UPDATE SKIP LOCKED" };
         let lock = format!("SELECT due_at FROM {HELD_ROW} {lock}");
-        let (mut transaction, mut released) = (self.begin().await?, 0);
+        let (mut transaction, mut released) = (self.database.begin(BEGIN).await?, 0);
         for row in due {
             let (saga, key, name) = (text(&row, 0)?, text(&row, 1)?, text(&row, 2)?);
             let query = sqlx::query_scalar(self.namespace.sql(&lock)).bind(&saga).bind(&key).bind(&name);
@@ -151,7 +155,7 @@ impl Tables {
                 select = select.bind(saga);
             }
         }
-        let (row, mut surveys) = (select.fetch_one(&self.pool).await?, Vec::new());
+        let (row, mut surveys) = (self.database.fetch_one(select).await?, Vec::new());
         for first in (0..row.len()).step_by(columns.len()) {
             let mut expired = Vec::new();
             for (index, status) in (first + 1..).zip(PURGED_STATUSES) {
@@ -171,8 +175,8 @@ impl Tables {
              WHERE status = ? AND saga = ? AND status_since < {{now}} - ? \
              ORDER BY status_since LIMIT {MAX_PURGED_ROWS}) expired"
         );
-        let select = sqlx::query_scalar(self.namespace.sql(&select)).bind(status.name()).bind(saga);
-        let newest: i64 = select.bind(millis(retention)).fetch_one(&self.pool).await?;
+        let select = self.database.statement(&select).bind(status.name()).bind(saga);
+        let newest: i64 = self.database.fetch_one(select.bind(millis(retention))).await?.try_get(0)?;
         if newest == 0 {
             return Ok(());
         }
@@ -180,7 +184,7 @@ impl Tables {
         let delete = "DELETE FROM corriere_saga WHERE status = ? AND saga = ? AND status_since <= ? AND NOT EXISTS \
             (SELECT 1 FROM corriere_saga_held h WHERE h.saga = corriere_saga.saga \
              AND h.instance_key = corriere_saga.instance_key)";
-        let mut transaction = self.begin().await?;
+        let mut transaction = self.database.begin(BEGIN).await?;
         let delete = sqlx::query(self.namespace.sql(delete)).bind(status.name()).bind(saga).bind(newest);
         delete.execute(&mut *transaction).await?;
         transaction.commit().await

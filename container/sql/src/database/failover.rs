@@ -2,13 +2,14 @@
 //!
 //! After a failover, that server may be a read-only standby. A connection to it stays open and answers every ping, so a
 //! pool would hand it out forever. Or the server has vanished without closing its sockets, which the
-//! [sentinel](super::sentinel) reports.
+//! [renewer](super::renewer) reports.
 
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corriere_database::{DataSource, Dialect};
+use corriere_database::{DataSource, Dialect, is_read_only};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use sqlx::pool::PoolOptions;
 use sqlx::{Connection, Database, Executor, Pool};
@@ -21,7 +22,7 @@ const MAX_SUSPECT_AGE: Duration = Duration::from_secs(1);
 /// The time after which a statement or a broker that does not respond is given up, even if nothing else is wrong.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same for a ping, which waits for no lock.
-pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the ping at a connection's release stands in for the one before its next use.
 const PING_VALIDITY: Duration = Duration::from_millis(5);
 pub(super) const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
@@ -57,7 +58,10 @@ impl Failover {
     where
         for<'c> &'c mut DB::Connection: Executor<'c>,
     {
-        let Some(query) = read_only_query(source.dialect()) else { return options };
+        let dialect = source.dialect();
+        if dialect == Dialect::Sqlite {
+            return options;
+        }
         let (on_connect, on_acquire) = (Arc::clone(self), Arc::clone(self));
         let source = source.clone();
         let runtime = Handle::current();
@@ -72,10 +76,7 @@ impl Failover {
                 {
                     _ = std::mem::replace(connection, own?).close().await;
                 }
-                if connection.fetch_optional(query).await?.is_some() {
-                    *failover.state.lock() = State::Suspected;
-                }
-                Ok(())
+                failover.examine(dialect, &mut *connection).await
             })
         });
         // The pool's own pings have no time limit. The one at a release would keep its place in the pool forever.
@@ -88,8 +89,25 @@ impl Failover {
         options.after_release(|connection, _| Box::pin(async move { Ok(answers(connection).await) }))
     }
 
+    /// Looks whether a new connection leads to a read-only server.
+    pub(super) fn examine<'c>(
+        &'c self,
+        dialect: Dialect,
+        connection: impl Executor<'c> + 'c,
+    ) -> BoxFuture<'c, sqlx::Result<()>> {
+        // The compiler cannot prove that a caller's future is `Send` unless this one is boxed.
+        Box::pin(async move {
+            if let Some(query) = read_only_query(dialect)
+                && connection.fetch_optional(query).await?.is_some()
+            {
+                *self.state.lock() = State::Suspected;
+            }
+            Ok(())
+        })
+    }
+
     /// Records that a new connection works, and that those which were open at `lost_at` never will again.
-    pub(super) fn replace_connections(&self, lost_at: Instant) {
+    pub(crate) fn replace_connections(&self, lost_at: Instant) {
         let mut state = self.state.lock();
         if !matches!(*state, State::Suspected) {
             *state = State::Recovered(Instant::now());
@@ -130,7 +148,7 @@ impl Failover {
     }
 
     /// Makes the data source unready until the result is dropped.
-    pub(super) fn begin_recovery(&self) -> Arc<()> {
+    fn begin_recovery(&self) -> Arc<()> {
         Arc::clone(&self.recoveries)
     }
 
@@ -153,7 +171,7 @@ impl Failover {
     }
 
     /// Records the result of a write.
-    pub(super) fn observe<T>(&self, result: &sqlx::Result<T>) {
+    pub(crate) fn observe<T>(&self, result: &sqlx::Result<T>) {
         let mut state = self.state.lock();
         match (result, *state) {
             (Ok(_), State::Suspected) => *state = State::Recovered(Instant::now()),
@@ -195,17 +213,4 @@ pub(crate) const fn read_only_query(dialect: Dialect) -> Option<&'static str> {
         Dialect::MySql => Some("SELECT 1 FROM DUAL WHERE @@read_only OR @@innodb_read_only"),
         Dialect::Sqlite => None,
     }
-}
-
-/// Returns whether a statement has failed because the server is read-only. MySQL has no code of its own for that.
-pub(crate) fn is_read_only(error: &sqlx::Error) -> bool {
-    let Some(error) = error.as_database_error() else { return false };
-    error.code().as_deref() == Some("25006") || error.message().contains("--read-only")
-}
-
-/// Returns whether a statement has failed because the server is shutting down, has crashed or is still starting.
-pub(crate) fn is_shutdown(error: &sqlx::Error) -> bool {
-    let Some(error) = error.as_database_error() else { return false };
-    matches!(error.code().as_deref(), Some("57P01" | "57P02" | "57P03"))
-        || error.message().contains("Server shutdown in progress")
 }

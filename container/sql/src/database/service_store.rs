@@ -7,26 +7,26 @@ use std::time::Duration;
 use anyhow::Result;
 use async_trait::async_trait;
 use corriere_container::controls::{Kind, Reading, ServiceStore};
+use sqlx::Row;
 use sqlx::any::AnyRow;
-use sqlx::{Row, SqlStr};
 
-use super::Outbox;
-use super::keys::{bounded, text};
-use super::tables::{duration, millis};
+use super::{Database, insert_if_new};
+use crate::outbox::keys::{bounded, text};
+use crate::outbox::tables::{duration, millis};
 
 /// The lifetime of an entry that does not expire.
-const FOREVER_MILLIS: i64 = i64::MAX / 2;
-const INSERT: &str =
-    "INSERT INTO corriere_service (version, content, expires_at, kind, name) VALUES (1, ?, {now} + ?, ?, ?)";
+pub(super) const FOREVER_MILLIS: i64 = i64::MAX / 2;
+const NEW_ROW: &str =
+    "INTO corriere_service (version, content, expires_at, kind, name) VALUES (1, ?, {now} + ?, ?, ?)";
 
 #[async_trait]
-impl ServiceStore for Outbox {
+impl ServiceStore for Database {
     async fn list(&self, kinds: &[Kind]) -> Result<Vec<(Kind, String)>> {
         let names = kinds.iter().map(|kind| kind.name()).collect::<Vec<_>>().join("', '");
         let select = format!(
             "SELECT kind, content FROM corriere_service WHERE kind IN ('{names}') AND expires_at > {{now}}"
         );
-        let fetch = || sqlx::query(self.statement(&select)).fetch_all(&self.relay.writers);
+        let fetch = || self.fetch_all(self.statement(&select));
         let rows: Vec<AnyRow> = self.failover().repeating(fetch).await?;
         let mut entries = Vec::new();
         for row in &rows {
@@ -41,12 +41,8 @@ impl ServiceStore for Outbox {
     async fn read(&self, kind: Kind, name: &str) -> Result<Reading> {
         let select = "SELECT {now}, COALESCE(s.version, 0), COALESCE(s.expires_at, 0), s.content \
                       FROM (SELECT 1 AS one) always_a_row LEFT JOIN corriere_service s ON s.kind = ? AND s.name = ?";
-        let fetch = || {
-            sqlx::query(self.statement(select))
-                .bind(kind.name())
-                .bind(bounded(name.to_owned()))
-                .fetch_one(&self.relay.writers)
-        };
+        let fetch =
+            || self.fetch_one(self.statement(select).bind(kind.name()).bind(bounded(name.to_owned())));
         let row: AnyRow = self.failover().repeating(fetch).await?;
         let (now, expires_at): (i64, i64) = (row.try_get(0)?, row.try_get(2)?);
         let content = if expires_at > now { Some(text(&row, 3)?) } else { None };
@@ -59,14 +55,16 @@ impl ServiceStore for Outbox {
         let lifetime = lifetime.map_or(FOREVER_MILLIS, millis);
         if !self.write_entry(update, content, lifetime, kind, name).await? {
             // If another instance inserts first, its write counts as the later one.
-            self.write_entry(INSERT, content, lifetime, kind, name).await?;
+            self.write_entry(&insert_if_new(self.dialect(), NEW_ROW), content, lifetime, kind, name).await?;
         }
         Ok(())
     }
 
     async fn swap(&self, kind: Kind, name: &str, version: i64, content: &str) -> Result<bool> {
         if version == 0 {
-            return self.write_entry(INSERT, content, FOREVER_MILLIS, kind, name).await;
+            return self
+                .write_entry(&insert_if_new(self.dialect(), NEW_ROW), content, FOREVER_MILLIS, kind, name)
+                .await;
         }
         let update = "UPDATE corriere_service SET version = version + 1, content = ? WHERE version = ? AND kind = ? AND name = ?";
         self.write_entry(update, content, version, kind, name).await
@@ -74,30 +72,20 @@ impl ServiceStore for Outbox {
 
     async fn remove(&self, kind: Kind, name: &str) -> Result<()> {
         let delete = "DELETE FROM corriere_service WHERE kind = ? AND name = ?";
-        let execute = || {
-            sqlx::query(self.statement(delete))
-                .bind(kind.name())
-                .bind(bounded(name.to_owned()))
-                .execute(&self.relay.writers)
-        };
+        let execute =
+            || self.execute(self.statement(delete).bind(kind.name()).bind(bounded(name.to_owned())));
         self.failover().repeating(execute).await?;
         Ok(())
     }
 
     async fn remove_expired(&self) -> Result<()> {
         let delete = "DELETE FROM corriere_service WHERE expires_at < {now}";
-        self.failover()
-            .repeating(|| sqlx::query(self.statement(delete)).execute(&self.relay.writers))
-            .await?;
+        self.failover().repeating(|| self.execute(self.statement(delete))).await?;
         Ok(())
     }
 }
 
-impl Outbox {
-    fn statement(&self, statement: &str) -> SqlStr {
-        self.relay.tables.namespace.sql(statement)
-    }
-
+impl Database {
     /// Runs a statement with these four parameters, and returns whether it has written a row.
     async fn write_entry(
         &self,
@@ -108,12 +96,9 @@ impl Outbox {
         name: &str,
     ) -> Result<bool> {
         let execute = || {
-            let query = sqlx::query(self.statement(statement)).bind(content.as_bytes()).bind(number);
-            query.bind(kind.name()).bind(bounded(name.to_owned())).execute(&self.relay.writers)
+            let statement = self.statement(statement).bind(content.as_bytes()).bind(number);
+            self.execute(statement.bind(kind.name()).bind(bounded(name.to_owned())))
         };
-        match self.failover().repeating(execute).await {
-            Err(sqlx::Error::Database(error)) if error.is_unique_violation() => Ok(false),
-            result => Ok(result?.rows_affected() > 0),
-        }
+        Ok(self.failover().repeating(execute).await? > 0)
     }
 }

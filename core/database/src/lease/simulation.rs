@@ -1,4 +1,4 @@
-//! Runs several instances against a model of `queue_clients`, through random faults.
+//! Runs several instances against a model of the table of leases, through random faults.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
@@ -21,14 +21,16 @@ enum Network {
 }
 
 struct Row {
-    renewed_at: Instant,
-    missed_at: Option<Instant>,
+    length: Duration,
+    /// The times are those of the database's clock, in milliseconds.
+    renewed_at: i64,
+    missed_at: Option<i64>,
     has_ended: bool,
 }
 
 struct Process {
     row: usize,
-    lease: Lease,
+    witness: Witness<usize>,
     next_attempt: Instant,
     /// When the oldest renewal was sent that will still arrive.
     in_flight: Option<Instant>,
@@ -38,13 +40,22 @@ struct World {
     seed: u64,
     draws: u64,
     now: Instant,
+    database_time: i64,
+    /// The length of the leases that begin from now on. A recurring job has a longer one than its instance.
+    length: Duration,
     rows: Vec<Row>,
     processes: Vec<Process>,
 }
 
 impl World {
     fn new(seed: u64) -> Self {
-        let mut world = Self { seed, draws: 0, now: Instant::now(), rows: Vec::new(), processes: Vec::new() };
+        Self::with_length(seed, LENGTH)
+    }
+
+    fn with_length(seed: u64, length: Duration) -> Self {
+        let now = Instant::now();
+        let mut world =
+            Self { seed, draws: 0, now, database_time: 0, length, rows: Vec::new(), processes: Vec::new() };
         for _ in 0..INSTANCES {
             let process = world.start_process();
             world.processes.push(process);
@@ -64,21 +75,35 @@ impl World {
     }
 
     fn start_process(&mut self) -> Process {
-        self.rows.push(Row { renewed_at: self.now, missed_at: None, has_ended: false });
-        let lease = Lease::new(LENGTH, self.now);
-        Process { row: self.rows.len() - 1, lease, next_attempt: self.now, in_flight: None }
+        self.rows.push(Row {
+            length: self.length,
+            renewed_at: self.database_time,
+            missed_at: None,
+            has_ended: false,
+        });
+        let witness = Witness::new(LENGTH, self.now);
+        Process { row: self.rows.len() - 1, witness, next_attempt: self.now, in_flight: None }
     }
 
     fn run(&mut self, network: Network, time: Duration) {
         let end = self.now + time;
         while self.now < end {
             self.now += TICK;
+            self.database_time += TICK.as_millis() as i64;
             for index in 0..self.processes.len() {
                 self.step(index, network);
             }
             for process in &self.processes {
-                let is_safe = !self.rows[process.row].has_ended || process.lease.is_in_doubt(self.now);
-                assert!(is_safe, "seed {}: an instance starts work without a lease", self.seed);
+                let row = &self.rows[process.row];
+                let renewal = Renewal { length: row.length, ..process.witness.own() };
+                if row.has_ended {
+                    assert!(renewal.is_in_doubt(self.now), "seed {}: work starts without a lease", self.seed);
+                    assert!(
+                        self.now >= renewal.expiring_from(),
+                        "seed {}: two runs of a job overlap",
+                        self.seed
+                    );
+                }
             }
         }
     }
@@ -102,21 +127,33 @@ impl World {
     fn renew(&mut self, index: usize) {
         let process = &mut self.processes[index];
         let Some(sent_at) = process.in_flight.take() else { return };
-        let row = &mut self.rows[process.row];
-        if row.has_ended {
+        let own = &mut self.rows[process.row];
+        if own.has_ended {
             self.processes[index] = self.start_process();
             return;
         }
-        (row.renewed_at, row.missed_at) = (self.now, None);
-        process.lease.on_renewed(sent_at, self.now);
+        own.renewed_at = self.database_time;
+        own.missed_at = None;
+        let mut others = Vec::new();
+        for (id, row) in
+            self.rows.iter_mut().enumerate().filter(|(id, row)| *id != process.row && !row.has_ended)
+        {
+            if row.renewed_at + (row.length.as_millis() as i64) < self.database_time {
+                row.missed_at.get_or_insert(self.database_time);
+            }
+            let missed_for =
+                row.missed_at.map_or(0, |time| (self.database_time - time).max(0).unsigned_abs());
+            let missed_for = Duration::from_millis(missed_for);
+            others.push(LeaseRow { id, version: row.renewed_at, length: row.length, missed_for });
+        }
+        process.witness.on_renewed(sent_at, self.now, others);
         process.next_attempt = sent_at + renewal_interval(LENGTH);
     }
 
     fn poll(&mut self, index: usize) {
-        for row in self.rows.iter_mut().filter(|row| row.renewed_at + LENGTH < self.now) {
-            let missed_for = self.now - *row.missed_at.get_or_insert(self.now);
-            row.has_ended |=
-                self.processes[index].lease.may_end(Lapse { length: LENGTH, missed_for }, self.now);
+        for lapsed in self.processes[index].witness.lapsed(self.now) {
+            let row = &mut self.rows[lapsed.id];
+            row.has_ended |= row.renewed_at == lapsed.version;
         }
     }
 
@@ -139,7 +176,7 @@ fn outages_a_full_pooler_and_short_partitions_evict_nobody() {
             world.run(network, fault);
             world.run(Network::Healthy, max_gap(LENGTH) + calm);
             assert!(world.ended_rows().is_empty(), "seed {seed}");
-            assert!(world.processes.iter().all(|it| !it.lease.is_in_doubt(world.now)), "seed {seed}");
+            assert!(world.processes.iter().all(|it| !it.witness.own().is_in_doubt(world.now)), "seed {seed}");
         }
     }
 }
@@ -168,5 +205,38 @@ fn instances_that_never_live_for_a_whole_lease_still_take_over() {
             world.run(Network::Healthy, life);
         }
         assert!(world.ended_rows().starts_with(&[0, 1, 2]), "seed {seed}");
+    }
+}
+
+#[test]
+fn steps_of_the_database_clock_evict_nobody_and_protect_no_dead_instance() {
+    const HOUR_MILLIS: u64 = 3_600_000;
+    for seed in 0..SEEDS {
+        let mut world = World::new(seed);
+        let victim = world.below(INSTANCES as u64) as usize;
+        for _ in 0..10 {
+            world.database_time += world.below(2 * HOUR_MILLIS) as i64 - HOUR_MILLIS as i64;
+            let partition = world.time_below(LENGTH / 2);
+            world.run(Network::Without(victim), partition);
+            world.run(Network::Healthy, LENGTH);
+            assert!(world.ended_rows().is_empty(), "seed {seed}");
+        }
+        world.database_time -= HOUR_MILLIS as i64;
+        world.run(Network::Without(victim), LENGTH * 3 / 2);
+        assert_eq!(world.ended_rows(), [victim], "seed {seed}");
+    }
+}
+
+#[test]
+fn long_lease_of_a_job_ends_only_after_its_run_has_been_cancelled() {
+    const JOB_LENGTH: Duration = Duration::from_secs(60);
+    for seed in 0..SEEDS {
+        let mut world = World::with_length(seed, JOB_LENGTH);
+        let victim = world.below(INSTANCES as u64) as usize;
+        world.run(Network::Without(victim), JOB_LENGTH * 3 / 4);
+        world.run(Network::Healthy, LENGTH);
+        assert!(world.ended_rows().is_empty(), "seed {seed}");
+        world.run(Network::Without(victim), JOB_LENGTH + LENGTH / 2);
+        assert_eq!(world.ended_rows(), [victim], "seed {seed}");
     }
 }

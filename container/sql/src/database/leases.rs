@@ -1,0 +1,246 @@
+//! The leases that this process holds in a data source. [`corriere_database::lease`] has the rules.
+//!
+//! A lease is a row of `corriere_service`:
+//!
+//! | Column | Content |
+//! | --- | --- |
+//! | `name` | The resource, or else the lease's id |
+//! | `content` | The lease's length in milliseconds, and its id |
+//! | `version` | The database's time of the latest renewal |
+//! | `expires_at` | Never, unless the lease has been missed |
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use async_trait::async_trait;
+use corriere_container::lease::{Lease, Leases};
+use corriere_core::ConnectionId;
+use corriere_database::lease::{Renewal, run_on_own_thread};
+use parking_lot::Mutex;
+use tokio::time::sleep_until;
+use tokio_util::sync::CancellationToken;
+
+use super::renewer::keep_renewing;
+use super::service_store::FOREVER_MILLIS;
+use super::{Database, Statement, insert_if_new};
+use crate::outbox::keys::{bounded, text};
+use crate::outbox::tables::millis;
+
+/// The end of a query for all leases, to which conditions can be added with `AND`.
+pub(crate) const LEASE_ROWS: &str = "FROM corriere_service WHERE kind = 'lease'";
+
+/// What tells the row of a lease from that of an earlier or a later one on the same resource.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct RowKey {
+    pub(super) name: String,
+    pub(super) content: String,
+}
+
+/// What a guard and the renewer share.
+#[derive(Debug)]
+pub(super) struct Held {
+    pub(super) key: RowKey,
+    pub(super) renewal: Mutex<Renewal>,
+    pub(super) lost: CancellationToken,
+}
+
+/// The leases of this process, and whether it needs the renewer.
+#[derive(Debug, Default)]
+pub(super) struct HeldLeases(pub(super) Mutex<State>);
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    pub(super) held: Vec<Arc<Held>>,
+    /// The leases whose rows may still exist, although nobody needs them.
+    pub(super) released: Vec<RowKey>,
+    /// Whether the renewer runs even without a lease.
+    is_pinned: bool,
+    /// Until when it does so to end a lease for which this process is waiting.
+    watches_until: Option<Instant>,
+    has_renewer: bool,
+}
+
+impl HeldLeases {
+    pub(super) fn has_renewer(&self) -> bool {
+        self.0.lock().has_renewer
+    }
+
+    /// Returns whether the renewer must go on. If not, the next demand starts a new one.
+    pub(super) fn keeps_renewer(&self) -> bool {
+        let mut state = self.0.lock();
+        state.has_renewer = state.is_pinned || state.needs_rows();
+        state.has_renewer
+    }
+}
+
+impl State {
+    /// Returns whether this process has a lease, or waits for the end of one.
+    pub(super) fn needs_rows(&self) -> bool {
+        !self.held.is_empty()
+            || !self.released.is_empty()
+            || self.watches_until.is_some_and(|time| Instant::now() < time)
+    }
+}
+
+impl Database {
+    /// Keeps the renewer running, so that this process ends the leases of dead instances, and notices dead connections.
+    pub(crate) fn pin_renewer(&self) {
+        self.with_renewer(|state| state.is_pinned = true);
+    }
+
+    /// Runs the renewer for long enough to end a lease of the usual length whose holder is dead.
+    pub(crate) fn watch_leases(&self) {
+        self.with_renewer(|state| {
+            state.watches_until = Instant::now().checked_add(self.0.lease.saturating_mul(2))
+        });
+    }
+
+    fn with_renewer(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.0.leases.0.lock();
+        change(&mut state);
+        if std::mem::replace(&mut state.has_renewer, true) {
+            return;
+        }
+        drop(state);
+        let this = self.clone();
+        self.spawn(async move {
+            if let Err(error) = run_on_own_thread(keep_renewing(this.clone())).await {
+                tracing::error!(database = %this.source(), %error, "cannot run the thread that renews the leases");
+                this.0.leases.0.lock().has_renewer = false;
+            }
+        });
+    }
+
+    /// Begins a lease of `length`, which is the only one on `resource` if there is one. Returns `None` if that has a lease.
+    pub(crate) async fn begin_lease(
+        &self,
+        resource: Option<&str>,
+        length: Duration,
+    ) -> sqlx::Result<Option<Arc<dyn Lease>>> {
+        let id = ConnectionId::unique().to_string();
+        let key = RowKey {
+            name: bounded(resource.unwrap_or(&id).to_owned()),
+            content: format!("{} {id}", millis(length)),
+        };
+        let renewal = Mutex::new(Renewal { length, sent_at: Instant::now() });
+        let held = Arc::new(Held { key, renewal, lost: CancellationToken::new() });
+        // If the answer is lost, dropping the guard deletes the row.
+        let guard = Guard { database: self.clone(), id, held };
+        self.watch_leases();
+        let rows = "INTO corriere_service (kind, name, content, version, expires_at) VALUES ('lease', ?, ?, {now}, ?)";
+        let insert = || {
+            let RowKey { name, content } = &guard.held.key;
+            guard.held.renewal.lock().sent_at = Instant::now();
+            let insert = self.statement(&insert_if_new(self.dialect(), rows));
+            self.execute(insert.bind(name).bind(content.as_bytes()).bind(FOREVER_MILLIS))
+        };
+        if self.failover().repeating(insert).await? == 0 {
+            return Ok(None);
+        }
+        self.with_renewer(|state| state.held.push(Arc::clone(&guard.held)));
+        Ok(Some(Arc::new(guard)))
+    }
+
+    /// Returns `statement`, which ends in a condition on leases, for only the rows `keys`.
+    pub(super) fn for_leases(&self, statement: &str, keys: &[RowKey]) -> Statement<'static> {
+        let marks = if keys.is_empty() { "NULL".to_owned() } else { vec!["?"; keys.len()].join(", ") };
+        let mut statement =
+            self.statement(&format!("{statement} AND name IN ({marks}) AND content IN ({marks})"));
+        for key in keys {
+            statement = statement.bind(key.name.clone());
+        }
+        for key in keys {
+            statement = statement.bind(key.content.clone().into_bytes());
+        }
+        statement
+    }
+
+    pub(super) async fn delete_released_leases(&self) -> sqlx::Result<()> {
+        let released = self.0.leases.0.lock().released.clone();
+        if !released.is_empty() {
+            self.execute(self.for_leases(&format!("DELETE {LEASE_ROWS}"), &released)).await?;
+            self.0.leases.0.lock().released.retain(|key| !released.contains(key));
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Leases for Database {
+    async fn acquire(&self) -> Result<Arc<dyn Lease>> {
+        self.begin_lease(None, self.0.lease).await?.context("the connection was lost while a lease began")
+    }
+
+    async fn try_acquire(&self, resource: &str) -> Result<Option<Arc<dyn Lease>>> {
+        Ok(self.begin_lease(Some(resource), self.0.lease).await?)
+    }
+
+    async fn ids(&self) -> Result<Vec<String>> {
+        let select = || self.fetch_all(self.statement(&format!("SELECT name {LEASE_ROWS}")));
+        let rows = self.failover().repeating(select).await?;
+        Ok(rows.iter().map(|row| text(row, 0)).collect::<sqlx::Result<_>>()?)
+    }
+}
+
+#[derive(Debug)]
+struct Guard {
+    database: Database,
+    id: String,
+    held: Arc<Held>,
+}
+
+impl Guard {
+    fn renewal(&self) -> Renewal {
+        *self.held.renewal.lock()
+    }
+
+    /// Stops the renewals, and leaves the row to the next deletion.
+    fn give_up(&self) {
+        self.held.lost.cancel();
+        self.database.with_renewer(|state| {
+            state.held.retain(|held| !Arc::ptr_eq(held, &self.held));
+            state.released.push(self.held.key.clone());
+        });
+    }
+}
+
+#[async_trait]
+impl Lease for Guard {
+    fn id(&self) -> &str {
+        &self.id
+    }
+
+    fn is_in_doubt(&self) -> bool {
+        self.is_lost() || self.renewal().is_in_doubt(Instant::now())
+    }
+
+    fn is_lost(&self) -> bool {
+        self.held.lost.is_cancelled()
+    }
+
+    async fn lost(&self) {
+        self.held.lost.cancelled().await;
+    }
+
+    async fn expiring(&self) {
+        while !self.is_lost() && Instant::now() < self.renewal().expiring_from() {
+            self.held.lost.run_until_cancelled(sleep_until(self.renewal().expiring_from().into())).await;
+        }
+    }
+
+    async fn release(&self) {
+        self.give_up();
+        if let Err(error) = self.database.delete_released_leases().await {
+            tracing::debug!(%error, "cannot release a lease; the renewer will");
+        }
+    }
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        if !self.is_lost() {
+            self.give_up();
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Renews this process's leases on a thread and a connection of its own, and ends those of dead instances.
+//!
+//! Its rounds also show when connections have died without being closed. A time limit cannot tell that: a statement may be
+//! slow, a handler may run for hours, and a full pooler answers nobody. The data source's connections count as dead if
+//!
+//! - this one stays silent although a new one works, and one of the pool's is dead too, or
+//! - this one has ended, and a new one leads to another server.
+
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use corriere_database::Dialect;
+use corriere_database::lease::{LeaseRow, Witness, max_missed, patience, renewal_interval};
+use parking_lot::Mutex;
+use sqlx::any::AnyRow;
+use sqlx::{AnyConnection, Connection, Executor, Row};
+use tokio::time::{sleep, sleep_until, timeout};
+
+use super::Database;
+use super::failover::{PING_TIMEOUT, RECONNECT_INTERVAL};
+use super::leases::{LEASE_ROWS, RowKey};
+use super::service_store::FOREVER_MILLIS;
+use crate::outbox::keys::text;
+use crate::outbox::tables::{duration, millis};
+
+/// The time for a new connection and its first round.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the leases are read while there are none. The rounds in between only ping.
+const IDLE_LOOK_INTERVAL: Duration = Duration::from_secs(10);
+
+struct Renewer {
+    database: Database,
+    witness: Mutex<Witness<RowKey>>,
+    next_look: Mutex<Instant>,
+}
+
+struct Contact {
+    connection: AnyConnection,
+    /// A text that differs between servers.
+    server: String,
+}
+
+/// Runs until this process neither holds a lease nor watches one.
+pub(super) async fn keep_renewing(database: Database) {
+    let length = database.lease_length();
+    let renewer = Renewer {
+        database,
+        witness: Mutex::new(Witness::new(length, Instant::now())),
+        next_look: Mutex::new(Instant::now()),
+    };
+    let mut contact = renewer.connect().await;
+    loop {
+        let next_round = renewer.witness.lock().own().sent_at + renewal_interval(length);
+        sleep_until(next_round.into()).await;
+        if !renewer.database.0.leases.keeps_renewer() {
+            _ = timeout(PING_TIMEOUT, contact.connection.close()).await;
+            return;
+        }
+        contact = renewer.renew(contact).await;
+    }
+}
+
+impl Renewer {
+    /// Completes one round, on a new connection if that of `contact` fails, and returns the one that works.
+    async fn renew(&self, mut contact: Contact) -> Contact {
+        let asked_at = Instant::now();
+        let overtaker = {
+            // A late round is not abandoned, which would cost it its place in a pooler's queue.
+            let round = pin!(self.round(&mut contact.connection));
+            tokio::select! {
+                biased;
+                result = round => result.map(|()| None),
+                new = self.overtake(), if self.database.dialect() != Dialect::Sqlite => Ok(Some(new)),
+            }
+        };
+        let former_server = std::mem::take(&mut contact.server);
+        let (new, was_silent) = match overtaker {
+            Ok(None) => return Contact { server: former_server, ..contact },
+            Ok(Some(new)) => (new, true),
+            Err(error) => {
+                tracing::debug!(%error, "cannot renew the leases; retrying");
+                // The operating system has given up, which it does not for a connection that only waits for an answer.
+                let was_silent = matches!(error, sqlx::Error::Io(_)) && asked_at.elapsed() > PING_TIMEOUT;
+                drop(contact);
+                (self.connect().await, was_silent)
+            }
+        };
+        let has_moved = new.server != former_server;
+        if has_moved || was_silent {
+            self.database.spawn(replace_connections(self.database.clone(), asked_at, has_moved));
+        }
+        new
+    }
+
+    /// Returns a new connection that has completed a round well before the late one, which may only have stood still with
+    /// the whole server.
+    async fn overtake(&self) -> Contact {
+        let patience = patience(self.database.lease_length());
+        sleep(patience).await;
+        let contact = self.connect().await;
+        sleep(patience).await;
+        contact
+    }
+
+    /// Tries until a new connection has completed a round. The relay and the health check report the outage.
+    async fn connect(&self) -> Contact {
+        loop {
+            match timeout(CONNECT_TIMEOUT, self.try_connect()).await {
+                Ok(Ok(contact)) => return contact,
+                Ok(Err(error)) => tracing::debug!(%error, "cannot renew the leases; retrying"),
+                Err(_) => {}
+            }
+            sleep(RECONNECT_INTERVAL).await;
+        }
+    }
+
+    async fn try_connect(&self) -> sqlx::Result<Contact> {
+        let identify = match self.database.dialect() {
+            Dialect::Postgres => "SELECT EXTRACT(EPOCH FROM pg_postmaster_start_time())::text",
+            Dialect::MySql => "SELECT CONCAT(@@hostname, ':', @@port)",
+            Dialect::Sqlite => "SELECT 'file'",
+        };
+        let mut connection = self.database.connect().await?;
+        let server = text(&connection.fetch_one(identify).await?, 0)?;
+        self.round(&mut connection).await?;
+        Ok(Contact { connection, server })
+    }
+
+    /// Renews all leases of this process with one statement, and reads those of the others with another.
+    async fn round(&self, connection: &mut AnyConnection) -> sqlx::Result<()> {
+        let database = &self.database;
+        let sent_at = Instant::now();
+        let has_work = database.0.leases.0.lock().needs_rows() || self.witness.lock().has_others();
+        if !has_work && sent_at < *self.next_look.lock() {
+            connection.ping().await?;
+            self.witness.lock().on_renewed(sent_at, Instant::now(), Vec::new());
+            return Ok(());
+        }
+        *self.next_look.lock() = sent_at + IDLE_LOOK_INTERVAL;
+        let held = database.0.leases.0.lock().held.clone();
+        let own: Vec<_> = held.iter().map(|held| held.key.clone()).collect();
+        // A witness must prove that it can write too, even if it has nothing to renew.
+        if !own.is_empty() || self.witness.lock().has_others() {
+            let renew = format!(
+                "UPDATE corriere_service SET version = {{now}}, expires_at = {FOREVER_MILLIS} WHERE kind = 'lease'"
+            );
+            database.for_leases(&renew, &own).execute(&mut *connection).await?;
+        }
+        let select = format!("SELECT name, content, version, expires_at, {{now}} {LEASE_ROWS}");
+        let rows = database.statement(&select).fetch_all(&mut *connection).await?;
+        let mut others = rows.iter().map(read_row).collect::<sqlx::Result<Vec<_>>>()?;
+        for lease in &held {
+            if others.iter().any(|(row, _)| row.id == lease.key) {
+                let mut renewal = lease.renewal.lock();
+                renewal.sent_at = renewal.sent_at.max(sent_at);
+            } else {
+                lease.lost.cancel();
+                database.0.leases.0.lock().held.retain(|held| held.key != lease.key);
+            }
+        }
+        others.retain(|(row, _)| !own.contains(&row.id));
+        let (rows, newly_missed): (Vec<_>, Vec<_>) = others.into_iter().unzip();
+        self.witness.lock().on_renewed(sent_at, Instant::now(), rows.clone());
+
+        for (row, _) in rows.iter().zip(newly_missed).filter(|(_, is_newly_missed)| *is_newly_missed) {
+            let mark = format!(
+                "UPDATE corriere_service SET expires_at = {{now}} + {} WHERE kind = 'lease'",
+                millis(max_missed(row.length))
+            );
+            self.change_unrenewed(connection, &mark, row).await?;
+        }
+        self.delete_ended(connection).await
+    }
+
+    /// Deletes the leases that this process has released, and those of others that have lapsed.
+    async fn delete_ended(&self, connection: &mut AnyConnection) -> sqlx::Result<()> {
+        let delete = format!("DELETE {LEASE_ROWS}");
+        let state = &self.database.0.leases.0;
+        let released = state.lock().released.clone();
+        if !released.is_empty() {
+            self.database.for_leases(&delete, &released).execute(&mut *connection).await?;
+            state.lock().released.retain(|key| !released.contains(key));
+        }
+        let lapsed = self.witness.lock().lapsed(Instant::now());
+        for row in lapsed {
+            if self.change_unrenewed(connection, &delete, &row).await? {
+                tracing::info!(lease = row.id.name, "taking over from an instance whose lease has lapsed");
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies `statement` to a lease unless that has been renewed since `row` was read. Returns whether it did.
+    async fn change_unrenewed(
+        &self,
+        connection: &mut AnyConnection,
+        statement: &str,
+        row: &LeaseRow<RowKey>,
+    ) -> sqlx::Result<bool> {
+        let statement =
+            self.database.statement(&format!("{statement} AND name = ? AND content = ? AND version = ?"));
+        let statement = statement.bind(&row.id.name).bind(row.id.content.as_bytes()).bind(row.version);
+        Ok(statement.execute(connection).await?.rows_affected() > 0)
+    }
+}
+
+/// Returns a lease, and whether nobody has noticed yet that a whole length has passed since its renewal.
+fn read_row(row: &AnyRow) -> sqlx::Result<(LeaseRow<RowKey>, bool)> {
+    let id = RowKey { name: text(row, 0)?, content: text(row, 1)? };
+    let length = duration(id.content.split(' ').next().and_then(|text| text.parse().ok()).unwrap_or(0));
+    let version: i64 = row.try_get(2)?;
+    let expires_at: i64 = row.try_get(3)?;
+    let now: i64 = row.try_get(4)?;
+    let missed_for = max_missed(length).saturating_sub(duration(expires_at - now));
+    let is_newly_missed = expires_at == FOREVER_MILLIS && duration(now - version) > length;
+    Ok((LeaseRow { id, version, length, missed_for }, is_newly_missed))
+}
+
+/// Replaces the connections that were open at `asked_at`, and cancels the handlers that use them, unless one of them works.
+async fn replace_connections(database: Database, asked_at: Instant, has_moved: bool) {
+    if has_moved || !database.has_working_connection_from(asked_at).await {
+        tracing::warn!(database = %database.source(), "the connections to the database are dead; replacing them");
+        database.failover().replace_connections(asked_at);
+    }
+}

@@ -1,0 +1,130 @@
+//! Keeps a job's progress in `corriere_jobs`, and sends each occurrence in the transaction that claims it.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use async_trait::async_trait;
+use corriere_container::job::{JobStore, JobStores, Progress, message_for};
+use corriere_container::lease::Lease;
+use corriere_core::client::set_send_headers;
+use corriere_core::{Destination, MessageId, SendOptions, Timestamp};
+use corriere_database::column;
+use sqlx::{Any, Row};
+
+use crate::database::begin::BEGIN_WRITE;
+use crate::database::{Database, LEASE_ROWS, insert_if_new};
+use crate::outbox::{Route, keys};
+
+/// A job's lease is this many times as long as the others. Its run is cancelled when it cannot renew, so it must outlast a
+/// failover of the database.
+const LEASE_FACTOR: u32 = 6;
+
+/// The jobs of a data source.
+#[derive(Clone, Debug)]
+pub(crate) struct Jobs {
+    pub(crate) database: Database,
+    pub(crate) route: Arc<Route>,
+}
+
+impl JobStores for Jobs {
+    fn job_store(&self, queue: Destination) -> Arc<dyn JobStore> {
+        let Self { database, route } = self.clone();
+        let name = keys::bounded(queue.name().to_owned());
+        let resource = keys::bounded(format!("job {name}"));
+        Arc::new(JobRow { database, route, name, resource, queue })
+    }
+}
+
+/// The progress of one recurring job, which all processes share.
+#[derive(Debug)]
+struct JobRow {
+    database: Database,
+    route: Arc<Route>,
+    name: String,
+    /// The name of the job's lease.
+    resource: String,
+    queue: Destination,
+}
+
+#[async_trait]
+impl JobStore for JobRow {
+    async fn load(&self, now: Timestamp) -> Result<Progress> {
+        Ok(self.database.failover().repeating(|| self.read_or_create(now)).await?)
+    }
+
+    async fn claim(&self, previous: Timestamp, occurrence: Timestamp) -> Result<()> {
+        Ok(self.database.failover().repeating(|| self.advance(previous, occurrence)).await?)
+    }
+
+    async fn reset(&self, previous: Timestamp, now: Timestamp) -> Result<()> {
+        let update =
+            "UPDATE corriere_jobs SET claimed = ?, completed = 0, failed = 0 WHERE job = ? AND claimed = ?";
+        let update =
+            self.database.statement(update).bind(column(now)).bind(&self.name).bind(column(previous));
+        self.database.execute(update).await?;
+        Ok(())
+    }
+
+    async fn try_lease(&self) -> Result<Option<Arc<dyn Lease>>> {
+        let length = self.database.lease_length().saturating_mul(LEASE_FACTOR);
+        Ok(self.database.begin_lease(Some(&self.resource), length).await?)
+    }
+
+    async fn finish(&self, completed: Timestamp, failed: Timestamp) -> Result<()> {
+        let update = "UPDATE corriere_jobs SET \
+            completed = CASE WHEN ? BETWEEN completed AND claimed THEN ? ELSE completed END, \
+            failed = CASE WHEN ? BETWEEN failed AND claimed THEN ? ELSE failed END WHERE job = ?";
+        let [completed, failed] = [completed, failed].map(column);
+        let execute = || {
+            let update =
+                self.database.statement(update).bind(completed).bind(completed).bind(failed).bind(failed);
+            self.database.execute(update.bind(&self.name))
+        };
+        self.database.failover().repeating(execute).await?;
+        Ok(())
+    }
+}
+
+impl JobRow {
+    async fn read_or_create(&self, now: Timestamp) -> sqlx::Result<Progress> {
+        let database = &self.database;
+        let select = format!(
+            "SELECT claimed, completed, failed, (SELECT COUNT(*) {LEASE_ROWS} AND name = ?) FROM corriere_jobs WHERE job = ?"
+        );
+        let select = || database.statement(&select).bind(&self.resource).bind(&self.name);
+        let row = match database.fetch_optional(select()).await? {
+            Some(row) => row,
+            None => {
+                let row = "INTO corriere_jobs (job, claimed, completed, failed) VALUES (?, ?, 0, 0)";
+                let insert = database.statement(&insert_if_new(database.dialect(), row));
+                database.execute(insert.bind(&self.name).bind(column(now))).await?;
+                database.fetch_one(select()).await?
+            }
+        };
+        let time = |index: usize| row.try_get(index).map(|millis: i64| Timestamp(millis.unsigned_abs()));
+        let is_running = row.try_get::<i64, _>(3)? > 0;
+        if is_running {
+            database.watch_leases();
+        }
+        Ok(Progress { claimed: time(0)?, completed: time(1)?, failed: time(2)?, is_running })
+    }
+
+    async fn advance(&self, previous: Timestamp, occurrence: Timestamp) -> sqlx::Result<()> {
+        let mut message = message_for(occurrence);
+        // The id becomes the inbox key, so an occurrence takes effect once even if clocks disagree by hours.
+        let id = MessageId::new("ID:job".into(), occurrence.0);
+        set_send_headers(&mut message, &self.queue, &id, &SendOptions::default(), occurrence);
+        let mut transaction = self.database.begin(BEGIN_WRITE).await?;
+        // The row is locked last, so that a process that freezes is unlikely to hold up the others.
+        self.route.send::<Any>(&mut transaction, message, Some(&self.name)).await?;
+        let update =
+            self.database.statement("UPDATE corriere_jobs SET claimed = ? WHERE job = ? AND claimed = ?");
+        let update = update.bind(column(occurrence)).bind(&self.name).bind(column(previous));
+        if update.execute(&mut *transaction).await?.rows_affected() == 0 {
+            return transaction.rollback().await;
+        }
+        transaction.commit().await?;
+        self.route.announce_sends();
+        Ok(())
+    }
+}

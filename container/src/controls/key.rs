@@ -1,0 +1,39 @@
+//! Names a listener's controls after what it consumes, so that they survive a rename, and services do not share them by accident.
+
+use std::fmt::Write;
+
+use crate::application::PlannedListener;
+use crate::listener::ListenerDef;
+
+/// Returns the name of the controls of `listener` in the store, such as `default queue://orders`. It includes the listener's
+/// id only if one of `others`, which are the listeners of the same service, consumes the same.
+pub(crate) fn key_of(listener: &PlannedListener, others: &[PlannedListener]) -> String {
+    let key = consumed_by(listener);
+    let id = listener.listener.id;
+    let is_ambiguous = others.iter().any(|other| other.listener.id != id && consumed_by(other) == key);
+    if is_ambiguous { key_with_id(listener) } else { key }
+}
+
+/// Returns the key with the listener's id. A listener that is added after startup needs it, because others may follow.
+pub(crate) fn key_with_id(listener: &PlannedListener) -> String {
+    format!("{} listener={}", consumed_by(listener), listener.listener.id)
+}
+
+/// Returns the crate that declares `listener`. It stands for the service, whose roles may be programs with different names.
+pub(crate) fn service_of(listener: &ListenerDef) -> &'static str {
+    listener.module.split_once("::").map_or(listener.module, |(name, _)| name)
+}
+
+fn consumed_by(planned: &PlannedListener) -> String {
+    let PlannedListener { listener, connection_factory, settings, .. } = planned;
+    let mut key = format!("{connection_factory} {}", settings.destination);
+    let subscriber = settings.subscriber();
+    // Writing to a string cannot fail.
+    for (name, value) in subscriber.properties() {
+        _ = write!(key, " {name}={value}");
+    }
+    if settings.destination.is_topic() && !subscriber.has_subscription() {
+        _ = write!(key, " service={}", service_of(listener));
+    }
+    key
+}

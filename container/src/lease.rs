@@ -1,0 +1,49 @@
+//! The lease under which jobs, stored retries, actions on dead letters and permits work in a data source.
+//!
+//! A lease is renewed in the background for as long as its value exists. Only a living instance that has watched it go
+//! unrenewed for its whole length can end it, so an outage of the database ends none. Its holder chooses what to do meanwhile:
+//!
+//! ```text
+//! last renewal ──── in doubt: start nothing ──── expiring: cancel a job ──── lost: the database has confirmed it
+//! ```
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use anyhow::Result;
+use async_trait::async_trait;
+
+/// A lease that this process holds. Dropping it releases it within a second.
+#[async_trait]
+pub trait Lease: Debug + Send + Sync {
+    /// Returns a name that no other lease has ever had, with which rows can be marked as held.
+    fn id(&self) -> &str;
+
+    /// Returns whether the lease is lost, or its renewals are so late that no new work may start under it.
+    fn is_in_doubt(&self) -> bool;
+
+    /// Returns whether the database has confirmed that the lease has ended.
+    fn is_lost(&self) -> bool;
+
+    /// Waits until [`Self::is_lost`]. Cancel safe.
+    async fn lost(&self);
+
+    /// Waits until the lease is lost, or until shortly before another instance could end it. Cancel safe.
+    async fn expiring(&self);
+
+    /// Releases the lease at once if the database answers.
+    async fn release(&self);
+}
+
+/// The leases of a data source, whose length is its setting `lease`.
+#[async_trait]
+pub trait Leases: Debug + Send + Sync {
+    /// Begins a lease that excludes nobody by itself.
+    async fn acquire(&self) -> Result<Arc<dyn Lease>>;
+
+    /// Begins the only lease on `resource`. Returns `None` if there is one already.
+    async fn try_acquire(&self, resource: &str) -> Result<Option<Arc<dyn Lease>>>;
+
+    /// Returns the [ids](Lease::id) of all leases of [`Self::acquire`] that stand, in any instance.
+    async fn ids(&self) -> Result<Vec<String>>;
+}

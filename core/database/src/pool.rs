@@ -1,0 +1,260 @@
+//! The pool of the few connections that Corriere opens for itself.
+//!
+//! The pool of `sqlx` costs a round trip for each use, and hands its connections out in turn, so that a poll keeps all of
+//! them open. This pool reuses the most recent connection, and closes the others when they are idle.
+
+use std::fmt;
+use std::ops::{Deref, DerefMut};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use sqlx::Connection;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::time::{sleep, timeout, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
+
+/// How long an unused connection stays open, unless it is the last one.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for a ping or a farewell, neither of which waits for a lock.
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a caller that cannot connect waits for a connection that is in use, because the server may only be full.
+const FULL_SERVER_WAIT: Duration = Duration::from_secs(2);
+
+/// A pool of connections of the type `C`. A connection that is not [released](PooledConnection::release) is closed, so every
+/// use is cancel safe.
+pub struct ConnectionPool<C> {
+    /// The runtime that drives the connections, whichever one a caller is on.
+    runtime: Handle,
+    /// A connection that has been unused for longer is pinged, because a firewall or the server may have closed it.
+    max_untested_idle: Duration,
+    permits: Semaphore,
+    state: Arc<Mutex<State<C>>>,
+    returned: Notify,
+}
+
+struct State<C> {
+    /// The unused connections. The most recent one is last.
+    idle: Vec<Idle<C>>,
+    /// The number of connections that are in use, or being opened or tested.
+    busy: usize,
+    /// Whether the task that closes idle connections is running.
+    is_trimming: bool,
+}
+
+struct Idle<C> {
+    connection: C,
+    opened_at: Instant,
+    used_at: Instant,
+}
+
+impl<C: Connection + 'static> ConnectionPool<C> {
+    /// Creates an empty pool of at most `size` connections.
+    #[must_use]
+    pub fn new(size: usize, max_untested_idle: Duration, runtime: Handle) -> Self {
+        let state = Arc::new(Mutex::new(State { idle: Vec::new(), busy: 0, is_trimming: false }));
+        Self { runtime, max_untested_idle, permits: Semaphore::new(size), state, returned: Notify::new() }
+    }
+
+    /// Returns the runtime that drives the connections.
+    #[must_use]
+    pub fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
+    /// Waits until the pool has room for another user. Callers are served in order.
+    pub async fn reserve(&self) -> Reservation<'_, C> {
+        let permit = self.permits.acquire().await.expect("the semaphore is never closed");
+        Reservation { pool: self, _permit: permit, is_busy: false }
+    }
+
+    /// Returns whether no connection is in use.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.state.lock().busy == 0
+    }
+
+    /// Drops the unused connections. After an outage they are broken, or lead to a former primary.
+    pub fn drop_idle(&self) {
+        self.state.lock().idle.clear();
+    }
+
+    /// Closes the unused connections in an orderly way.
+    pub async fn close_idle(&self) {
+        let idle = std::mem::take(&mut self.state.lock().idle);
+        close(idle).await;
+    }
+}
+
+/// The right to use one connection.
+pub struct Reservation<'a, C> {
+    pool: &'a ConnectionPool<C>,
+    _permit: SemaphorePermit<'a>,
+    /// Whether this reservation counts in [`State::busy`].
+    is_busy: bool,
+}
+
+impl<'a, C: Connection + 'static> Reservation<'a, C> {
+    /// Returns an unused connection, or else one from `connect`. If a connection is in use, this first waits for it for up to
+    /// `patience`, so that background work that happens to coincide opens no second one.
+    ///
+    /// # Errors
+    /// Returns the error of `connect`.
+    pub async fn connection<E: From<sqlx::Error> + Send + 'static>(
+        mut self,
+        patience: Duration,
+        connect: impl Future<Output = Result<C, E>> + Send + 'static,
+    ) -> Result<PooledConnection<'a, C>, E> {
+        let mut silent_since = None;
+        if let Some(Idle { mut connection, opened_at, used_at }) = self.take_idle(patience).await {
+            let asked_at = Instant::now();
+            let answer = if used_at.elapsed() < self.pool.max_untested_idle {
+                Ok(Ok(()))
+            } else {
+                timeout(PING_TIMEOUT, connection.ping()).await
+            };
+            match answer {
+                Ok(Ok(())) => {
+                    return Ok(PooledConnection { connection, opened_at, silent_since, reservation: self });
+                }
+                Ok(Err(_)) => {}
+                Err(_) => silent_since = Some(asked_at),
+            }
+            self.pool.drop_idle();
+        }
+        let connected = AbortOnDropHandle::new(self.pool.runtime.spawn(connect)).await;
+        let (connection, opened_at) = match connected.map_err(|error| sqlx::Error::Io(error.into()))? {
+            Ok(connection) => (connection, Instant::now()),
+            Err(error) => {
+                self.leave();
+                let idle = self.take_idle(FULL_SERVER_WAIT).await.ok_or(error)?;
+                (idle.connection, idle.opened_at)
+            }
+        };
+        Ok(PooledConnection { connection, opened_at, silent_since, reservation: self })
+    }
+
+    /// Returns the most recent unused connection. Waits for up to `patience` while another one is busy.
+    async fn take_idle(&mut self, patience: Duration) -> Option<Idle<C>> {
+        let deadline = Instant::now() + patience;
+        loop {
+            let returned = self.pool.returned.notified();
+            {
+                let mut state = self.pool.state.lock();
+                if !state.idle.is_empty() || state.busy == 0 || Instant::now() >= deadline {
+                    state.busy += 1;
+                    self.is_busy = true;
+                    return state.idle.pop();
+                }
+            }
+            _ = timeout_at(deadline.into(), returned).await;
+        }
+    }
+}
+
+impl<C> Reservation<'_, C> {
+    fn leave(&mut self) {
+        if std::mem::take(&mut self.is_busy) {
+            self.pool.state.lock().busy -= 1;
+            self.pool.returned.notify_waiters();
+        }
+    }
+}
+
+impl<C> Drop for Reservation<'_, C> {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
+/// A connection in use. Dropping it closes it, which also ends its transaction.
+pub struct PooledConnection<'a, C> {
+    connection: C,
+    opened_at: Instant,
+    silent_since: Option<Instant>,
+    reservation: Reservation<'a, C>,
+}
+
+impl<C: Connection + 'static> PooledConnection<'_, C> {
+    /// Returns when the connection was opened.
+    #[must_use]
+    pub fn opened_at(&self) -> Instant {
+        self.opened_at
+    }
+
+    /// Returns when a ping was sent that got no answer, if this connection has just replaced the one that was pinged.
+    #[must_use]
+    pub fn replaces_silent(&self) -> Option<Instant> {
+        self.silent_since
+    }
+
+    /// Keeps the connection for the next user. It must have no statement or transaction in progress.
+    pub fn release(self) {
+        let Self { connection, opened_at, reservation, .. } = self;
+        let pool = reservation.pool;
+        let mut state = pool.state.lock();
+        state.idle.push(Idle { connection, opened_at, used_at: Instant::now() });
+        let must_trim = state.idle.len() > 1 && !std::mem::replace(&mut state.is_trimming, true);
+        drop(state);
+        if must_trim {
+            pool.runtime.spawn(keep_trimming(Arc::downgrade(&pool.state)));
+        }
+    }
+}
+
+/// Closes the connections that stay unused, until only the most recent one is left.
+async fn keep_trimming<C: Connection>(state: Weak<Mutex<State<C>>>) {
+    let mut is_trimming = true;
+    while is_trimming {
+        sleep(IDLE_TIMEOUT / 5).await;
+        let Some(state) = state.upgrade() else { return };
+        let surplus: Vec<_> = {
+            let mut state = state.lock();
+            let unused = state.idle.iter().filter(|idle| idle.used_at.elapsed() >= IDLE_TIMEOUT).count();
+            let closable = state.idle.len().saturating_sub(1);
+            is_trimming = unused < closable;
+            state.is_trimming = is_trimming;
+            state.idle.drain(..unused.min(closable)).collect()
+        };
+        close(surplus).await;
+    }
+}
+
+async fn close<C: Connection>(connections: Vec<Idle<C>>) {
+    for idle in connections {
+        _ = timeout(PING_TIMEOUT, idle.connection.close()).await;
+    }
+}
+
+impl<C> Deref for PooledConnection<'_, C> {
+    type Target = C;
+
+    fn deref(&self) -> &C {
+        &self.connection
+    }
+}
+
+impl<C> DerefMut for PooledConnection<'_, C> {
+    fn deref_mut(&mut self) -> &mut C {
+        &mut self.connection
+    }
+}
+
+impl<C> fmt::Debug for ConnectionPool<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConnectionPool").finish_non_exhaustive()
+    }
+}
+
+impl<C> fmt::Debug for Reservation<'_, C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reservation").finish_non_exhaustive()
+    }
+}
+
+impl<C> fmt::Debug for PooledConnection<'_, C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PooledConnection").field("opened_at", &self.opened_at).finish_non_exhaustive()
+    }
+}
