@@ -1,7 +1,8 @@
 //! The lease under which jobs, stored retries, actions on dead letters and permits work in a data source.
 //!
-//! A lease is renewed in the background for as long as its value exists. Only a living instance that has watched it go
-//! unrenewed for its whole length can end it, so an outage of the database ends none. Its holder chooses what to do meanwhile:
+//! A lease is renewed in the background for as long as its value exists. A living instance ends it after watching it go
+//! unrenewed for its whole length, so an outage of the database ends none. Any instance may end one that was missed six lengths
+//! ago. Its holder chooses what to do meanwhile:
 //!
 //! ```text
 //! last renewal ──── in doubt: start nothing ──── expiring: cancel a job ──── lost: the database has confirmed it

@@ -15,17 +15,15 @@ const MAX_REASON_CHARS: usize = 1_000;
 static AWAITED: Mutex<Vec<AwaitedRequest>> = Mutex::new(Vec::new());
 
 /// A request whose reply a handler is waiting for.
-#[derive(Clone, Debug)]
-pub struct AwaitedRequest {
-    /// The session of the waiting handler.
-    pub session: Session,
-    /// The destination of the request.
-    pub destination: Destination,
+#[derive(Debug)]
+struct AwaitedRequest {
+    session: Session,
+    destination: Destination,
     /// The request's `JMSCorrelationID`.
     correlation_id: Arc<str>,
 }
 
-/// Lists a request in [`awaited`] until it is dropped.
+/// Lists a request for [`awaited_by`] until it is dropped.
 pub(crate) struct AwaitGuard(Arc<str>);
 
 impl AwaitGuard {
@@ -46,9 +44,14 @@ impl Drop for AwaitGuard {
     }
 }
 
-/// Returns the requests that match `filter` and that a handler in this process is waiting for.
-pub fn awaited(filter: impl Fn(&AwaitedRequest) -> bool) -> Vec<AwaitedRequest> {
-    AWAITED.lock().iter().filter(|request| filter(request)).cloned().collect()
+/// Returns the destination of the latest request that the handler on `session` is waiting for.
+#[must_use]
+pub fn awaited_by(session: &Session) -> Option<Destination> {
+    let requests = AWAITED.lock();
+    requests
+        .iter()
+        .rfind(|request| request.session.is_same(session))
+        .map(|request| request.destination.clone())
 }
 
 /// Returns whether `message` is a request that a template has sent.

@@ -16,7 +16,8 @@ use sqlx::{FromRow, Row};
 
 use crate::database::Database;
 use crate::database::begin::BEGIN_WRITE;
-use crate::outbox::{keys, row};
+use crate::database::columns;
+use crate::outbox::row;
 
 pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "dead_letters",
@@ -61,7 +62,8 @@ impl LetterTable for DeadLetterTable {
                 "ON CONFLICT DO NOTHING"
             }
         );
-        let (insert, mut copies) = (self.database.sql(&insert), HashMap::<String, u32>::new());
+        let insert = self.database.sql(&insert);
+        let mut copies = HashMap::<String, u32>::new();
         let mut transaction = self.database.begin(BEGIN_WRITE).await?;
         for letter in letters {
             let Columns { cause_hash, failed_at, cause, raw_headers, message } = Columns::of(letter)?;
@@ -116,7 +118,7 @@ impl LetterTable for DeadLetterTable {
     async fn owners(&self) -> Result<Vec<String>> {
         let select = self.database.statement("SELECT DISTINCT listener FROM corriere_dead_letters");
         let rows = self.database.fetch_all(select).await?;
-        Ok(rows.iter().map(|row| keys::text(row, 0)).collect::<sqlx::Result<_>>()?)
+        Ok(rows.iter().map(|row| columns::text(row, 0)).collect::<sqlx::Result<_>>()?)
     }
 
     async fn transfer(&self, from: &str, to: &str) -> Result<()> {
@@ -153,7 +155,7 @@ impl LetterTable for DeadLetterTable {
             let id = row.try_get::<i64, _>(0)?.unsigned_abs();
             let message = row::stored(row, 2)?;
             let size = message.size();
-            Ok(((id, decode(&keys::blob(row, 1)?, message)), size))
+            Ok(((id, decode(&columns::blob(row, 1)?, message)), size))
         };
         Ok(self.database.fetch_page(select, MAX_PAGE_BYTES, read_row).await?)
     }
@@ -216,7 +218,7 @@ fn decode(raw_headers: &[u8], message: Stored) -> Message {
 }
 
 fn listener(owner: &str) -> String {
-    keys::bounded(owner.to_owned())
+    columns::bounded(owner.to_owned())
 }
 
 pub(crate) fn id_column(id: u64) -> i64 {

@@ -12,8 +12,9 @@ use corriere_database::column;
 use sqlx::{Any, Row};
 
 use crate::database::begin::BEGIN_WRITE;
+use crate::database::columns;
 use crate::database::{Database, LEASE_ROWS, insert_if_new};
-use crate::outbox::{Route, keys};
+use crate::outbox::Route;
 
 /// A job's lease is this many times as long as the others. Its run is cancelled when it cannot renew, so it must outlast a
 /// failover of the database.
@@ -29,8 +30,8 @@ pub(crate) struct Jobs {
 impl JobStores for Jobs {
     fn job_store(&self, queue: Destination) -> Arc<dyn JobStore> {
         let Self { database, route } = self.clone();
-        let name = keys::bounded(queue.name().to_owned());
-        let resource = keys::bounded(format!("job {name}"));
+        let name = columns::bounded(queue.name().to_owned());
+        let resource = columns::bounded(format!("job {name}"));
         Arc::new(JobRow { database, route, name, resource, queue })
     }
 }

@@ -18,9 +18,10 @@ use sqlx::any::AnyRow;
 use tokio::sync::Mutex;
 
 use crate::database::begin::BEGIN_WRITE;
+use crate::database::columns;
 use crate::database::{Database, LEASE_ROWS, Statement};
 use crate::dead_letters::id_column;
-use crate::outbox::{keys, row};
+use crate::outbox::row;
 
 pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "retries",
@@ -94,7 +95,7 @@ impl Retries {
         let select =
             self.database.statement("SELECT DISTINCT source FROM corriere_retries WHERE due_at < {now} - ?");
         for row in self.database.fetch_all(select.bind(millis(STRANDED_AFTER))).await? {
-            let source = keys::text(&row, 0)?;
+            let source = columns::text(&row, 0)?;
             tracing::warn!(
                 source,
                 "retries are long overdue; if their listener's destination, subscription, group or selector has changed, \
@@ -128,7 +129,7 @@ impl Retries {
         let select = self.database.statement("SELECT source, COUNT(*) FROM corriere_retries GROUP BY source");
         let mut counts = BTreeMap::new();
         for row in self.database.fetch_all(select).await? {
-            counts.insert(keys::text(&row, 0)?, row.try_get::<i64, _>(1)?.unsigned_abs());
+            counts.insert(columns::text(&row, 0)?, row.try_get::<i64, _>(1)?.unsigned_abs());
         }
         Ok(counts)
     }
@@ -136,7 +137,7 @@ impl Retries {
     /// Gives those of `due` to `holder` that no other instance has taken meanwhile.
     async fn take(&self, holder: &str, due: &[DueRow]) -> Result<Vec<StoredRetry>> {
         let ids = Vec::from_iter(due.iter().map(|row| row.id.to_string())).join(", ");
-        // A lease that has ended never returns.
+        // An ended lease never returns, so a row that still has its former holder is free.
         let former_holders = BTreeSet::from_iter(due.iter().map(|row| row.former_holder.as_str()));
         let update = self.database.statement(&format!(
             "UPDATE corriere_retries SET holder = ?, claims = claims + 1 \
@@ -161,7 +162,7 @@ impl Retries {
         ));
         let mut due = Vec::new();
         for row in self.database.fetch_all(select.bind(source(owner))).await? {
-            due.push(DueRow { id: row.try_get(0)?, former_holder: keys::text(&row, 1)? });
+            due.push(DueRow { id: row.try_get(0)?, former_holder: columns::text(&row, 1)? });
             let deliveries: i64 = row.try_get(2)?;
             if for_batch && deliveries > 0 {
                 break;
@@ -367,7 +368,7 @@ fn decode(row: &AnyRow) -> sqlx::Result<StoredRetry> {
     let decoded = stored.decode();
     let is_damaged = decoded.is_none();
     let mut message = decoded.unwrap_or_else(|| Message::from_bytes(stored.body));
-    if let Ok(record) = serde_json::from_slice::<Record>(&keys::blob(row, 5)?) {
+    if let Ok(record) = serde_json::from_slice::<Record>(&columns::blob(row, 5)?) {
         message.set_native_record(record.restore());
     }
     Ok(StoredRetry {
@@ -376,13 +377,13 @@ fn decode(row: &AnyRow) -> sqlx::Result<StoredRetry> {
         is_damaged,
         failures: u32::try_from(number(2)?).unwrap_or(u32::MAX),
         crashes: u32::try_from(number(3)?.saturating_sub(1)).unwrap_or(u32::MAX),
-        error: String::from_utf8_lossy(&keys::blob(row, 4)?).into_owned(),
+        error: String::from_utf8_lossy(&columns::blob(row, 4)?).into_owned(),
         due_at: Timestamp(number(1)?),
     })
 }
 
 fn source(owner: &str) -> String {
-    keys::bounded(owner.to_owned())
+    columns::bounded(owner.to_owned())
 }
 
 fn cause(wait: &Wait) -> Vec<u8> {

@@ -7,7 +7,10 @@ mod rate;
 mod store;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 pub(crate) use self::key::{key_of, key_with_id, service_of};
 pub(crate) use self::permits::Permit;
@@ -16,6 +19,9 @@ use self::rate::{SharedRate, Turn};
 pub use self::store::{Kind, Reading, ServiceStore};
 use crate::config::ListenerOptions;
 use crate::hold::HoldReason;
+
+/// The time without an admission after which limits count as slow.
+pub(crate) const SLOW_ADMISSION: Duration = Duration::from_millis(250);
 
 /// The shared controls of one listener.
 #[derive(Debug)]
@@ -26,7 +32,14 @@ pub struct Controls {
     pub(crate) is_paused: AtomicBool,
     permits: Option<Permits>,
     rate: Option<SharedRate>,
-    admissions: AtomicU64,
+    pace: Mutex<Pace>,
+}
+
+/// How fast the limits admit the workers of this instance.
+#[derive(Debug)]
+struct Pace {
+    admitted_at: Instant,
+    is_slow: bool,
 }
 
 /// A worker's right to start one handler call under the shared limits.
@@ -37,6 +50,11 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
+    /// Returns whether a handler may still start. An outage of the store may have cost the permit.
+    pub(crate) fn is_valid(&self) -> bool {
+        self.permit.as_ref().is_none_or(Permit::is_valid)
+    }
+
     /// Counts the messages of the call against the rate. Returns the permit, which the call must keep.
     pub(crate) fn begin(self, messages: usize) -> Option<Permit> {
         if let Some(turn) = self.turn {
@@ -63,7 +81,13 @@ impl Controls {
         let rate = options.rate_limit.filter(|limit| limit.shared);
         let rate = rate
             .map(|limit| SharedRate::new(Arc::clone(store), key.clone(), limit.per / limit.messages.max(1)));
-        Self { key, is_paused: AtomicBool::new(is_paused), permits, rate, admissions: AtomicU64::new(0) }
+        Self {
+            key,
+            is_paused: AtomicBool::new(is_paused),
+            permits,
+            rate,
+            pace: Mutex::new(Pace { admitted_at: Instant::now(), is_slow: false }),
+        }
     }
 
     pub(crate) fn has_limits(&self) -> bool {
@@ -72,27 +96,33 @@ impl Controls {
 
     /// Waits until a handler may start on up to this many messages, however long the store is away. Cancel safe.
     pub(crate) async fn admit(&self, messages: u32) -> Admission {
+        let asked_at = Instant::now();
         loop {
             let mut admission = Admission { permit: None, turn: None };
             if let Some(permits) = &self.permits {
                 admission.permit = Some(permits.acquire().await);
             }
-            // The rate comes last, so that nothing can bunch the starts up again.
+            // The rate comes last, so that the wait for a permit cannot bunch the starts up again.
             if let Some(rate) = &self.rate {
                 admission.turn = Some(rate.wait(messages).await);
             }
-            // An outage during that wait may have cost the permit.
-            if admission.permit.as_ref().is_none_or(Permit::is_valid) {
-                self.admissions.fetch_add(1, Ordering::Relaxed);
+            if admission.is_valid() {
+                let is_slow = self.is_stalled(asked_at);
+                *self.pace.lock() = Pace { admitted_at: Instant::now(), is_slow };
                 return admission;
             }
             admission.give_back();
         }
     }
 
-    /// Returns how many admissions the workers of this instance have had.
-    pub(crate) fn admissions(&self) -> u64 {
-        self.admissions.load(Ordering::Relaxed)
+    /// Returns whether a worker that has waited since `asked_at` has seen no admission for [`SLOW_ADMISSION`].
+    pub(crate) fn is_stalled(&self, asked_at: Instant) -> bool {
+        self.pace.lock().admitted_at.max(asked_at).elapsed() >= SLOW_ADMISSION
+    }
+
+    /// Returns whether the latest admission has ended such a wait.
+    pub(crate) fn is_slow(&self) -> bool {
+        self.pace.lock().is_slow
     }
 
     /// Returns the limit for which a worker waits.

@@ -133,7 +133,9 @@ struct TableReader {
 impl Reader for TableReader {
     async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn Held>>> {
         if self.lease.is_lost() {
-            return Err(Problem::Unavailable("the action has lost its lease (`lease`)".to_owned()));
+            return Err(Problem::Unavailable(
+                "the action has lost its lease; see the data source's setting `lease`".to_owned(),
+            ));
         }
         let mut page = Vec::<Box<dyn Held>>::new();
         for (id, letter) in self.source.read(&self.filter, self.after, self.up_to, limit).await? {

@@ -59,7 +59,7 @@ impl Job {
             biased;
             () = run.must_end() => {
                 tracing::warn!(job = self.id, "the run cannot renew its lease, and is cancelled so that it overlaps no other");
-                bail!("the run of job `{}` was cancelled, because its lease was not renewed (`lease`)", self.id);
+                bail!("the run of job `{}` was cancelled, because its lease was not renewed; see the data source's setting `lease`", self.id);
             }
             outcome = next.run(invocation) => outcome,
         };

@@ -194,8 +194,7 @@ impl ListenerContainer {
         let windows = self.shared().pool().windows();
         let busy = windows.iter().filter(|(_, window)| window.has_current());
         let sessions: Vec<_> = busy.map(|(_, window)| window.session.session().clone()).collect();
-        let awaited = |session| corriere_templates::requests::awaited(|it| it.session.is_same(session)).pop();
-        sessions.iter().filter_map(awaited).map(|request| request.destination).collect()
+        sessions.iter().filter_map(corriere_templates::requests::awaited_by).collect()
     }
 
     /// Returns the listener definition.

@@ -20,7 +20,7 @@ use super::settler::Settler;
 use super::shared::Shared;
 use super::window::{Gathered, Window, WorkerMachine, deliveries_of};
 use super::{ContainerState, dispatch, drain, report, retry};
-use crate::controls::{Admission, Controls};
+use crate::controls::{Admission, Controls, SLOW_ADMISSION};
 use crate::listener::{AckMode, Shutdown};
 use crate::middleware::Pause;
 
@@ -29,9 +29,6 @@ use crate::middleware::Pause;
 const BACKLOG_THRESHOLD: Duration = Duration::from_millis(50);
 /// How long a handler may keep its worker's prefetched messages from other processes, if returning them costs nothing.
 const HANDOVER_THRESHOLD: Duration = Duration::from_secs(1);
-/// How long a shared limit may admit no worker of this instance before they return their prefetched messages, if that costs
-/// nothing. The messages can then expire, be overtaken, be deleted or go to another instance like all others.
-const ADMISSION_THRESHOLD: Duration = Duration::from_millis(250);
 /// The default prefetch size of batch listeners and manually acknowledging listeners. They cannot use
 /// adaptive prefetch, because they hold several unacknowledged messages at once.
 const FIXED_PREFETCH: u32 = 10;
@@ -225,7 +222,9 @@ impl<'a> ReceiveLoop<'a> {
         let is_paused = self.is_container_paused || pause.is_some();
         match &self.consumer {
             // A paused topic listener still subscribes, so that it misses no messages.
-            None if !is_paused || !shared.settings.can_release_prefetch() => State::Subscribing,
+            None if is_paused && !shared.settings.can_release_prefetch() => State::Subscribing,
+            // A consumer would take the oldest message away from the worker whose turn it is.
+            None if !is_paused => self.slow_limits().map_or(State::Subscribing, State::AwaitingAdmission),
             Some(open)
                 if !is_paused
                     && self.worker.has_surplus(&open.consumer)
@@ -350,7 +349,9 @@ impl<'a> ReceiveLoop<'a> {
             return State::Failed(error);
         }
         let Some(open) = &self.consumer else { return State::Subscribing };
-        if shared.state() != ContainerState::Running || self.chain.pause(&shared.settings.clock).is_some() {
+        let is_paused =
+            shared.state() != ContainerState::Running || self.chain.pause(&shared.settings.clock).is_some();
+        if is_paused || self.has_lost_admission() {
             return self.give_admission_back(State::Deciding);
         }
         let has_offer = self.is_retrying && shared.offers.has_waiting();
@@ -377,19 +378,34 @@ impl<'a> ReceiveLoop<'a> {
 
     /// Runs while the worker waits for `limits`, and returns only if the connection is lost.
     async fn watch_consumer(&mut self, limits: &Controls) -> JmsError {
-        let settings = &self.worker.shared.settings;
-        let is_own_broker = self.session.connection().capabilities().has(Capability::BrokerRedelivery);
-        let is_free =
-            settings.has_free_handover() || (is_own_broker && !settings.destination.consumer_exclusive());
-        let may_close = is_free && settings.can_release_prefetch();
+        let asked_at = Instant::now();
         while self.session.connection().is_open() {
-            let admissions = limits.admissions();
-            tokio::time::sleep(ADMISSION_THRESHOLD).await;
-            if may_close && limits.admissions() == admissions {
+            if (limits.is_slow() || limits.is_stalled(asked_at)) && self.can_close_freely() {
                 close_consumer(&mut self.consumer, self.window).await;
             }
+            tokio::time::sleep(SLOW_ADMISSION).await;
         }
         ProviderError::ConnectionLost.into()
+    }
+
+    /// Returns the listener's limits if they are so slow that a worker has a consumer only to take one message or batch. The
+    /// other messages stay in their queue, where they expire, are overtaken or deleted, and are free for other instances.
+    #[inline]
+    fn slow_limits(&self) -> Option<&'a Controls> {
+        self.limits.filter(|limits| limits.is_slow() && self.can_close_freely())
+    }
+
+    /// Returns whether closing the consumer costs its prefetched messages nothing.
+    fn can_close_freely(&self) -> bool {
+        let settings = &self.worker.shared.settings;
+        let broker_redelivers = self.session.connection().capabilities().has(Capability::BrokerRedelivery);
+        settings.can_release_prefetch()
+            && (settings.has_free_handover()
+                || (broker_redelivers && !settings.destination.consumer_exclusive()))
+    }
+
+    fn has_lost_admission(&self) -> bool {
+        self.admission.as_ref().is_some_and(|admission| !admission.is_valid())
     }
 
     fn give_admission_back(&mut self, next: State<'a>) -> State<'a> {
@@ -413,6 +429,12 @@ impl<'a> ReceiveLoop<'a> {
         self.turn = Turn::Consumer;
         // The pool knows one window for each worker, and the letter needs its own.
         self.window.flush().await;
+        if self.slow_limits().is_some() {
+            close_consumer(&mut self.consumer, self.window).await;
+        }
+        if self.has_lost_admission() {
+            return self.give_admission_back(State::Deciding);
+        }
         let workers: Vec<_> = shared.pool().windows().into_iter().map(|(worker, _)| worker).collect();
         let Some((offer, _entered)) = shared.offers.take(&workers) else {
             return self.give_admission_back(State::Receiving);
@@ -504,6 +526,9 @@ impl<'a> ReceiveLoop<'a> {
             && self.backlog.has_new_workers(shared.pool().summary())
         {
             // Groups stay with their consumer, so new workers would get none. Closing it redistributes them.
+            close_consumer(&mut self.consumer, self.window).await;
+        }
+        if self.slow_limits().is_some() {
             close_consumer(&mut self.consumer, self.window).await;
         }
         let should_yield = {

@@ -17,6 +17,8 @@ use super::postgres::{Shop, booking};
 use super::schemas::migrate_to_trial_version;
 use super::support::{add_effect, sql_of_the_guide};
 
+const INSUFFICIENT_PRIVILEGE: &str = "42501";
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn service_fits_few_connections_and_is_upgraded_beside_running_handlers() {
@@ -238,8 +240,10 @@ async fn role_that_may_only_send_gains_nothing_else(database: &Database) {
         "SELECT * FROM corriere_queues.messages",
         "DELETE FROM corriere_queues.queue_messages",
         "SELECT corriere_queues.queue_purge('queue://invoices')",
+        "SET LOCAL corriere_test.schema = billing; INSERT INTO invoices VALUES (2, 7)",
     ] {
-        assert!(billing.execute(forbidden).await.unwrap_err().to_string().contains("permission denied"));
+        let error = billing.execute(forbidden).await.unwrap_err().into_database_error().unwrap();
+        assert_eq!(error.code().as_deref(), Some(INSUFFICIENT_PRIVILEGE), "{error}");
     }
 
     // A cast and a function in the caller's search path are the caller's code, and must not run as the owner.

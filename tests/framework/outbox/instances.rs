@@ -23,10 +23,12 @@ struct Calls {
     running: AtomicU64,
     most_at_once: AtomicU64,
     finished: AtomicU64,
+    payloads: Mutex<Vec<u64>>,
 }
 
 impl Calls {
     async fn handle(self: Arc<Self>, millis: u64) {
+        self.payloads.lock().unwrap().push(millis);
         self.most_at_once.fetch_max(self.running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_millis(millis)).await;
         self.running.fetch_sub(1, Ordering::SeqCst);
@@ -105,6 +107,17 @@ async fn instances_share_their_permits(service: Deployment) {
     assert!(service.calls.most_at_once.load(Ordering::SeqCst) <= 2);
 }
 
+async fn slow_limit_keeps_the_order_of_the_queue(service: Deployment) {
+    let app = service.start(&[("shared_concurrency", "1")]).await;
+    for millis in 400..414 {
+        send(&app, millis).await;
+    }
+    service.wait_for(14).await;
+    // Until the limit has proved slow, each of the three workers has its own prefetched messages.
+    let payloads = service.calls.payloads.lock().unwrap().clone();
+    assert!(payloads[4..].is_sorted(), "{payloads:?}");
+}
+
 async fn instances_share_their_rate(service: Deployment) {
     let settings = [("rate_limit.messages", "10"), ("rate_limit.shared", "true")];
     let apps = [service.start(&settings).await, service.start(&settings).await];
@@ -153,11 +166,12 @@ async fn web_process_cancels_a_handler_and_has_its_letter_retried(service: Deplo
 }
 
 async fn run_scenarios(create: impl Fn(&str) -> String) {
-    let [pause, permits, rate, web] =
-        ["db_pause", "db_permits", "db_rate", "db_web"].map(|name| Deployment::new(create(name)));
+    let [pause, permits, order, rate, web] =
+        ["db_pause", "db_permits", "db_order", "db_rate", "db_web"].map(|name| Deployment::new(create(name)));
     tokio::join!(
         Box::pin(pause_reaches_all_instances_and_survives_them(pause)),
         Box::pin(instances_share_their_permits(permits)),
+        Box::pin(slow_limit_keeps_the_order_of_the_queue(order)),
         Box::pin(instances_share_their_rate(rate)),
         Box::pin(web_process_cancels_a_handler_and_has_its_letter_retried(web)),
     );
@@ -241,7 +255,7 @@ async fn instances_at_different_distances_take_turns_at_a_slow_rate() {
         proxy.set_latency(Duration::from_millis(latency));
         let url = database.url().replace(&address, proxy.url().trim_start_matches("tcp://"));
         let callers = Arc::clone(&callers);
-        let handler = move || std::future::ready(callers.lock().unwrap().push(latency));
+        let handler = move || std::future::ready(callers.lock().unwrap().push((latency, Instant::now())));
         let listener = ListenerDef::new("work", handler)
             .queue("work")
             .set("concurrency", "4-4")
@@ -250,10 +264,9 @@ async fn instances_at_different_distances_take_turns_at_a_slow_rate() {
             .set("rate_limit.shared", "true");
         instances.push((with_database_url(&url).add_listener(listener).start().await.unwrap(), proxy));
     }
-    let start = Instant::now();
     database.execute("corriere", "SELECT corriere_queues.send('work', n) FROM generate_series(1, 500) n");
     let calls = || callers.lock().unwrap().clone();
-    let share = |calls: &[u64], latency| calls.iter().filter(|caller| **caller == latency).count();
+    let share = |calls: &[(u64, Instant)], latency| calls.iter().filter(|call| call.0 == latency).count();
     wait_until("the instances have had their calls", || calls().len() >= CALLS).await;
     for latency in [0, 5, 15] {
         assert!(share(&calls(), latency) >= CALLS / 5, "{:?}", calls());
@@ -265,7 +278,9 @@ async fn instances_at_different_distances_take_turns_at_a_slow_rate() {
     wait_until("the others continue", || calls().len() >= before + 6).await;
     let calls = calls();
     assert!(share(&calls[before..], 5) > 0 && share(&calls[before..], 15) > 0, "{calls:?}");
-    assert!(start.elapsed() >= INTERVAL * (calls.len() as u32 - 1), "a busy machine can only make it slower");
+    // A call can begin after its slot, but five that are too close are a burst.
+    assert!(calls.windows(5).all(|five| five[4].1 - five[0].1 >= 2 * INTERVAL), "{calls:?}");
+    assert!(calls[calls.len() - 1].1 - calls[0].1 >= INTERVAL * (calls.len() as u32 - 3), "{calls:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,6 +7,7 @@
 //! | The application's pools | The transactions of handlers. `failover` guards them. |
 
 pub(crate) mod begin;
+pub(crate) mod columns;
 mod driver;
 pub(crate) mod failover;
 mod handler_transaction;
@@ -38,7 +39,7 @@ use self::leases::HeldLeases;
 pub(crate) use self::leases::LEASE_ROWS;
 
 /// How long a statement waits for a busy connection before it opens another.
-const PATIENCE: Duration = Duration::from_millis(100);
+const WAIT_BEFORE_CONNECTING: Duration = Duration::from_millis(100);
 /// A connection that has been unused for longer is pinged, so that a dead one costs a statement two seconds instead of a minute.
 const MAX_UNTESTED_IDLE: Duration = Duration::from_millis(100);
 
@@ -203,7 +204,8 @@ impl Database {
             }
             let this = self.clone();
             let reservation = self.0.pool.reserve().await;
-            let connection = reservation.connection(PATIENCE, async move { this.connect().await }).await?;
+            let connection =
+                reservation.connection(WAIT_BEFORE_CONNECTING, async move { this.connect().await }).await?;
             // Without a renewer, no handler has a transaction that this verdict could end by mistake.
             if let Some(asked_at) = connection.replaces_silent()
                 && !self.0.leases.has_renewer()

@@ -20,8 +20,8 @@ use super::Database;
 use super::failover::{PING_TIMEOUT, RECONNECT_INTERVAL};
 use super::leases::{LEASE_ROWS, RowKey};
 use super::service_store::FOREVER_MILLIS;
-use crate::outbox::keys::text;
-use crate::outbox::tables::{duration, millis};
+use crate::database::columns::text;
+use crate::database::columns::{duration, millis};
 
 /// The time for a new connection and its first round.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -35,7 +35,12 @@ impl TestSchema {
         let mut schemas = Vec::new();
         for (key, url) in document.text_in_each("data_sources", "url") {
             let Ok(source) = DataSource::of_application(&url) else { continue };
-            if source.dialect() != Dialect::Postgres || is_in_url(&url) {
+            if source.dialect() != Dialect::Postgres {
+                continue;
+            }
+            if is_in_url(&url) {
+                let own = source.namespace().schema().unwrap_or(DEFAULT_SCHEMA);
+                document.set(key, with_options(&url, &format!("options[corriere_test.schema]={own}")));
                 continue;
             }
             let digest = Sha256::digest(ConnectionId::unique().as_str());

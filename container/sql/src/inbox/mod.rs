@@ -22,6 +22,7 @@ pub(crate) use self::key_lock::KeyLock;
 pub(crate) use self::layer::WatchTransaction;
 pub(crate) use self::unit_of_work::UnitOfWork;
 use crate::database::begin::BEGIN_WRITE;
+use crate::database::columns;
 use crate::database::{Driver, HandlerTransaction};
 use crate::outbox::{Outbox, Route, keys};
 
@@ -120,7 +121,7 @@ impl<DB: Driver> Inbox<DB> {
             invocation.deliveries().iter().map(Delivery::message).map(keys::inbox_key).collect();
         let lock = KeyLock::new(
             outbox,
-            keys::bounded(invocation.listener().to_owned()),
+            columns::bounded(invocation.listener().to_owned()),
             keys.ok_or(InboxError::MissingKey)?,
         );
         let transaction = Arc::new(Mutex::new(lock.begin(outbox, pool, BEGIN_WRITE, invocation).await?));

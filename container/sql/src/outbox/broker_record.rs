@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use sqlx::Row;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::keys;
 use super::tables::add_lease_row;
 use crate::database::Database;
+use crate::database::columns;
 
 /// The start of the name of an embedded broker.
 pub(crate) const EMBEDDED: &str = "embedded:";
@@ -71,7 +71,7 @@ impl BrokerRecord {
         factory: &ConnectionFactory,
         database: Database,
     ) -> Result<Self, Box<dyn StdError + Send + Sync>> {
-        let own = BrokerName { name: keys::bounded(own.name), ..own };
+        let own = BrokerName { name: columns::bounded(own.name), ..own };
         let record = Self { recorded: Mutex::new(own.name.clone()), own, database };
         let (start, mut first_renewal) = (Instant::now(), None);
         loop {
@@ -165,7 +165,7 @@ impl BrokerRecord {
             return Ok(Entry { name: String::new(), renewed_at: 0, silence: Duration::ZERO });
         };
         let silence = Duration::from_millis(row.try_get::<i64, _>(2)?.max(0).unsigned_abs());
-        Ok(Entry { name: keys::text(&row, 0)?, renewed_at: row.try_get(1)?, silence })
+        Ok(Entry { name: columns::text(&row, 0)?, renewed_at: row.try_get(1)?, silence })
     }
 
     /// Writes this application's name, unless the recorded one is no longer `recorded`.

@@ -8,9 +8,9 @@ use sqlx::Row;
 use sqlx::any::AnyRow;
 
 use super::Outbox;
-use super::keys::text;
 use super::row::stored;
-use super::tables::duration;
+use crate::database::columns::duration;
+use crate::database::columns::text;
 
 const MAX_LISTED_ROWS: usize = 100;
 

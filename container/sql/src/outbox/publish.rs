@@ -15,10 +15,11 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
 
+use super::delay;
 use super::holds::Holds;
 use super::row::take_marks;
 use super::tables::{BatchResult, OutboxRow};
-use super::{delay, keys};
+use crate::database::columns;
 
 /// Publishes `rows`. Takes at most 60% of the `lease` duration, so that the lease does not expire meanwhile.
 pub(super) async fn publish(
@@ -138,6 +139,6 @@ impl Batch<'_> {
     }
 
     fn count_rejection(&self, destination: &Destination) {
-        *self.result.lock().rejections.entry(keys::bounded(destination.to_string())).or_default() += 1;
+        *self.result.lock().rejections.entry(columns::bounded(destination.to_string())).or_default() += 1;
     }
 }

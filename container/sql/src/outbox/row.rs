@@ -13,6 +13,7 @@ use sqlx::any::AnyRow;
 
 use super::keys::{self, MESSAGE_KEY};
 use crate::database::Driver;
+use crate::database::columns;
 
 /// The limit on a row's headers and properties. It leaves room for the message id and the `JMSXUserID` that the
 /// message gets when it is published.
@@ -46,7 +47,7 @@ impl NewRow {
     pub(super) fn unmarked(message: &Message, sender: Option<&str>) -> Self {
         Self {
             key: row_key(message),
-            destination: keys::bounded(keys::destination(message)),
+            destination: columns::bounded(keys::destination(message)),
             group: keys::group_key(message, sender),
             stored: Stored::of(message),
         }
@@ -126,7 +127,7 @@ pub(crate) fn set_key(message: &mut Message, key: &str) -> sqlx::Result<()> {
 
 /// Reads the column `headers` at `index`, and `body` after it.
 pub(crate) fn stored(row: &AnyRow, index: usize) -> sqlx::Result<Stored> {
-    Ok(Stored { headers: keys::text(row, index)?, body: keys::blob(row, index + 1)?.into() })
+    Ok(Stored { headers: columns::text(row, index)?, body: columns::blob(row, index + 1)?.into() })
 }
 
 fn row_key(message: &Message) -> String {

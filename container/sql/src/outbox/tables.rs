@@ -12,6 +12,7 @@ use sqlx::query::Query;
 use sqlx::{FromRow, Row};
 
 use super::row::stored;
+use crate::database::columns::{duration, millis};
 use crate::database::{Database, insert_if_new};
 
 pub(crate) const SCHEMA: Schema<'_> = Schema {
@@ -326,16 +327,6 @@ fn row_limit(average_size: usize) -> usize {
 /// clock was set back. The margin allows for a slow statement, and for a holder with a longer `lease`.
 fn max_lease_millis(lease: Duration) -> i64 {
     millis(lease.saturating_add(Duration::from_secs(60)))
-}
-
-/// Converts a duration to milliseconds, limited so that adding it to a timestamp cannot overflow.
-pub(crate) fn millis(duration: Duration) -> i64 {
-    duration.as_millis().min(1 << 60) as i64
-}
-
-/// Converts milliseconds to a duration, which is zero if they are negative.
-pub(crate) fn duration(millis: i64) -> Duration {
-    Duration::from_millis(millis.max(0).unsigned_abs())
 }
 
 #[cfg(test)]

@@ -10,9 +10,9 @@ use corriere_core::{
 use corriere_database::Dialect;
 use corriere_templates::outboxes::{self, Listing, RunningOutbox, Withdrawal};
 
-use super::keys;
 use super::relay::Relay;
 use super::row::WITHDRAWAL;
+use crate::database::columns;
 
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -29,7 +29,9 @@ impl RunningOutbox for Relay {
     fn list<'a>(&'a self, destination: &'a Destination, limit: u32) -> Listing<'a> {
         Box::pin(async move {
             let mut list = Vec::new();
-            for (due, encoded) in self.tables.delayed(&keys::bounded(destination.to_string()), limit).await? {
+            for (due, encoded) in
+                self.tables.delayed(&columns::bounded(destination.to_string()), limit).await?
+            {
                 let message = encoded.decode().ok_or("the `headers` column is corrupt")?;
                 list.push((Timestamp(due.unsigned_abs()), message));
             }
@@ -56,7 +58,7 @@ impl Relay {
         destination: &Destination,
         id: &str,
     ) -> Result<bool, Box<dyn StdError + Send + Sync>> {
-        let (key, name) = (keys::bounded(id.to_owned()), keys::bounded(destination.to_string()));
+        let (key, name) = (columns::bounded(id.to_owned()), columns::bounded(destination.to_string()));
         let mut is_deleted = false;
         // Usually the row is gone. Reading first then takes no lock, which the caller's own transaction might hold.
         for (row, message) in self.tables.find(&key, &name).await? {

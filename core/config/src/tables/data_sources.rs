@@ -27,8 +27,8 @@ pub struct DataSourceConfig {
     #[key(equivalent = "`spring.datasource.url`")]
     pub url: Setting<Password>,
     /// The size of the pool. Each running handler with an `Inbox` argument uses one connection, and together they leave
-    /// a fifth of the pool free. Beside the pool, Corriere opens two connections when idle and up to seven when busy,
-    /// or five and eight together with queues in this database.
+    /// a fifth of the pool free. Beside the pool, Corriere opens two connections to a server when idle and up to seven when
+    /// busy, or five and eight together with queues in this database.
     #[key(default = 10, min = 1, max = 10_000, equivalent = "`spring.datasource.hikari.maximum-pool-size`")]
     pub max_connections: u32,
     /// How long a caller waits for a connection from the pool.

@@ -53,6 +53,13 @@ DECLARE
     v_id pg_catalog.text;
 BEGIN
     IF v_test_schema OPERATOR(pg_catalog.<>) '' THEN
+        -- Any role can change that setting. The owner gains nothing by it, because it could replace this function.
+        IF NOT pg_catalog.pg_has_role(session_user, (
+            SELECT proowner FROM pg_catalog.pg_proc WHERE oid OPERATOR(pg_catalog.=) 'corriere.send'::pg_catalog.regproc::pg_catalog.oid
+        ), 'MEMBER') THEN
+            RAISE 'role % has set corriere_test.schema, which only the owner of send may do; run the tests as that role, or in another database',
+                session_user USING ERRCODE = 'insufficient_privilege';
+        END IF;
         EXECUTE pg_catalog.format('SELECT %I.send_json($1, $2, $3, $4, $5, $6, $7, $8, true)', v_test_schema) INTO v_id
         USING destination, v_json, group_id, delay, priority, duplicate_id, replace_key, headers;
         RETURN v_id;

@@ -11,7 +11,9 @@ use super::envelope::{self, Envelope, deduplication_key};
 use super::record::{Event, EventKind, Queued, Record, Status};
 use super::tables::{HELD_ROW, RESEND_INTERVAL, TIMEOUT_PREFIX, reschedule, send_copy};
 use crate::database::Driver;
-use crate::outbox::keys::{self, blob, text};
+use crate::database::columns;
+use crate::database::columns::{blob, text};
+use crate::outbox::keys::{self};
 use crate::outbox::{Route, row};
 
 /// The number of messages that one instance can queue. Each step reads and writes their list.
@@ -87,7 +89,7 @@ impl Instance {
         now: Timestamp,
         is_locked: bool,
     ) -> sqlx::Result<Option<Self>> {
-        let (dialect, key) = (namespace.dialect(), keys::bounded(key.to_owned()));
+        let (dialect, key) = (namespace.dialect(), columns::bounded(key.to_owned()));
         // A SQLite transaction has locked the whole database.
         let lock = if is_locked && dialect != Dialect::Sqlite { "FOR UPDATE" } else { "" };
         let select = format!(
@@ -173,7 +175,7 @@ impl Instance {
              VALUES (?, ?, 'waiting', {{now}}, '', 0, ?, ?) {on_conflict}"
         );
         let insert = sqlx::query(namespace.sql(&insert));
-        let insert = insert.bind(saga).bind(keys::bounded(key.to_owned()));
+        let insert = insert.bind(saga).bind(columns::bounded(key.to_owned()));
         insert.bind(b"null".to_vec()).bind(b"{}".to_vec()).execute(&mut *connection).await?;
         Self::read(connection, namespace, saga, key, now, true).await?.ok_or(sqlx::Error::RowNotFound)
     }
@@ -224,7 +226,7 @@ impl Instance {
         );
         let record = serde_json::to_vec(&self.record).map_err(|error| sqlx::Error::Encode(error.into()))?;
         let update = sqlx::query(namespace.sql(&update)).bind(i64::from(self.version)).bind(self.state);
-        let update = update.bind(keys::bounded(self.state_name)).bind(record).bind(saga).bind(key);
+        let update = update.bind(columns::bounded(self.state_name)).bind(record).bind(saga).bind(key);
         update.execute(connection).await?;
         Ok(saved)
     }
@@ -487,7 +489,7 @@ impl Instance {
         let group = keys::group_key(&message, Some(&self.sender()));
         row::set_key(&mut message, message_key)?;
         let message = Stored::of(&message);
-        let destination = keys::bounded(queue.to_string());
+        let destination = columns::bounded(queue.to_string());
         self.changes.push(Change::Hold { name, due_at, destination, group, message });
         Ok(())
     }
@@ -498,9 +500,9 @@ fn timeout_id(message: &Message) -> Option<&str> {
 }
 
 fn timeout_row(method: &str) -> String {
-    keys::bounded(format!("{TIMEOUT_PREFIX}{method}"))
+    columns::bounded(format!("{TIMEOUT_PREFIX}{method}"))
 }
 
 fn failed_row(method: &str, message: &Message) -> String {
-    keys::bounded(format!("failed {method} {}", deduplication_key(message).unwrap_or_default()))
+    columns::bounded(format!("failed {method} {}", deduplication_key(message).unwrap_or_default()))
 }

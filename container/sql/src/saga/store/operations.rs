@@ -8,8 +8,8 @@ use sqlx::Row;
 use sqlx::any::AnyRow;
 
 use super::{EventKind, Instance, SagaStore, Status};
-use crate::outbox::keys::text;
-use crate::outbox::tables::millis;
+use crate::database::columns::millis;
+use crate::database::columns::text;
 
 const MAX_LISTED_INSTANCES: usize = 500;
 /// Counting by state reads each row, which takes seconds for a million. An index on the state would slow every step

@@ -12,9 +12,9 @@ use super::envelope::{self, deduplication_key};
 use super::tables::BEGIN;
 use super::{Instance, SagaStore, Shared};
 use crate::database::HandlerTransaction;
+use crate::database::columns;
 use crate::database::failover::in_time;
 use crate::inbox::{Inbox, InboxError, InboxTransaction, KeyLock, Work, commit};
-use crate::outbox::keys;
 
 /// The lock of each instance that a step of this process uses or waits for, by saga and key.
 pub(super) type Turns = HashMap<(String, String), Weak<Mutex<()>>>;
@@ -50,8 +50,8 @@ impl SagaStore {
         let message_key = deduplication_key(message).ok_or(InboxError::MissingKey)?;
         let lock = KeyLock::new(
             outbox,
-            keys::bounded(format!("saga {saga} {method}")),
-            vec![keys::bounded(message_key)],
+            columns::bounded(format!("saga {saga} {method}")),
+            vec![columns::bounded(message_key)],
         );
         let turn = self.wait_for_turn(saga, key).await;
         let mut transaction = lock.begin(outbox, &tables.pool, BEGIN, invocation).await?;
@@ -69,7 +69,7 @@ impl SagaStore {
     /// Waits until no other step of this process uses the instance. Waiting for the row's lock instead would take a
     /// connection per message, so one busy instance could leave none for the others.
     async fn wait_for_turn(&self, saga: &str, key: &str) -> OwnedMutexGuard<()> {
-        let id = (saga.to_owned(), keys::bounded(key.to_owned()));
+        let id = (saga.to_owned(), columns::bounded(key.to_owned()));
         let turn = {
             let mut turns = self.shared.turns.lock();
             turns.retain(|_, turn| turn.strong_count() > 0);

@@ -8,11 +8,11 @@ use sqlx::{Any, AnyConnection, AnyPool, Row, Transaction};
 
 use super::record::{Record, Status};
 use crate::database::begin::{BeginStatement, begin};
+use crate::database::columns::millis;
+use crate::database::columns::{blob, text};
 use crate::database::{Database, Driver};
 use crate::outbox::Route;
-use crate::outbox::keys::{blob, text};
 use crate::outbox::row::stored;
-use crate::outbox::tables::millis;
 
 pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "saga",
