@@ -1,6 +1,5 @@
 //! The pause and the limits that a listener shares with its other instances.
 
-mod key;
 mod ledger;
 mod permits;
 mod rate;
@@ -12,21 +11,26 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-pub(crate) use self::key::{key_of, key_with_id, service_of};
 pub(crate) use self::permits::Permit;
 use self::permits::Permits;
 use self::rate::{SharedRate, Turn};
 pub use self::store::{Kind, Reading, ServiceStore};
 use crate::config::ListenerOptions;
 use crate::hold::HoldReason;
+use crate::listener::ListenerDef;
 
 /// The time without an admission after which limits count as slow.
 pub(crate) const SLOW_ADMISSION: Duration = Duration::from_millis(250);
 
+/// Returns the crate that declares `listener`. It stands for the service, whose roles may be programs with different names.
+pub(crate) fn service_of(listener: &ListenerDef) -> &'static str {
+    listener.module.split_once("::").map_or(listener.module, |(name, _)| name)
+}
+
 /// The shared controls of one listener.
 #[derive(Debug)]
 pub struct Controls {
-    /// The name of the controls in the store. See [`key_of`].
+    /// The name of the controls in the store, which says what the listener consumes.
     pub(crate) key: String,
     /// Whether the store had a pause at the latest look.
     pub(crate) is_paused: AtomicBool,

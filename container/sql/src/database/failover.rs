@@ -2,7 +2,7 @@
 //!
 //! After a failover, that server may be a read-only standby. A connection to it stays open and answers every ping, so a
 //! pool would hand it out forever. Or the server has vanished without closing its sockets, which the
-//! [renewer](super::renewer) reports.
+//! renewer of the [leases](super::leases) reports.
 
 use std::io;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 //! | Connections | For |
 //! | --- | --- |
 //! | This handle's small pool | All of Corriere's own statements. It is not the application's, which handlers can use up. |
-//! | One of the `renewer` | The `leases`, which wait for no other work. It also notices connections that have died silently. |
+//! | One for the `leases` | Their renewals, which wait for no other work. It also notices connections that have died silently. |
 //! | The application's pools | The transactions of handlers. `failover` guards them. |
 
 pub(crate) mod begin;
@@ -12,7 +12,6 @@ mod driver;
 pub(crate) mod failover;
 mod handler_transaction;
 mod leases;
-mod renewer;
 mod service_store;
 mod startup;
 

@@ -1,6 +1,7 @@
 //! Starts, runs and stops an application.
 
 mod builder;
+mod control_keys;
 mod deadline;
 #[doc(hidden)]
 pub mod extension;

@@ -10,6 +10,7 @@ use corriere_templates::MessageConverter;
 use futures_util::future::try_join_all;
 use tokio_util::sync::CancellationToken;
 
+use super::control_keys::{key_of, key_with_id};
 use super::extension::{self, Arguments};
 use super::jobs::{JobTasks, create_job};
 use crate::application::Error;
@@ -18,7 +19,6 @@ use crate::application::plan::factories::{NamedFactory, vm_name};
 use crate::application::plan::{PlanInputs, PlannedListener, plan_additional_listeners};
 use crate::beans::Beans;
 use crate::config::{ConfigError, Document};
-use crate::controls::{key_of, key_with_id};
 use crate::listener::ListenerDef;
 use crate::listener_container::{
     ContainerError, ContainerSet, DeliveryObserver, ListenerContainer, StopReport, WeakContainerSet,
@@ -235,7 +235,7 @@ impl Launcher {
     }
 }
 
-/// Waits only for a listener that could miss messages, and only briefly, because the broker could be down for a long time.
+/// Waits only for a listener that could miss messages or depends on the kind of broker, and only briefly, because the broker could be down for a long time.
 async fn wait_for_remote_subscription(container: &ListenerContainer) -> Result<(), Error> {
     let (listener, settings) = (container.listener(), container.settings());
     if !settings.is_subscriber() {

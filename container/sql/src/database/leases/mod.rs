@@ -9,6 +9,8 @@
 //! | `version` | The database's time of the latest renewal |
 //! | `expires_at` | Never, unless the lease has been missed |
 
+mod renewer;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep_until;
 use tokio_util::sync::CancellationToken;
 
-use super::renewer::keep_renewing;
+use self::renewer::keep_renewing;
 use super::service_store::FOREVER_MILLIS;
 use super::{Database, Statement, insert_if_new};
 use crate::database::columns::millis;

@@ -16,12 +16,12 @@ use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Connection, Executor, Row};
 use tokio::time::{sleep, sleep_until, timeout};
 
-use super::Database;
-use super::failover::{PING_TIMEOUT, RECONNECT_INTERVAL};
-use super::leases::{LEASE_ROWS, RowKey};
-use super::service_store::FOREVER_MILLIS;
+use super::{LEASE_ROWS, RowKey};
+use crate::database::Database;
 use crate::database::columns::text;
 use crate::database::columns::{duration, millis};
+use crate::database::failover::{PING_TIMEOUT, RECONNECT_INTERVAL};
+use crate::database::service_store::FOREVER_MILLIS;
 
 /// The time for a new connection and its first round.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

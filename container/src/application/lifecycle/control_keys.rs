@@ -2,12 +2,12 @@
 
 use std::fmt::Write;
 
-use crate::application::PlannedListener;
-use crate::listener::ListenerDef;
+use crate::application::plan::PlannedListener;
+use crate::controls::service_of;
 
 /// Returns the name of the controls of `listener` in the store, such as `default queue://orders`. It includes the listener's
 /// id only if one of `others`, which are the listeners of the same service, consumes the same.
-pub(crate) fn key_of(listener: &PlannedListener, others: &[PlannedListener]) -> String {
+pub(super) fn key_of(listener: &PlannedListener, others: &[PlannedListener]) -> String {
     let key = consumed_by(listener);
     let id = listener.listener.id;
     let is_ambiguous = others.iter().any(|other| other.listener.id != id && consumed_by(other) == key);
@@ -15,13 +15,8 @@ pub(crate) fn key_of(listener: &PlannedListener, others: &[PlannedListener]) -> 
 }
 
 /// Returns the key with the listener's id. A listener that is added after startup needs it, because others may follow.
-pub(crate) fn key_with_id(listener: &PlannedListener) -> String {
+pub(super) fn key_with_id(listener: &PlannedListener) -> String {
     format!("{} listener={}", consumed_by(listener), listener.listener.id)
-}
-
-/// Returns the crate that declares `listener`. It stands for the service, whose roles may be programs with different names.
-pub(crate) fn service_of(listener: &ListenerDef) -> &'static str {
-    listener.module.split_once("::").map_or(listener.module, |(name, _)| name)
 }
 
 fn consumed_by(planned: &PlannedListener) -> String {
