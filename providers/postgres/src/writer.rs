@@ -1,7 +1,12 @@
 //! Commits a connection's batches in order. Those that arrive during one commit share the next.
+//!
+//! A send can need a lock of the application's transaction, for example for the same duplicate id. Its batch then steps aside
+//! with the later ones for the same destinations, so that it delays no others.
 
+use std::collections::VecDeque;
 use std::slice;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
@@ -9,7 +14,7 @@ use corriere_core::schedule::{SchedulerAction, SchedulerRequest};
 use corriere_provider_kit::{Batch, Confirm};
 use sqlx::Row;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout_at;
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::claim::Claim;
 use crate::client::Client;
@@ -24,6 +29,9 @@ const MAX_GROUP_MESSAGES: usize = 1_000;
 const MAX_GROUP_BYTES: usize = 4 * 1024 * 1024;
 /// A batch is one statement, for which PostgreSQL allows 1 GiB.
 const MAX_BATCH_BYTES: usize = 768 * 1024 * 1024;
+/// How long a batch may wait for a lock, and the time between its attempts.
+const LOCK_PATIENCE: Duration = Duration::from_secs(3);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) enum Record {
     /// A message. A dead letter has the claim on its original, which it replaces atomically.
@@ -45,7 +53,17 @@ struct Job {
     /// These take effect after the changes, and never as a part of them.
     requests: Vec<SchedulerRequest>,
     is_transaction: bool,
+    submitted_at: Instant,
     result: oneshot::Sender<Result<(), ProviderError>>,
+}
+
+impl Job {
+    /// Returns whether this job must not overtake the `earlier` one.
+    fn follows(&self, earlier: &Self) -> bool {
+        let is_shared =
+            |own: &Outgoing| earlier.changes.sends.iter().any(|it| it.destination == own.destination);
+        !self.requests.is_empty() || !earlier.requests.is_empty() || self.changes.sends.iter().any(is_shared)
+    }
 }
 
 pub(crate) struct Writer {
@@ -56,9 +74,10 @@ pub(crate) struct Writer {
 impl Writer {
     pub(crate) fn start(instance: Arc<Instance>, client: Arc<Client>) -> Self {
         let (jobs, receiver) = mpsc::unbounded_channel();
-        client
-            .context
-            .spawn(Task { instance, client: Arc::clone(&client), spent_receipt: None }.run(receiver));
+        client.context.spawn(
+            Task { instance, client: Arc::clone(&client), spent_receipt: None, blocked: Vec::new() }
+                .run(receiver),
+        );
         Self { client, jobs }
     }
 
@@ -86,7 +105,7 @@ impl Writer {
         let destination = changes.sends.first().map(|message| message.destination.clone());
         let (result, mut receiver) = oneshot::channel();
         self.jobs
-            .send(Job { changes, requests, is_transaction, result })
+            .send(Job { changes, requests, is_transaction, submitted_at: Instant::now(), result })
             .map_err(|_| ProviderError::ConnectionLost)?;
         let client = Arc::clone(&self.client);
         Ok(Box::pin(async move {
@@ -113,35 +132,108 @@ struct Task {
     client: Arc<Client>,
     /// The receipt of the previous commit, which the next one deletes, unless an attempt may still be on its way.
     spent_receipt: Option<i64>,
+    /// The jobs that wait for a lock or behind one that does, in their order.
+    blocked: Vec<Job>,
 }
 
 impl Task {
     async fn run(mut self, mut jobs: mpsc::UnboundedReceiver<Job>) {
-        while let Some(first) = jobs.recv().await {
-            let group = take_group(first, &mut jobs);
-            let changes: Vec<_> = group.iter().map(|job| &job.changes).collect();
-            match self.commit(&changes).await {
-                Ok(outcomes) => {
-                    let mut outcomes = outcomes.into_iter();
-                    for job in group {
-                        let own = outcomes.by_ref().take(job.changes.sends.len()).collect();
-                        self.finish(job, Ok(own)).await;
-                    }
-                }
-                Err(failure) if failure.is_outage() => return drop(self.client.error(failure)),
-                // One batch must not fail the others.
-                Err(failure) => {
-                    let mut own_failure = if group.len() == 1 { Some(failure) } else { None };
-                    for job in group {
-                        let result = match own_failure.take() {
-                            Some(failure) => Err(failure),
-                            None => self.commit(slice::from_ref(&&job.changes)).await,
-                        };
-                        self.finish(job, result).await;
-                    }
+        let mut queue = VecDeque::new();
+        let mut retry_at = Instant::now();
+        loop {
+            if queue.is_empty() {
+                tokio::select! {
+                    job = jobs.recv() => match job {
+                        Some(job) => queue.push_back(job),
+                        None => return,
+                    },
+                    () = sleep_until(retry_at), if !self.blocked.is_empty() => {}
                 }
             }
+            queue.extend(std::iter::from_fn(|| jobs.try_recv().ok()));
+            if retry_at <= Instant::now() {
+                while let Some(job) = self.blocked.pop() {
+                    queue.push_front(job);
+                }
+            }
+            let was_unblocked = self.blocked.is_empty();
+            let group = self.take_group(&mut queue);
+            if let Err(outage) = self.commit_group(group).await {
+                return drop(self.client.error(outage));
+            }
+            if was_unblocked {
+                retry_at = Instant::now() + LOCK_RETRY_INTERVAL;
+            }
         }
+    }
+
+    /// Takes the next jobs that can commit together.
+    fn take_group(&mut self, queue: &mut VecDeque<Job>) -> Vec<Job> {
+        let mut group = Vec::new();
+        let mut messages = 0;
+        let mut bytes = 0;
+        while messages < MAX_GROUP_MESSAGES
+            && bytes < MAX_GROUP_BYTES
+            && let Some(job) = queue.pop_front()
+        {
+            if self.is_held_up(&job) {
+                self.blocked.push(job);
+                continue;
+            }
+            messages += job.changes.sends.len() + job.changes.acks.len();
+            bytes += job.changes.bytes;
+            let is_last = !job.requests.is_empty();
+            group.push(job);
+            if is_last {
+                break;
+            }
+        }
+        group
+    }
+
+    fn is_held_up(&self, job: &Job) -> bool {
+        self.blocked.iter().any(|other| other.submitted_at <= job.submitted_at && job.follows(other))
+    }
+
+    /// Finishes or blocks each job of `group`. Fails only for an outage.
+    async fn commit_group(&mut self, group: Vec<Job>) -> Result<(), Failure> {
+        let changes: Vec<_> = group.iter().map(|job| &job.changes).collect();
+        let mut own_failure = match self.commit(&changes).await {
+            Ok(outcomes) => {
+                let mut outcomes = outcomes.into_iter();
+                for job in group {
+                    let own = outcomes.by_ref().take(job.changes.sends.len()).collect();
+                    self.finish(job, Ok(own)).await;
+                }
+                return Ok(());
+            }
+            Err(failure) if failure.is_outage() => return Err(failure),
+            Err(failure) => (group.len() == 1).then_some(failure),
+        };
+        // One batch must not fail the others.
+        for job in group {
+            if self.is_held_up(&job) {
+                self.block(job);
+                continue;
+            }
+            let result = match own_failure.take() {
+                Some(failure) => Err(failure),
+                None => self.commit(slice::from_ref(&&job.changes)).await,
+            };
+            match result {
+                Err(failure) if failure.is_lock_timeout() && job.submitted_at.elapsed() < LOCK_PATIENCE => {
+                    self.block(job)
+                }
+                result => self.finish(job, result).await,
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a job of the latest group to the blocked ones, which may include a later one by now.
+    fn block(&mut self, job: Job) {
+        let place = self.blocked.partition_point(|other| other.submitted_at <= job.submitted_at);
+        self.blocked.insert(place, job);
     }
 
     /// Returns the outcome of each send.
@@ -236,21 +328,6 @@ impl Task {
 fn exhausted(destination: Option<&Destination>, reason: String) -> ProviderError {
     let destination = destination.map(ToString::to_string).unwrap_or_default();
     ProviderError::ResourceExhausted { message_id: "a message".to_owned(), destination, reason }
-}
-
-/// Returns `first` and the waiting jobs that can commit with it.
-fn take_group(first: Job, jobs: &mut mpsc::UnboundedReceiver<Job>) -> Vec<Job> {
-    let (mut group, mut messages, mut bytes) = (Vec::new(), 0, 0);
-    let mut next = Some(first);
-    while let Some(job) = next.take() {
-        messages += job.changes.sends.len() + job.changes.acks.len();
-        bytes += job.changes.bytes;
-        if messages < MAX_GROUP_MESSAGES && bytes < MAX_GROUP_BYTES && job.requests.is_empty() {
-            next = jobs.try_recv().ok();
-        }
-        group.push(job);
-    }
-    group
 }
 
 fn column<'a, R, T>(rows: &[&'a R], read: impl Fn(&'a R) -> T) -> Vec<T> {

@@ -318,3 +318,32 @@ async fn delayed_messages_are_listed_and_cancelled_and_reach_a_later_subscriber(
         );
     }
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn send_that_waits_for_a_duplicate_id_delays_only_its_destination() {
+    let schema = Schema("blocked_send");
+    let peer = schema.process("");
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    let mut holder = begin().await;
+    holder.execute("SELECT blocked_send.send('jobs', '1', duplicate_id => 'a')").await.unwrap();
+    let mut duplicate = message("duplicate");
+    duplicate.set_property(corriere_core::message::DUPLICATE_ID, "a").unwrap();
+    let send = async |name: &str, message: Message| {
+        session.send(&queue(name), &message, &SendOptions::default()).await
+    };
+
+    let healthy = async {
+        send("healthy", message("healthy")).await.unwrap();
+        holder.execute("ROLLBACK").await.unwrap();
+    };
+    // The blocked send would fail if the healthy one, after which the lock ends, had to wait for it.
+    let (blocked, later, ()) = or_timeout(futures_util::future::join3(
+        send("jobs", duplicate),
+        send("jobs", message("later")),
+        healthy,
+    ))
+    .await;
+    blocked.and(later).unwrap();
+    assert_eq!(available(&consumer(&peer, 10).await).await, ["duplicate", "later"]);
+}

@@ -153,7 +153,7 @@ END $$;
 CREATE OR REPLACE FUNCTION corriere.queue_commit(
     p_ids bigint[], p_consumers bigint[], p_destinations text[], p_headers text[], p_bodies bytea[], p_priorities bigint[],
     p_group_keys bigint[], p_replace_keys bytea[], p_duplicate_ids bytea[], p_delays_ms bigint[], p_job_ids text[]
-) RETURNS text[] LANGUAGE plpgsql SET lock_timeout = '3s' AS $$
+) RETURNS text[] LANGUAGE plpgsql SET lock_timeout = '100ms' AS $$
 BEGIN
     FOR i IN 1 .. cardinality(p_ids) LOOP
         IF NOT corriere.queue_acknowledge(p_ids[i], p_consumers[i]) THEN
