@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use async_trait::async_trait;
 use corriere_config::DataSourceConfig;
+use corriere_core::provider::RetryDelays;
 use corriere_core::{ConnectionFactory, Message, Timestamp};
 
 use crate::lease::Leases;
@@ -93,12 +94,14 @@ pub struct StoredRetry {
     pub due_at: Timestamp,
 }
 
-/// Returns whether `source` stores the retries of the listeners of `factory`.
+/// Returns whether the listeners of `factory` can have retries in a data source. Other brokers store delays themselves.
 #[must_use]
-pub fn stores_retries(source: &DataSourceConfig, factory: &ConnectionFactory) -> bool {
-    let is_enabled = source.store_retries.unwrap_or(!source.url.value.0.starts_with("sqlite:"));
-    // The embedded broker and PostgreSQL store delays themselves.
-    let is_postgres =
-        factory.provider().is_ok_and(|it| it.keeps_redelivery_delays() && it.has_atomic_transactions());
-    is_enabled && !is_postgres && factory.provider_address().0 != "vm"
+pub fn needs_retry_table(factory: &ConnectionFactory) -> bool {
+    !factory.is_embedded() && factory.profile().retry_delays != RetryDelays::StoredByBroker
+}
+
+/// Returns whether `source` accepts further retries. Those that it has are run in any case.
+#[must_use]
+pub fn stores_retries(source: &DataSourceConfig) -> bool {
+    source.store_retries.unwrap_or(!source.url.value.0.starts_with("sqlite:"))
 }

@@ -44,7 +44,8 @@ impl Service {
         let request = if database.starts_with("sqlite:") { "store_retries = true" } else { "" };
         let config = format!(
             "connection_factories.default.url = '{broker}'\nlistener_containers.default.redelivery = 'patient'\n\
-             listeners.hooks.queue = '{queue}'\n[data_sources.db]\nurl = '{database}'\n{request}"
+             listeners.hooks.queue = '{queue}'\nlisteners.hooks.dead_letter_queue = 'DLQ.{queue}'\n\
+             [data_sources.db]\nurl = '{database}'\n{request}"
         );
         Self { config: config.replace("GROUP", &queue), queue }
     }
@@ -357,11 +358,164 @@ async fn handler_is_told_when_its_stored_retry_has_lost_its_lease(service: Servi
     or_timeout(running.app.stop()).await;
 }
 
+/// Describes the output of a message that heals after a long delay, and the dead letter of one that does not.
+async fn results_of_a_retry(service: Service, has_data_source: bool) -> Vec<String> {
+    let listener = ListenerDef::new("hooks", async |delivery: Delivery| {
+        if delivery.headers().redelivered() && delivery.text() == Some("heals") {
+            return Ok(describe(&delivery));
+        }
+        Err(ListenerError::retry_after(Duration::from_secs(9), "down"))
+    });
+    let outputs = format!("{}_outputs", service.queue);
+    let listener =
+        listener.set("send_to", outputs.clone().leak() as &str).set("redelivery.maximum_redeliveries", "1");
+    let config =
+        if has_data_source { &service.config } else { service.config.split("[data_sources").next().unwrap() };
+    let app = or_timeout(Box::pin(application_builder(config).listeners([listener]).start())).await.unwrap();
+    let container = app.listener_registry().get("hooks").unwrap();
+    or_timeout(container.ready()).await;
+    let template = app.template().unwrap().with_receive_timeout(Duration::from_secs(60));
+    for text in ["heals", "fails"] {
+        send_unusual_message(&template, &service.queue, text).await;
+    }
+    if let Some((table, owner)) = container.stored_retries() {
+        or_timeout(async {
+            while table.count(&owner).await.unwrap() < 2 {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        })
+        .await;
+    }
+    let mut results = Vec::new();
+    for name in [outputs, format!("DLQ.{}", service.queue)] {
+        let message = template.from(&*name).receive().await.unwrap().unwrap();
+        results.extend(
+            describe(&message)
+                .replace(&service.queue, "QUEUE")
+                .replace("\\n", "\n")
+                .lines()
+                .map(str::to_owned),
+        );
+    }
+    or_timeout(app.stop()).await;
+    results
+}
+
+/// Sends `text` with what a dead letter could lose. On RabbitMQ, a native client does that.
+async fn send_unusual_message(template: &JmsTemplate, queue: &str, text: &str) {
+    use lapin::types::{AMQPValue, FieldTable};
+
+    if !template.connection_factory().url().starts_with("amqp") {
+        let mut message = Message::from_text(text);
+        message.set_property("count", 7).unwrap();
+        message.set_property("region", "é").unwrap();
+        message.headers_mut().message_type = Some("Hook".into());
+        let send = template.to(queue).correlation_id("order 7").reply_to(format!("{queue}_outputs"));
+        return drop(send.priority(6).time_to_live(HOUR).send(&message).await.unwrap());
+    }
+    let mut nested = FieldTable::default();
+    nested.insert("id".into(), AMQPValue::ShortInt(7));
+    let mut headers = FieldTable::default();
+    headers.insert("tenant".into(), AMQPValue::FieldTable(nested));
+    let properties = lapin::BasicProperties::default()
+        .with_content_type("text/plain".into())
+        .with_message_id("native".into())
+        .with_app_id("billing".into())
+        .with_headers(headers);
+    let url = Peer::rabbitmq().url().to_owned();
+    let connection = lapin::Connection::connect(&url, lapin::ConnectionProperties::default()).await.unwrap();
+    let channel = connection.create_channel().await.unwrap();
+    let options = lapin::options::BasicPublishOptions::default();
+    channel.basic_publish("".into(), queue.into(), options, text.as_bytes(), properties).await.unwrap();
+    connection.close(200, "OK".into()).await.unwrap();
+}
+
+/// Returns all parts of `message`, with its times and generated ids masked.
+fn describe(message: &Message) -> String {
+    let headers = message.headers();
+    let mut lines = vec![
+        format!("{:?} {:?} {:?}", message.body(), headers.correlation_id, headers.message_type),
+        format!("{:?} {:?} {:?}", headers.priority, headers.delivery_mode, headers.reply_to),
+        format!("{:?} {:?} {:?}", headers.destination, headers.expiration, headers.jms_message_id()),
+    ];
+    lines.extend(BTreeSet::from_iter(message.properties().iter().map(|property| format!("{property:?}"))));
+    let raw = message.native_record().into_iter().flat_map(NativeRecord::headers);
+    lines.extend(BTreeSet::from_iter(
+        raw.map(|(name, value)| format!("{name}: {:?}", value.map(String::from_utf8_lossy))),
+    ));
+    if let Some(encoded) = corriere_core::message::amqp_sections(message) {
+        lines.push(format!("{:?}", lapin::protocol::basic::parse_properties(&encoded[..]).unwrap().1));
+    }
+    let text = lines.join("\n");
+    let words = text.split_inclusive(|it: char| !it.is_ascii_alphanumeric() && !"-:".contains(it));
+    let is_generated = |word: &str| word.len() > 10 && word.contains(|it: char| it.is_ascii_digit());
+    words.map(|word| if is_generated(word) { "# " } else { word }).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn retries_that_would_lose_a_guarantee_on_activemq_are_not_stored() {
+    let directory = tempfile::tempdir().unwrap();
+    let in_sqlite = |name: &str| format!("sqlite:{}/{name}.db", directory.path().display());
+    let service = Service::new(Peer::activemq().url(), &in_sqlite);
+    let listener = ListenerDef::new("hooks", async || Err::<(), _>(ListenerError::retry_after(HOUR, "down")));
+    let without_queue = |service: &Service| {
+        let lines = service.config.lines().filter(|line| !line.contains("dead_letter_queue"));
+        Box::pin(application_builder(&Vec::from_iter(lines).join("\n")).listeners([listener.clone()]).start())
+    };
+    let error = without_queue(&service).await.unwrap_err().to_string();
+    assert!(error.contains("`dead_letter_queue`") && error.contains("`store_retries = false`"), "{error}");
+    // Corriere's server has the same kind of URL, and keeps the retries itself.
+    let server = Peer::corriere().await;
+    without_queue(&Service::new(server.url(), &in_sqlite)).await.unwrap().stop().await;
+
+    let running = service.start(listener.clone().set("ack", "transacted")).await;
+    service.send(&running, [1]).await;
+    let container = running.app.listener_registry().get("hooks").unwrap();
+    wait_until("the message has failed", || container.status().failed == 1).await;
+    or_timeout(running.app.stop()).await;
+    let successor = service.start(listener.set("auto_start", "false")).await;
+    assert_eq!(successor.table.count(&successor.owner).await.unwrap(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn stored_retries_run_after_a_change_of_the_configuration_or_health_says_why_not() {
+    let nats = Nats::start(1, "");
+    let directory = tempfile::tempdir().unwrap();
+    let mut service =
+        Service::new(&nats.url(), &|name| format!("sqlite:{}/{name}.db", directory.path().display()));
+    let listener = ListenerDef::new("hooks", async || {});
+    let former = service.start(listener.clone().set("auto_start", "false")).await;
+    former.add_due(&service, Message::from_text("1")).await;
+    former.app.stop().await;
+
+    service.config = service.config.replace("store_retries = true", "store_retries = false");
+    let moved = Service {
+        config: service.config.replace("hooks.queue = '", "hooks.queue = 'new_"),
+        queue: String::new(),
+    };
+    let running = moved.start(listener.clone()).await;
+    or_timeout(async {
+        while !format!("{:?}", running.app.health().readiness().await).contains("update their `source`") {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+    })
+    .await;
+    running.app.stop().await;
+
+    let running = service.start(listener).await;
+    running.rows_when(<[StoredRetry]>::is_empty).await;
+    running.app.stop().await;
+}
+
 async fn run_scenarios(broker: &str, create_database: &dyn Fn(&str) -> String) {
     let service = || Service::new(broker, create_database);
     let in_turn = async {
         Box::pin(message_keeps_its_schedule_attempts_and_identity_across_a_restart(service())).await;
-        for ack in ["auto", "transacted"] {
+        let has_atomic_commits =
+            corriere_core::ConnectionFactory::from_url(broker).unwrap().profile().has_atomic_transactions;
+        for ack in if has_atomic_commits { &["auto"][..] } else { &["auto", "transacted"] } {
             Box::pin(postponed_batch_returns_as_one_and_is_halved_if_it_fails(service(), ack)).await;
         }
         Box::pin(stored_message_expires(service())).await;
@@ -369,7 +523,16 @@ async fn run_scenarios(broker: &str, create_database: &dyn Fn(&str) -> String) {
         Box::pin(operator_finds_and_changes_stored_messages(service())).await;
         Box::pin(retries_that_are_always_due_take_turns_with_new_messages(service())).await;
     };
-    tokio::join!(in_turn, Box::pin(failures_stop_no_healthy_message_and_survive_a_kill(service(), 1_200)));
+    let same = async {
+        let with = Box::pin(results_of_a_retry(service(), true));
+        let (with, without) = tokio::join!(with, Box::pin(results_of_a_retry(service(), false)));
+        assert_eq!(with, without);
+    };
+    tokio::join!(
+        in_turn,
+        same,
+        Box::pin(failures_stop_no_healthy_message_and_survive_a_kill(service(), 1_200))
+    );
 }
 
 fn in_postgres(name: &str) -> String {

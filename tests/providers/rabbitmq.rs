@@ -74,7 +74,7 @@ fn native_url_is_accepted_unless_an_option_would_be_a_false_promise() {
     ] {
         let factory = ConnectionFactory::from_url(url).unwrap();
         assert_eq!(factory.url(), address);
-        assert!(factory.provider().unwrap().limits_returns(), "{url}");
+        assert!(factory.profile().limits_returns, "{url}");
     }
     let factory = ConnectionFactory::from_url("amqps://shop:secret@mq?auth_mechanism=external").unwrap();
     let error = factory.provider().unwrap_err().to_string();

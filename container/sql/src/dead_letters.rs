@@ -1,13 +1,12 @@
 //! The table in which an application collects its listeners' dead letters.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
 use anyhow::Result;
 use async_trait::async_trait;
 use corriere_container::dead_letters::{CauseGroup, Census, LetterQuery, LetterTable, MAX_PAGE_BYTES};
 use corriere_container::lease::Leases;
-use corriere_core::{ConnectionId, Message, NativeRecord, Timestamp, dead_letter, identity};
+use corriere_core::{ConnectionId, Message, Timestamp, dead_letter, identity};
 use corriere_database::{Dialect, Schema, SqlError, column};
 use corriere_provider_kit::plain::row::Stored;
 use sha2::{Digest, Sha256};
@@ -17,15 +16,16 @@ use sqlx::{FromRow, Row};
 use crate::database::Database;
 use crate::database::begin::BEGIN_WRITE;
 use crate::database::columns;
+use crate::native_record;
 use crate::outbox::row;
 
 pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "dead_letters",
     versions: &[&[
-        // `cause` is UTF-8, whatever the database's encoding is. `raw_headers` is empty unless the broker has such.
+        // `cause` is UTF-8, whatever the database's encoding is.
         "CREATE TABLE IF NOT EXISTS corriere_dead_letters (id {serial}, listener {key} NOT NULL, \
          letter_key {key} NOT NULL UNIQUE, cause_hash BIGINT NOT NULL, failed_at BIGINT NOT NULL, \
-         cause {blob} NOT NULL, raw_headers {blob} NOT NULL, headers {text} NOT NULL, body {blob} NOT NULL)",
+         cause {blob} NOT NULL, native_record {blob} NOT NULL, headers {text} NOT NULL, body {blob} NOT NULL)",
         "CREATE INDEX corriere_dead_letters_listener ON corriere_dead_letters (listener, id)",
         "CREATE INDEX corriere_dead_letters_cause ON corriere_dead_letters (listener, cause_hash, id, failed_at)",
     ]],
@@ -34,8 +34,6 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
 };
 
 const MAX_COUNTED_LETTERS: u64 = 200_000;
-
-type RawHeaders = Vec<(String, Option<Vec<u8>>)>;
 
 #[derive(Debug)]
 pub(crate) struct DeadLetterTable {
@@ -54,7 +52,7 @@ impl DeadLetterTable {
 impl LetterTable for DeadLetterTable {
     async fn add(&self, owner: &str, letters: Vec<&Message>) -> Result<()> {
         let insert = format!(
-            "INSERT INTO corriere_dead_letters (listener, letter_key, cause_hash, failed_at, cause, raw_headers, headers, body) \
+            "INSERT INTO corriere_dead_letters (listener, letter_key, cause_hash, failed_at, cause, native_record, headers, body) \
              VALUES (?, ?, ?, ?, ?, ?, ?, ?) {}",
             if self.database.dialect() == Dialect::MySql {
                 "ON DUPLICATE KEY UPDATE id = id"
@@ -66,7 +64,7 @@ impl LetterTable for DeadLetterTable {
         let mut copies = HashMap::<String, u32>::new();
         let mut transaction = self.database.begin(BEGIN_WRITE).await?;
         for letter in letters {
-            let Columns { cause_hash, failed_at, cause, raw_headers, message } = Columns::of(letter)?;
+            let Columns { cause_hash, failed_at, cause, native_record, message } = Columns::of(letter)?;
             // A crash before the acknowledgement brings the letter back. Two that only look alike must both be kept.
             let identity = identity::of(letter).unwrap_or_else(|| ConnectionId::unique().to_string());
             let key = format!("{owner} {identity} {failed_at}");
@@ -77,7 +75,7 @@ impl LetterTable for DeadLetterTable {
                 .bind(cause_hash)
                 .bind(failed_at)
                 .bind(cause)
-                .bind(raw_headers)
+                .bind(native_record)
                 .bind(message.headers)
                 .bind(&*message.body)
                 .execute(&mut *transaction)
@@ -138,7 +136,7 @@ impl LetterTable for DeadLetterTable {
     async fn read(&self, owner: &str, query: LetterQuery<'_>) -> Result<Vec<(u64, Message)>> {
         let LetterQuery { cause, after, up_to, limit } = query;
         let select = format!(
-            "SELECT id, raw_headers, headers, body FROM corriere_dead_letters WHERE listener = ? AND id > ? AND id <= ? {} \
+            "SELECT id, native_record, headers, body FROM corriere_dead_letters WHERE listener = ? AND id > ? AND id <= ? {} \
              ORDER BY id LIMIT {limit}",
             if cause.is_some() { "AND cause_hash = ?" } else { "" }
         );
@@ -185,35 +183,27 @@ struct Columns {
     cause_hash: i64,
     failed_at: i64,
     cause: Vec<u8>,
-    raw_headers: Vec<u8>,
+    native_record: Vec<u8>,
     message: Stored,
 }
 
 impl Columns {
     fn of(letter: &Message) -> Result<Self> {
         let cause = dead_letter::cause_group(letter);
-        let headers = Vec::from_iter(letter.native_record().into_iter().flat_map(NativeRecord::headers));
         Ok(Self {
             cause_hash: hash(&cause),
             failed_at: column(dead_letter::failed_at(letter).unwrap_or_default()),
             cause: cause.into_bytes(),
-            raw_headers: if headers.is_empty() { Vec::new() } else { serde_json::to_vec(&headers)? },
+            native_record: native_record::encode(letter)?,
             message: Stored::of(letter),
         })
     }
 }
 
 /// Returns a damaged row as its bytes, so that it can still be seen and discarded.
-fn decode(raw_headers: &[u8], message: Stored) -> Message {
+fn decode(record: &[u8], message: Stored) -> Message {
     let Some(mut letter) = message.decode() else { return Message::from_bytes(message.body) };
-    if let Ok(headers) = serde_json::from_slice::<RawHeaders>(raw_headers) {
-        // The letter's properties have the position of its original.
-        let mut record = NativeRecord::new(Arc::default(), None, 0, None, letter.key().as_deref());
-        for (name, value) in &headers {
-            record.push_header(name, value.as_deref());
-        }
-        letter.set_native_record(record);
-    }
+    native_record::restore(&mut letter, record);
     letter
 }
 

@@ -11,6 +11,7 @@ mod inbox;
 mod jobs;
 #[cfg(feature = "postgres")]
 mod migrations;
+mod native_record;
 mod outbox;
 mod retries;
 pub mod saga;

@@ -9,10 +9,9 @@ use corriere_container::controls::{Kind, ServiceStore};
 use corriere_container::dead_letters::MAX_PAGE_BYTES;
 use corriere_container::lease::Leases;
 use corriere_container::retry_table::{POLL_INTERVAL, RetryTable, StoredRetry, Wait};
-use corriere_core::{Message, NativeRecord, Timestamp};
+use corriere_core::{Message, Timestamp};
 use corriere_database::{Schema, SqlError};
 use corriere_provider_kit::plain::row::Stored;
-use serde::{Deserialize, Serialize};
 use sqlx::Row;
 use sqlx::any::AnyRow;
 use tokio::sync::Mutex;
@@ -21,12 +20,13 @@ use crate::database::begin::BEGIN_WRITE;
 use crate::database::columns;
 use crate::database::{Database, LEASE_ROWS, Statement};
 use crate::dead_letters::id_column;
+use crate::native_record;
 use crate::outbox::row;
 
 pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "retries",
     versions: &[&[
-        // `holder` is the id of a lease. `claims` counts the leases since the last outcome. `native_record` is a `Record` as JSON.
+        // `holder` is the id of a lease. `claims` counts the leases since the last outcome.
         "CREATE TABLE IF NOT EXISTS corriere_retries (id {serial}, source {key} NOT NULL, due_at BIGINT NOT NULL, \
          failures BIGINT NOT NULL, claims BIGINT NOT NULL, holder {key} NOT NULL, \
          cause {blob} NOT NULL, native_record {blob} NOT NULL, headers {text} NOT NULL, body {blob} NOT NULL)",
@@ -45,8 +45,6 @@ const MAX_DELAY: Duration = Duration::from_hours(100 * 365 * 24);
 const MAX_CAUSE_BYTES: usize = 4_096;
 /// How often a claim looks for messages while other instances are faster.
 const CLAIM_ATTEMPTS: usize = 4;
-/// How long a message must be overdue until startup suspects that it has no listener.
-const STRANDED_AFTER: Duration = Duration::from_hours(1);
 /// From this many messages, the instances share one count. Fewer cost hardly more to count than to look up.
 const SHARED_COUNT_MESSAGES: u64 = 1_000;
 const SHARED_COUNT_LIFETIME: Duration = Duration::from_secs(15);
@@ -84,25 +82,12 @@ impl Retries {
     /// Creates or upgrades the table.
     pub(crate) async fn open(database: Database) -> Result<Self, SqlError> {
         database.migrate(&SCHEMA).await?;
-        let retries = Self { database, outlook: Mutex::default(), census: Mutex::default() };
-        if let Err(error) = retries.report_stranded().await {
-            tracing::warn!(%error, "cannot read the table `corriere_retries`");
-        }
-        Ok(retries)
+        Ok(Self { database, outlook: Mutex::default(), census: Mutex::default() })
     }
 
-    async fn report_stranded(&self) -> Result<()> {
-        let select =
-            self.database.statement("SELECT DISTINCT source FROM corriere_retries WHERE due_at < {now} - ?");
-        for row in self.database.fetch_all(select.bind(millis(STRANDED_AFTER))).await? {
-            let source = columns::text(&row, 0)?;
-            tracing::warn!(
-                source,
-                "retries are long overdue; if their listener's destination, subscription, group or selector has changed, \
-                 update their `source` in `corriere_retries`"
-            );
-        }
-        Ok(())
+    /// Returns whether an earlier release has created the table, which may still have messages.
+    pub(crate) async fn exists(database: &Database) -> bool {
+        database.fetch_all(database.statement("SELECT id FROM corriere_retries LIMIT 1")).await.is_ok()
     }
 
     async fn recent_counts(&self) -> Result<BTreeMap<String, u64>> {
@@ -194,7 +179,7 @@ impl RetryTable for Retries {
                 .bind(millis(wait.delay))
                 .bind(i64::from(wait.failures))
                 .bind(cause(wait))
-                .bind(serde_json::to_vec(&message.native_record().map(Record::of))?)
+                .bind(native_record::encode(message)?)
                 .bind(stored.headers)
                 .bind(stored.body.to_vec());
         }
@@ -325,52 +310,13 @@ impl RetryTable for Retries {
     }
 }
 
-/// The stored form of a [`NativeRecord`].
-#[derive(Serialize, Deserialize)]
-struct Record {
-    topic: String,
-    partition: Option<i32>,
-    position: u64,
-    timestamp: Option<u64>,
-    key: Option<Vec<u8>>,
-    headers: Vec<(String, Option<Vec<u8>>)>,
-}
-
-impl Record {
-    fn of(record: &NativeRecord) -> Self {
-        Self {
-            topic: record.topic().to_owned(),
-            partition: record.partition(),
-            position: record.sequence().unwrap_or_default(),
-            timestamp: record.timestamp().map(|time| time.0),
-            key: record.key().map(<[u8]>::to_vec),
-            headers: record
-                .headers()
-                .map(|(name, value)| (name.to_owned(), value.map(<[u8]>::to_vec)))
-                .collect(),
-        }
-    }
-
-    fn restore(self) -> NativeRecord {
-        let Self { topic, partition, position, timestamp, key, headers } = self;
-        let mut record =
-            NativeRecord::new(topic.into(), partition, position, timestamp.map(Timestamp), key.as_deref());
-        for (name, value) in &headers {
-            record.push_header(name, value.as_deref());
-        }
-        record
-    }
-}
-
 fn decode(row: &AnyRow) -> sqlx::Result<StoredRetry> {
     let number = |index: usize| row.try_get::<i64, _>(index).map(i64::unsigned_abs);
     let stored = row::stored(row, 6)?;
     let decoded = stored.decode();
     let is_damaged = decoded.is_none();
     let mut message = decoded.unwrap_or_else(|| Message::from_bytes(stored.body));
-    if let Ok(record) = serde_json::from_slice::<Record>(&columns::blob(row, 5)?) {
-        message.set_native_record(record.restore());
-    }
+    native_record::restore(&mut message, &columns::blob(row, 5)?);
     Ok(StoredRetry {
         id: number(0)?,
         message,

@@ -151,7 +151,7 @@ impl OrderedReader {
         connection.start()?;
         let session = connection.create_session(AcknowledgeMode::Individual).await?;
         let options = consumer_options().with_cursor(self.cursor.clone());
-        if self.owner.factory.provider().is_ok_and(|provider| provider.limits_returns()) {
+        if self.owner.factory.profile().limits_returns {
             let mut harmless = options.clone();
             harmless.redelivery.get_or_insert_default().needs_free_returns = true;
             match session.create_consumer_with(&self.queue, &harmless).await {

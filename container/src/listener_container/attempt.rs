@@ -93,8 +93,7 @@ pub(super) fn describe_schedule(settings: &ContainerSettings, is_saga: bool) -> 
             text += ", while later messages wait";
         }
         let group_delays = describe_delays(&policy.for_message(true));
-        let profile = settings.factory.provider().ok().and_then(|provider| provider.profile());
-        if group_delays != delays && profile.is_none_or(|it| it.capabilities.has(Capability::MessageGroups)) {
+        if group_delays != delays && settings.factory.profile().may_have(Capability::MessageGroups) {
             text += &format!("; in a group, {group_delays}");
         }
     }

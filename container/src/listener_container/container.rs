@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::chain::Chain;
+use super::long_waits::Obstacle;
 use super::shared::Shared;
 use super::{
     ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, attempt, drain,
@@ -64,8 +65,7 @@ impl ListenerContainer {
         for argument in listener.beans {
             beans.check(argument).map_err(|source| ContainerError::Bean { listener: id(), source })?;
         }
-        if settings.acknowledge == AckMode::Transacted
-            && settings.factory.provider().is_ok_and(|provider| !provider.has_atomic_transactions())
+        if settings.acknowledge == AckMode::Transacted && !settings.factory.profile().has_atomic_transactions
         {
             tracing::warn!(
                 listener = listener.id,
@@ -149,6 +149,28 @@ impl ListenerContainer {
             *shared.stored_retry_task.lock() = Some(AbortOnDropHandle::new(task));
         }
         shared.fill();
+    }
+
+    /// Returns whether [`Self::check_long_waits`] depends on what the broker turns out to be.
+    pub(crate) fn may_lose_patience(&self) -> bool {
+        self.shared().chain().long_waits.as_ref().is_some_and(|waits| waits.obstacle_to_patience().is_some())
+    }
+
+    /// Checks, once the listener has connected, that its long retries can wait in the data source as it expects.
+    pub(crate) fn check_long_waits(&self) -> Result<(), ContainerError> {
+        let chain = self.shared().chain();
+        let Some(waits) = &chain.long_waits else { return Ok(()) };
+        if !self.broker_lacks(Capability::BrokerRedelivery) {
+            return Ok(());
+        }
+        if let Some(obstacle @ Obstacle::UnknownDeadLetterQueue) = waits.obstacle_to_patience() {
+            return Err(ContainerError::RetriesCannotBeStored {
+                listener: self.listener().id.to_owned(),
+                reason: obstacle.advice(),
+            });
+        }
+        waits.warn_about_obstacle();
+        Ok(())
     }
 
     /// Returns the table in which the listener's long retries wait, and their owner there.

@@ -90,10 +90,7 @@ async fn drain(shared: Arc<Shared>, timeout: Duration) {
     for abandoned in &abandoned {
         tracing::warn!("{abandoned}");
     }
-    // On a log, only the last commit keeps finished messages from running again, and a rebalance can delay it.
-    // On RabbitMQ, the last acks wait until the queue has replicated the end of their consumers.
-    let closes_slowly = shared.settings.reads_log()
-        || shared.settings.factory.provider().is_ok_and(|provider| provider.limits_returns());
+    let closes_slowly = shared.settings.factory.profile().closes_slowly;
     let time_left = if closes_slowly { timeout.saturating_sub(began.elapsed()) } else { Duration::ZERO };
     tokio::join!(close_connection(&shared, time_left.max(STEP_TIMEOUT)), record_stored_retries(&shared));
     finish(&shared, StopReport { deferred: false, abandoned });

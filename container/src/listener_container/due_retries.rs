@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use corriere_core::provider::{AckKind, Cause, CauseKind};
-use corriere_core::{AcknowledgeMode, DiscardReason, SendOptions, dead_letter, identity};
+use corriere_core::{AcknowledgeMode, DiscardReason};
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -249,8 +249,9 @@ impl Claim {
     async fn dead_letter(&self, row: &StoredRetry, cause: &Cause, failures: u32) -> Fate {
         let reason = &*cause.text;
         let (listener, message_id) = (self.shared.listener.id, row.message.headers().jms_message_id());
-        if let Err(error) = in_time(self.send_letter(row, reason, failures)).await {
+        if let Err(error) = in_time(self.send_letter(row, cause, failures)).await {
             tracing::warn!(listener, message_id, %error, "cannot dead-letter a stored retry; retrying");
+            self.waits.report_stuck_letter(&error, 2 * DEAD_LETTER_DELAY);
             return Fate::Waiting(Wait {
                 delay: DEAD_LETTER_DELAY,
                 failures,
@@ -263,32 +264,16 @@ impl Claim {
         Fate::Finished
     }
 
-    async fn send_letter(&self, row: &StoredRetry, reason: &str, failures: u32) -> Result<()> {
+    /// Has the provider write the letter, with the same code as for a message that has stayed in the broker.
+    async fn send_letter(&self, row: &StoredRetry, cause: &Cause, failures: u32) -> Result<()> {
         let Shared { settings, listener, .. } = &*self.shared;
-        let source = row.message.headers().destination.as_ref().unwrap_or(&settings.destination);
-        let queue = match &settings.dead_letter_queue {
-            Some(named) => named.clone(),
-            None => settings
-                .factory
-                .provider()?
-                .dead_letter_queues(source)
-                .pop()
-                .context("it has no dead-letter queue")?,
-        };
-        let (cause, now) =
-            (Cause::failure(reason).with_listener(Some(listener.id.into())), settings.clock.now());
-        let mut letter = dead_letter::build(&row.message, source, &cause, failures, now);
-        letter.headers_mut().destination = Some(queue.clone());
-        letter.properties_mut_unchecked().set_unchecked(dead_letter::QUEUE, queue.name().into());
-        settings.subscriber().sign(&mut letter);
-        // A send keeps only what a letter has that fails again in a retry.
-        dead_letter::record_retry(&mut letter, self.lease.id(), reason, failures, now);
-        identity::keep(&mut letter);
-        dead_letter::prepare_return(&mut letter);
-        let options = SendOptions::default().with_priority(letter.headers().priority);
+        let mut cause = cause.clone().with_listener(Some(listener.id.into()));
+        cause.dead_letter_queue = settings.dead_letter_queue.clone().map(Arc::new);
         let session = self.loopback.connection.create_session(AcknowledgeMode::Auto).await?;
-        session.send_owned(&queue, letter, &options).await?;
-        Ok(())
+        let message = Arc::new(row.message.clone());
+        Ok(session
+            .dead_letter(settings.destination.clone(), settings.subscriber(), message, cause, failures)
+            .await?)
     }
 
     /// Tries until the listener has stopped, because giving up would run a finished handler again.

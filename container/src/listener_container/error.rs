@@ -136,6 +136,15 @@ pub enum ContainerError {
         /// The topic that the listener consumes from.
         destination: Destination,
     },
+    /// The listener's redelivery policy is longer than the default, but its retries cannot wait in the data source.
+    #[error("listener `{listener}`: {reason}")]
+    #[non_exhaustive]
+    RetriesCannotBeStored {
+        /// The listener's id.
+        listener: String,
+        /// The condition, and the settings to change.
+        reason: &'static str,
+    },
     /// The container was started outside a tokio runtime.
     #[error("listener `{listener}` cannot start outside a tokio runtime")]
     #[non_exhaustive]

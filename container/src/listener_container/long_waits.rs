@@ -6,6 +6,7 @@
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
@@ -16,6 +17,7 @@ use parking_lot::Mutex;
 
 use super::ContainerSettings;
 use crate::beans::Beans;
+use crate::listener::AckMode;
 use crate::retry_table::{RetryTable, Wait};
 
 /// How long a message waits in the process, in all. ActiveMQ's six quick retries fit, but no delay of `patient`.
@@ -34,15 +36,64 @@ pub(super) struct LongWaits {
     pub(super) table: Arc<dyn RetryTable>,
     pub(super) owner: String,
     pub(super) policy: RedeliveryPolicy,
+    /// Whether the data source accepts further retries.
+    is_enabled: bool,
+    /// What keeps the listener's retries in the process, unless the broker turns out to store them itself.
+    obstacle: Option<Obstacle>,
+    has_warned: AtomicBool,
     clock: Clock,
     /// The ids of the messages in the process with one failure. Their delivery count is that of one which is only flagged.
     failed_once: Mutex<HashSet<String>>,
     /// When and why the latest request has failed.
     outage: Mutex<Option<(Instant, String)>>,
+    /// Why a row has found no way to its dead-letter queue, and until when that counts as a problem.
+    stuck_letter: Mutex<Option<(Instant, String)>>,
+}
+
+/// A guarantee that a listener would lose if its retries waited in a data source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// The broker commits the sends together with the acknowledgement, but could not with the deletion of a row.
+    AtomicCommit,
+    /// Only the broker knows the dead-letter queue, and it moves only the messages that it has.
+    UnknownDeadLetterQueue,
+}
+
+impl Obstacle {
+    fn of(settings: &ContainerSettings) -> Option<Self> {
+        let profile = settings.factory.profile();
+        if profile.has_atomic_transactions && settings.acknowledge == AckMode::Transacted {
+            Some(Self::AtomicCommit)
+        } else if profile.chooses_dead_letter_queues && settings.dead_letter_queue.is_none() {
+            Some(Self::UnknownDeadLetterQueue)
+        } else {
+            None
+        }
+    }
+
+    /// Describes the consequence, and the settings that change it.
+    pub(crate) fn advice(self) -> &'static str {
+        match self {
+            Self::AtomicCommit => {
+                "its retries wait in the process, where a restart ends their delays, because a stored one could not commit \
+                 atomically with the listener's sends; to store them, use an `Inbox` instead of `ack = \"transacted\"`"
+            }
+            Self::UnknownDeadLetterQueue => {
+                "its long retries cannot wait in the data source, because only the broker knows its dead-letter queue; set the \
+                 listener's `dead_letter_queue`, or the data source's `store_retries = false` to let them wait in the process"
+            }
+        }
+    }
+}
+
+/// Returns the sum of the first thousand delays of a message that keeps failing.
+fn total_delay(policy: &RedeliveryPolicy) -> Duration {
+    let retries = 1..=policy.maximum_redeliveries.unwrap_or(u32::MAX).min(1_000);
+    retries.map(|failures| policy.delay_after(failures)).fold(Duration::ZERO, Duration::saturating_add)
 }
 
 impl LongWaits {
-    /// Returns `None` if the listener stores no retries, as under the test kit, whose broker keeps them.
+    /// Returns `None` if there is no table, as under the test kit, whose broker keeps them.
     pub(super) fn of(settings: &ContainerSettings, beans: &Beans) -> Option<Self> {
         let table = beans.named::<dyn RetryTable>(settings.retry_data_source.as_ref()?).ok()?.into_arc();
         // The listener's id is no part of it, so that renaming a function strands nothing.
@@ -53,10 +104,35 @@ impl LongWaits {
             table,
             owner: owner.join(" "),
             policy: settings.redelivery_policy(),
+            is_enabled: settings.stores_retries,
+            obstacle: Obstacle::of(settings),
+            has_warned: AtomicBool::new(false),
             clock: settings.clock.clone(),
             failed_once: Mutex::default(),
             outage: Mutex::default(),
+            stuck_letter: Mutex::default(),
         })
+    }
+
+    /// Returns the obstacle if the listener has asked for longer waits than the default, and expects them to be stored.
+    pub(super) fn obstacle_to_patience(&self) -> Option<Obstacle> {
+        let default = total_delay(&RedeliveryPolicy::default().with_default_backoff());
+        let is_patient = total_delay(&self.policy.for_message(false)) > default;
+        let would_store = self.is_enabled && !self.policy.blocks_consumer(CauseKind::Failure, false);
+        if is_patient && would_store { self.obstacle } else { None }
+    }
+
+    /// Warns once if a patient listener's retries stay in the process.
+    pub(super) fn warn_about_obstacle(&self) {
+        if !self.has_warned.swap(true, Ordering::Relaxed)
+            && let Some(obstacle) = self.obstacle_to_patience()
+        {
+            tracing::warn!(
+                source = self.owner.as_str(),
+                "the listener is patient, but {}",
+                obstacle.advice()
+            );
+        }
     }
 
     /// Stores those of `deliveries` that should not wait in the process, and returns them. The caller acknowledges these,
@@ -101,7 +177,7 @@ impl LongWaits {
         };
         let wait = self.next_wait(delivery, failures, delay, cause).ok()?;
         // Its earlier delays count too, because RabbitMQ limits how long it stays unacknowledged.
-        if wait.delay.saturating_mul(wait.failures.max(1)) > MAX_LOCAL_WAIT && self.problem().is_none() {
+        if wait.delay.saturating_mul(wait.failures.max(1)) > MAX_LOCAL_WAIT && self.outage().is_none() {
             return Some(wait);
         }
         if wait.failures == 1 {
@@ -124,20 +200,37 @@ impl LongWaits {
         let capabilities = delivery.session().connection().capabilities();
         let is_grouped = delivery.group_id().is_some() && capabilities.has(Capability::MessageGroups);
         let holds_back = is_grouped || self.policy.blocks_consumer(cause, false);
-        must_wait && !holds_back && !delivery.is_settled() && !capabilities.has(Capability::BrokerRedelivery)
+        if !must_wait || holds_back || delivery.is_settled() || capabilities.has(Capability::BrokerRedelivery)
+        {
+            return false;
+        }
+        self.warn_about_obstacle();
+        self.is_enabled && self.obstacle.is_none()
     }
 
     /// Records that a request has failed. Messages wait in the process until none has for a while.
     pub(super) fn report_outage(&self, error: &anyhow::Error) {
         let problem = format!("cannot store or run the retries in the data source: {error}");
-        if self.problem().is_none() {
+        if self.outage().is_none() {
             tracing::warn!(source = self.owner.as_str(), "{problem}");
         }
         *self.outage.lock() = Some((Instant::now(), problem));
     }
 
-    /// Describes the present outage.
+    /// Records that the broker has refused the letter of a row. That degrades the listener's health for `duration`.
+    pub(super) fn report_stuck_letter(&self, error: &anyhow::Error, duration: Duration) {
+        let problem =
+            format!("a stored retry has used up its attempts, but cannot be dead-lettered: {error}");
+        *self.stuck_letter.lock() = Some((Instant::now() + duration, problem));
+    }
+
+    /// Describes what keeps stored retries from running or from ending.
     pub(super) fn problem(&self) -> Option<String> {
+        let stuck = self.stuck_letter.lock().clone().filter(|(until, _)| Instant::now() < *until);
+        self.outage().or(stuck.map(|(_, problem)| problem))
+    }
+
+    fn outage(&self) -> Option<String> {
         let (failed_at, problem) = self.outage.lock().clone()?;
         (failed_at.elapsed() < OUTAGE_PAUSE).then_some(problem)
     }

@@ -44,7 +44,7 @@ pub(super) fn prepare(
     let mut destination = Cow::Borrowed(destination);
     if let Some(unresolved) = unresolved {
         if let Some(error) = unresolved.non_jms_property
-            && shared.settings.factory.restricts_property_names()
+            && shared.settings.factory.profile().restricts_property_names
         {
             return Err(ListenerError::dead_letter(error));
         }

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use corriere_core::panic::catch_panic_sync;
+use corriere_core::provider::RetryDelays;
 use corriere_core::provider::{Capability, CauseKind};
 use corriere_core::{DiscardReason, Session};
 #[cfg(feature = "metrics")]
@@ -215,9 +216,8 @@ pub(super) fn await_redelivery(shared: &Arc<Shared>, worker: u64, job: &Job, err
 /// messages behind those that were returned before. Our broker keeps delays and places itself, and the provider kit keeps
 /// them for all workers together.
 pub(super) fn redelivers_in_consumer(shared: &Shared, session: &Session) -> bool {
-    let keeps_delays = || shared.settings.factory.provider().is_ok_and(|it| it.keeps_redelivery_delays());
     !session.connection().capabilities().has(Capability::BrokerRedelivery)
-        && !*shared.provider_keeps_delays.get_or_init(keeps_delays)
+        && shared.settings.factory.profile().retry_delays == RetryDelays::HeldByConsumer
 }
 
 /// Records a delivery's outcome in the container's counters and reports it to the observer.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::dead_letter::Subscriber;
-use corriere_core::provider::{Cursor, StartPosition, SubscriptionKind};
+use corriere_core::provider::{Cursor, RetryDelays, StartPosition, SubscriptionKind};
 use corriere_core::redelivery::RetryScope;
 use corriere_core::{
     Clock, ConnectionFactory, Destination, RedeliveryOverrides, RedeliveryPolicy, Selector, SendOptions,
@@ -95,6 +95,9 @@ pub struct ContainerSettings {
     /// The data source in which long retries wait. Default: none.
     #[doc(hidden)]
     pub retry_data_source: Option<String>,
+    /// Whether that data source accepts further retries.
+    #[doc(hidden)]
+    pub stores_retries: bool,
     /// Whether the listener runs only in other processes, because this one only sends. Default: `false`.
     pub is_send_only: bool,
 }
@@ -137,6 +140,7 @@ impl ContainerSettings {
             job: None,
             controls: None,
             retry_data_source: None,
+            stores_retries: false,
             is_send_only: false,
         }
     }
@@ -245,14 +249,6 @@ impl ContainerSettings {
             || self.cursor.start == Some(StartPosition::Latest)
     }
 
-    /// Returns whether the broker keeps the listener's progress as a position in a log, as Kafka does.
-    pub(crate) fn reads_log(&self) -> bool {
-        let Self { factory, destination, subscription, cursor, .. } = self;
-        factory.provider().is_ok_and(|it| {
-            it.consumer_group(destination, subscription, factory.client_id(), cursor).is_some()
-        })
-    }
-
     /// Returns whether the broker delivers an unsettled message again after the listener's connection has ended.
     pub(crate) fn outlives_connection(&self) -> bool {
         !self.destination.is_temporary() && (!self.destination.is_topic() || self.subscription.is_durable())
@@ -265,13 +261,10 @@ impl ContainerSettings {
     }
 
     /// Returns whether a consumer can close without costing a prefetched message an attempt or its place, a failed one its
-    /// delay, or the consumer its turn. That takes a provider that keeps these in a transactional store.
+    /// delay, or the consumer its turn.
     pub(crate) fn has_free_handover(&self) -> bool {
         !self.destination.consumer_exclusive()
-            && self
-                .factory
-                .provider()
-                .is_ok_and(|it| it.keeps_redelivery_delays() && it.has_atomic_transactions())
+            && self.factory.profile().retry_delays == RetryDelays::StoredByBroker
     }
 }
 

@@ -510,7 +510,7 @@ fn deliveries(machine: &WorkerMachine, position: usize, len: usize) -> impl Iter
 
 fn setup(shared: &Shared, session: &OwnedSession) -> Setup {
     let Shared { listener, settings, .. } = shared;
-    let provider = settings.factory.provider().ok();
+    let profile = settings.factory.profile();
     let remedy = if !settings.can_release_prefetch() {
         None
     } else if session.session().connection().capabilities().has(Capability::BrokerRedelivery) {
@@ -526,8 +526,8 @@ fn setup(shared: &Shared, session: &OwnedSession) -> Setup {
         waits_for_acks: session.waits_for_acks(),
         is_non_blocking: settings.options.redelivery.non_blocking == Some(true),
         orders_ungrouped: settings.redelivery_policy().orders_ungrouped(),
-        has_atomic_commits: provider.as_ref().is_some_and(|it| it.has_atomic_transactions()),
-        can_pipeline_outputs: provider.as_ref().is_some_and(|it| it.can_pipeline_outputs()),
+        has_atomic_commits: profile.has_atomic_transactions,
+        can_pipeline_outputs: profile.can_pipeline_outputs,
         remedy,
     }
 }

@@ -1,7 +1,7 @@
 //! State shared by a container's handles, workers and shutdown task.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use corriere_core::JmsError;
@@ -57,8 +57,6 @@ pub(super) struct Shared {
     pub(super) reply_warning_given: AtomicBool,
     /// Whether a worker has received a message with a group.
     pub(super) has_groups: AtomicBool,
-    /// The answer of the provider, which is too slow to look up for each message.
-    pub(super) provider_keeps_delays: OnceLock<bool>,
     runtime: Handle,
     pool: Mutex<Pool>,
     /// The beans and middleware. They are released at shutdown, so that a container handle that outlives the
@@ -103,7 +101,6 @@ impl Shared {
             connection_failures: AtomicU32::new(0),
             reply_warning_given: AtomicBool::new(false),
             has_groups: AtomicBool::new(false),
-            provider_keeps_delays: OnceLock::new(),
             runtime,
             pool: Mutex::new(Pool::new(settings.concurrency)),
             chain: Mutex::new(Arc::new(chain)),

@@ -87,7 +87,7 @@ pub(super) async fn publish_dead_letters(
             let (id, settings) = (container.listener().id, container.settings());
             if are_collected || service.add_catalog(&settings.factory).is_none() {
                 // Each embedded broker has letters of its own.
-                let is_shared = are_collected || settings.factory.provider_address().0 != "vm";
+                let is_shared = are_collected || !settings.factory.is_embedded();
                 let controls = if is_shared { settings.controls.clone() } else { None };
                 listeners.push((id, controls));
             }

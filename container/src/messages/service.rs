@@ -101,13 +101,14 @@ async fn describe(container: &ListenerContainer) -> Result<QueueSummary> {
     queue.subscription = subscription_of(settings).map(str::to_owned);
     queue.listeners.push(container.listener().id);
 
-    let can_browse =
-        !destination.is_topic() && destination.is_physical() && may_have(&factory, Capability::Browse);
+    let can_browse = !destination.is_topic()
+        && destination.is_physical()
+        && factory.profile().may_have(Capability::Browse);
     queue.advice = Some(if can_browse { BROWSED } else { NOT_BROWSED }.to_owned());
     let browsed: Arc<dyn Source> = Arc::new(Browsed { factory: factory.clone(), queue: destination.clone() });
     queue.set(State::Waiting, known_backlog(settings), can_browse.then_some(browsed));
     let can_delay =
-        may_have(&factory, Capability::Scheduling) || !outboxes::publishing_to(&factory).is_empty();
+        factory.profile().may_have(Capability::Scheduling) || !outboxes::publishing_to(&factory).is_empty();
     if can_delay && destination.is_physical() {
         queue.set(State::Scheduled, None, Some(Arc::new(Scheduled { factory, destination })));
     }
@@ -115,11 +116,6 @@ async fn describe(container: &ListenerContainer) -> Result<QueueSummary> {
         StoredRetries { table, owner }.add_to(&mut queue, settings.clock.now()).await?;
     }
     Ok(queue)
-}
-
-fn may_have(factory: &ConnectionFactory, capability: Capability) -> bool {
-    let Ok(provider) = factory.provider() else { return false };
-    provider.profile().is_none_or(|profile| profile.capabilities.has(capability))
 }
 
 /// Returns the backlog if the embedded broker has it, or if the provider measures it for the metrics.

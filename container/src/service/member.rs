@@ -18,6 +18,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::orders::{self, Command, Order, Recipient};
+use super::stranded::StrandedRetries;
 use super::summary::{Instance, Summarizer};
 use crate::config::ListenerOptions;
 use crate::controls::{Controls, Kind, ServiceStore, service_of};
@@ -61,6 +62,7 @@ pub(super) struct Member {
     pub(super) store: Option<Arc<dyn ServiceStore>>,
     pub(super) listeners: WeakContainerSet,
     pub(super) retries: OnceLock<Box<dyn RetryExecutor>>,
+    pub(super) stranded_retries: Arc<StrandedRetries>,
     /// The pauses of all services in the data source.
     pauses: Mutex<Vec<StoredPause>>,
     /// Keeps an older reading from being applied after a newer one.
@@ -91,6 +93,7 @@ impl Member {
             store,
             listeners,
             retries: OnceLock::new(),
+            stranded_retries: Arc::default(),
             pauses: Mutex::default(),
             refreshing: tokio::sync::Mutex::default(),
             summarizer: Mutex::default(),
@@ -166,7 +169,8 @@ impl Member {
                 sleep(CLEANUP_INTERVAL).await;
             }
         };
-        tokio::join!(self.follow(&store), self.publish(&*store), clean);
+        let check = self.stranded_retries.watch(&self.listeners, &*store);
+        tokio::join!(self.follow(&store), self.publish(&*store), clean, check);
     }
 
     async fn follow(self: &Arc<Self>, store: &Arc<dyn ServiceStore>) {

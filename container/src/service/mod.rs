@@ -2,6 +2,7 @@
 
 mod member;
 mod orders;
+mod stranded;
 mod summary;
 
 use std::sync::{Arc, Weak};
@@ -24,6 +25,7 @@ use crate::listener::Concurrency;
 use crate::listener_container::{
     ContainerError, ContainerSet, ContainerSettings, ContainerState, WeakContainerSet,
 };
+use crate::observability::HealthIndicator;
 
 /// How long a pause waits for the other instances. One that has died stays listed for a while.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -259,6 +261,11 @@ impl Membership {
 
     pub(crate) fn handle(&self) -> Service {
         Service(Arc::downgrade(&self.member))
+    }
+
+    /// Returns the check for stored retries that no listener will run.
+    pub(crate) fn health_indicator(&self) -> Arc<dyn HealthIndicator> {
+        Arc::clone(&self.member.stranded_retries) as _
     }
 
     /// Reads the pauses. Call it before any listener starts.

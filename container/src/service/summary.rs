@@ -38,6 +38,8 @@ pub struct ListenerSummary {
     pub destination: String,
     /// The name of its pause and its shared limits. Listeners with the same key are counterparts, whatever their ids.
     key: String,
+    /// The name of its rows in the table of retries.
+    pub(super) retry_owner: Option<String>,
     /// Its state.
     pub state: ContainerState,
     /// Why it is not processing messages normally.
@@ -129,6 +131,7 @@ impl Summarizer {
             id: id.to_owned(),
             destination: container.settings().destination.to_string(),
             key: key_of(container).to_owned(),
+            retry_owner: container.stored_retries().map(|(_, owner)| owner),
             state: status.state,
             problem: status.problem(),
             hold: status.hold,

@@ -23,6 +23,7 @@ const HIDDEN_DUPLICATE_ID: &str = "corriereHiddenDuplicateId";
 pub(super) struct Rules {
     provider: Arc<dyn Provider>,
     profile: Profile,
+    capabilities: Capabilities,
 }
 
 impl Rules {
@@ -33,9 +34,10 @@ impl Rules {
             [first, ..] if first != factory.url() => factory.for_broker(first).provider()?,
             _ => factory.provider()?,
         };
-        let Some(mut profile) = provider.profile() else { return Ok(None) };
-        profile.capabilities = profile.capabilities.union(factory.connect_options().declared);
-        Ok(Some(Self { provider, profile }))
+        let profile = provider.profile();
+        let Some(capabilities) = profile.capabilities else { return Ok(None) };
+        let capabilities = capabilities.union(factory.connect_options().declared);
+        Ok(Some(Self { provider, profile, capabilities }))
     }
 
     pub(super) fn broker(&self) -> &'static str {
@@ -44,7 +46,7 @@ impl Rules {
 
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
         self.provider.check_send(message)?;
-        if let Some(missing) = self.profile.capabilities.missing_for(message) {
+        if let Some(missing) = self.capabilities.missing_for(message) {
             return Err(ProviderError::Unsupported(missing));
         }
         match self.profile.default_max_bytes {
@@ -147,40 +149,12 @@ impl Provider for RuledProvider {
         self.route.redelivery_policy(destination)
     }
 
-    fn restricts_property_names(&self) -> bool {
-        self.rules.provider.restricts_property_names()
-    }
-
-    fn has_atomic_transactions(&self) -> bool {
-        self.rules.provider.has_atomic_transactions()
-    }
-
-    fn keeps_redelivery_delays(&self) -> bool {
-        self.rules.provider.keeps_redelivery_delays()
-    }
-
-    fn can_pipeline_outputs(&self) -> bool {
-        self.rules.provider.can_pipeline_outputs()
-    }
-
     fn check_redelivery(&self, policy: &RedeliveryPolicy) -> Result<(), String> {
         self.rules.provider.check_redelivery(policy)
     }
 
-    fn limits_returns(&self) -> bool {
-        self.rules.provider.limits_returns()
-    }
-
-    fn has_dead_letter_exchanges(&self) -> bool {
-        self.rules.provider.has_dead_letter_exchanges()
-    }
-
-    fn fixed_prefetch(&self) -> Option<u32> {
-        self.rules.provider.fixed_prefetch()
-    }
-
-    fn profile(&self) -> Option<Profile> {
-        Some(self.rules.profile)
+    fn profile(&self) -> Profile {
+        Profile { capabilities: Some(self.rules.capabilities), ..self.rules.profile }
     }
 
     async fn connect(
@@ -208,7 +182,7 @@ struct RuledConnection {
 
 impl ProviderConnection for RuledConnection {
     fn capabilities(&self) -> Capabilities {
-        self.provider.rules.profile.capabilities
+        self.provider.rules.capabilities
     }
 
     fn submit(&self, mut command: Command) -> Receipt {
@@ -218,7 +192,7 @@ impl ProviderConnection for RuledConnection {
         let RuledProvider { rules, broker, run, .. } = &self.provider;
         match &mut command {
             Command::Send(send) => {
-                if !rules.profile.capabilities.has(Capability::DuplicateIds) {
+                if !rules.capabilities.has(Capability::DuplicateIds) {
                     rename_property(&mut send.message, DUPLICATE_ID, HIDDEN_DUPLICATE_ID);
                 }
                 run.groups.spread(&mut send.message);

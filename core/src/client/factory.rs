@@ -16,8 +16,8 @@ use crate::failover::{FailoverProvider, split_scheme};
 use crate::id::ConnectionId;
 use crate::message::Message;
 use crate::provider::{
-    Capabilities, Capability, ConnectOptions, Cursor, Password, PasswordSource, Provider, ProviderError,
-    SubscriptionKind, provider_for,
+    Capabilities, Capability, ConnectOptions, Cursor, Password, PasswordSource, Profile, Provider,
+    ProviderError, SubscriptionKind, provider_for,
 };
 use crate::redelivery::RedeliveryOverrides;
 use crate::schedule::Schedule;
@@ -49,7 +49,7 @@ pub struct ConnectionFactory {
     /// Shared by all clones. The references are weak, because a store publishes through this factory.
     delay_stores: Arc<Mutex<Vec<Weak<dyn DelayStore>>>>,
     /// The provider's answer, which is kept because looking up a provider parses the URL.
-    restricts_property_names: Arc<OnceLock<bool>>,
+    profile: Arc<OnceLock<Profile>>,
     /// The capabilities of the latest connection. Only a connection tells which broker a `tcp:` URL leads to.
     capabilities: Arc<Mutex<Option<Capabilities>>>,
 }
@@ -90,7 +90,7 @@ impl ConnectionFactory {
             runtime: None,
             exception_listener: ExceptionListener::default(),
             delay_stores: Arc::default(),
-            restricts_property_names: Arc::default(),
+            profile: Arc::default(),
             capabilities: Arc::default(),
         })
     }
@@ -381,7 +381,7 @@ impl ConnectionFactory {
         match self.provider() {
             Ok(provider) => provider.check_cursor(destination, cursor)?,
             // Before it has started, an embedded broker has no provider.
-            Err(_) if self.url.scheme == "vm" && !cursor.is_default() => return Err(cursor.refusal()),
+            Err(_) if self.is_embedded() && !cursor.is_default() => return Err(cursor.refusal()),
             Err(_) => {}
         }
         if cursor.group.is_some() && destination.is_topic() && kind.name().is_none() {
@@ -393,15 +393,23 @@ impl ConnectionFactory {
         Ok(())
     }
 
-    /// See [`Provider::restricts_property_names`].
+    /// Returns the constant facts about the broker. They are those of Corriere's own while an embedded broker has not
+    /// started, and for an invalid URL.
     #[doc(hidden)]
     #[must_use]
-    pub fn restricts_property_names(&self) -> bool {
-        if let Some(answer) = self.restricts_property_names.get() {
-            return *answer;
+    pub fn profile(&self) -> &Profile {
+        if let Some(profile) = self.profile.get() {
+            return profile;
         }
-        let Ok(provider) = self.provider() else { return true };
-        *self.restricts_property_names.get_or_init(|| provider.restricts_property_names())
+        let Ok(provider) = self.provider() else { return &Profile::CORRIERE };
+        self.profile.get_or_init(|| provider.profile())
+    }
+
+    /// Returns whether the broker runs in this process.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_embedded(&self) -> bool {
+        self.url.scheme == "vm"
     }
 
     /// Returns the factory's options for [`Provider::connect`], with a new connection id.

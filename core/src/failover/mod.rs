@@ -27,8 +27,8 @@ pub(crate) use self::url::{FailoverUrl, SCHEME, split_scheme};
 use crate::destination::Destination;
 use crate::message::Message;
 use crate::provider::{
-    Capabilities, Capability, Command, ConnectOptions, Cursor, DeliverySink, Provider, ProviderConnection,
-    ProviderError, Receipt, SubscriptionKind,
+    Capabilities, Capability, Command, ConnectOptions, Cursor, DeliverySink, Profile, Provider,
+    ProviderConnection, ProviderError, Receipt, SubscriptionKind,
 };
 use crate::redelivery::RedeliveryPolicy;
 use crate::selector::Selector;
@@ -47,6 +47,12 @@ impl FailoverProvider {
 
 #[async_trait]
 impl Provider for FailoverProvider {
+    /// The brokers are of one kind, but each may have other capabilities.
+    fn profile(&self) -> Profile {
+        let first = self.providers().next().map_or(Profile::CORRIERE, |provider| provider.profile());
+        Profile { capabilities: None, ..first }
+    }
+
     fn check_destination(
         &self,
         destination: &Destination,
@@ -77,44 +83,16 @@ impl Provider for FailoverProvider {
         self.providers().next()?.redelivery_policy(destination)
     }
 
-    fn restricts_property_names(&self) -> bool {
-        self.providers().next().is_none_or(|provider| provider.restricts_property_names())
-    }
-
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
         self.providers().try_for_each(|provider| provider.check_send(message))
-    }
-
-    fn has_atomic_transactions(&self) -> bool {
-        self.providers().all(|provider| provider.has_atomic_transactions())
-    }
-
-    fn keeps_redelivery_delays(&self) -> bool {
-        self.providers().any(|provider| provider.keeps_redelivery_delays())
-    }
-
-    fn can_pipeline_outputs(&self) -> bool {
-        self.providers().all(|provider| provider.can_pipeline_outputs())
     }
 
     fn check_redelivery(&self, policy: &RedeliveryPolicy) -> Result<(), String> {
         self.providers().try_for_each(|provider| provider.check_redelivery(policy))
     }
 
-    fn limits_returns(&self) -> bool {
-        self.providers().any(|provider| provider.limits_returns())
-    }
-
-    fn has_dead_letter_exchanges(&self) -> bool {
-        self.providers().all(|provider| provider.has_dead_letter_exchanges())
-    }
-
     fn alarm(&self) -> Option<String> {
         self.providers().find_map(|provider| provider.alarm())
-    }
-
-    fn fixed_prefetch(&self) -> Option<u32> {
-        self.providers().find_map(|provider| provider.fixed_prefetch())
     }
 
     async fn connect(

@@ -191,6 +191,9 @@ pub enum Command {
         /// On a broker that keeps consumed messages, the consumer group whose progress is subtracted.
         group: Option<Arc<str>>,
     },
+    /// Moves a message that has waited in a data source to its dead-letter queue, as its consumer would have. Completes when
+    /// the broker has stored the letter.
+    DeadLetter(Box<DeadLetter>),
     /// Creates a temporary destination owned by this connection. The provider may rename it and returns the
     /// final name in [`Confirmation::Created`](super::Confirmation::Created).
     CreateTemporary {
@@ -374,6 +377,23 @@ pub enum Credit {
     /// The client grants credit with [`Command::GrantCredit`], and each dispatched message uses one credit.
     /// The number of unsettled messages is not limited.
     Explicit,
+}
+
+/// The parameters of [`Command::DeadLetter`].
+#[derive(Clone, Debug)]
+pub struct DeadLetter {
+    /// An open session.
+    pub session: SessionId,
+    /// The destination of the message's consumer, which may have wildcards.
+    pub subscribed: Destination,
+    /// That consumer.
+    pub subscriber: crate::dead_letter::Subscriber,
+    /// The message as the consumer has received it.
+    pub message: Arc<Message>,
+    /// The last failure, with the consumer's listener and dead-letter queue.
+    pub cause: Cause,
+    /// The number of failed attempts.
+    pub failures: u32,
 }
 
 /// The parameters of [`Command::Send`].

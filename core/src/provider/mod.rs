@@ -37,7 +37,7 @@ pub use access::AccessCheck;
 pub use ack::{Ack, AckKind, Cause, CauseKind};
 pub use capability::{Capabilities, Capability};
 pub use command::{
-    AcceptorCommand, AcknowledgeMode, Command, Credit, MAX_PREFETCH_BYTES, PREFETCH_REPORT_BYTES,
+    AcceptorCommand, AcknowledgeMode, Command, Credit, DeadLetter, MAX_PREFETCH_BYTES, PREFETCH_REPORT_BYTES,
     SendMessage, Subscribe,
 };
 pub use completion::BranchRequest;
@@ -52,8 +52,7 @@ pub use mailbox::{
     MAILBOX_STATE_KEY, MAILBOX_TOPIC_PREFIX, MailboxCommand, MailboxContents, MailboxFilter, OpenMailbox,
 };
 pub use password_source::{Password, PasswordSource};
-#[doc(hidden)]
-pub use profile::Profile;
+pub use profile::{Profile, RetryDelays};
 pub use receipt::{Confirmation, Confirmer, Receipt};
 pub use rollback::RollbackReason;
 pub use scheme::{ProviderScheme, missing_feature, provider_for};
@@ -68,6 +67,11 @@ use crate::time::Clock;
 /// A source of connections to an embedded or remote broker.
 #[async_trait]
 pub trait Provider: Debug + Send + Sync {
+    /// Returns the constant facts about the broker. Default: those of Corriere's own.
+    fn profile(&self) -> Profile {
+        Profile::CORRIERE
+    }
+
     /// Returns the clock for new connections. An embedded broker returns its own clock, so that client and
     /// broker agree on the time.
     fn clock(&self) -> Clock {
@@ -118,11 +122,6 @@ pub trait Provider: Debug + Send + Sync {
         Some(RedeliveryPolicy::default())
     }
 
-    /// Returns whether a template insists on property names that are JMS identifiers, as the broker's other clients do.
-    fn restricts_property_names(&self) -> bool {
-        true
-    }
-
     /// Checks, without connecting, a message that an outbox is about to store and will send later. Its headers are set.
     /// The outbox can apply a single delay itself, but not a recurring schedule.
     ///
@@ -132,46 +131,12 @@ pub trait Provider: Debug + Send + Sync {
         Ok(())
     }
 
-    /// Returns whether commits are atomic. A provider without atomic commits must apply a transaction's sends
-    /// before its acknowledgements, so that a failure during the commit cannot lose a message.
-    fn has_atomic_transactions(&self) -> bool {
-        true
-    }
-
-    /// Returns whether a redelivery delay outlasts its consumer, although the broker lacks
-    /// [`Capability::BrokerRedelivery`].
-    fn keeps_redelivery_delays(&self) -> bool {
-        false
-    }
-
-    /// Returns whether a listener may submit an output before its previous one is confirmed. It must not if the
-    /// provider repeats unconfirmed sends, and the broker could store the later one first.
-    fn can_pipeline_outputs(&self) -> bool {
-        true
-    }
-
     /// Checks a listener's redelivery policy at startup.
     ///
     /// # Errors
     /// Returns the reason and the remedy if the broker cannot wait as long as the policy asks.
     fn check_redelivery(&self, _policy: &RedeliveryPolicy) -> Result<(), String> {
         Ok(())
-    }
-
-    /// Returns the prefetch size that replaces adaptive prefetch, if the broker cannot resize a consumer.
-    fn fixed_prefetch(&self) -> Option<u32> {
-        None
-    }
-
-    /// Returns whether the broker counts each return of a message, even of one that was only prefetched, and may drop the
-    /// message for it. Adaptive prefetch then starts at 1, grows only with successes, and ends at [`Self::fixed_prefetch`].
-    fn limits_returns(&self) -> bool {
-        false
-    }
-
-    /// Returns whether a queue can have a dead-letter exchange, to which a consumer can reject a message.
-    fn has_dead_letter_exchanges(&self) -> bool {
-        false
     }
 
     /// Returns the reason why the broker is holding back this process's sends, although it accepts connections.
@@ -188,13 +153,6 @@ pub trait Provider: Debug + Send + Sync {
     /// Returns whether a queue has ever had a consumer, or a topic has a subscription, if the provider knows it without I/O.
     #[doc(hidden)]
     fn has_receiver(&self, _destination: &Destination) -> Option<bool> {
-        None
-    }
-
-    /// Describes the broker to the test kit, which applies these rules and those of the other methods without connecting.
-    /// Returns `None` for Corriere's own broker.
-    #[doc(hidden)]
-    fn profile(&self) -> Option<Profile> {
         None
     }
 

@@ -1,15 +1,72 @@
-//! What a test needs to know about a broker in order to stand in for it.
+//! The constant facts about a kind of broker.
 
-use super::Capabilities;
+use super::{Capabilities, Capability};
 
-/// The properties of a kind of broker that are known without a connection.
+/// What is known about a kind of broker without a connection. What a connection negotiates is a [`Capability`].
 #[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub struct Profile {
     /// The broker's name, such as `Kafka`.
     pub name: &'static str,
-    /// What a connection would report.
-    pub capabilities: Capabilities,
+    /// What a connection would report. `None` if no capability can be ruled out.
+    pub capabilities: Option<Capabilities>,
     /// The size of the largest message that a server with default settings accepts, unless
     /// [`Provider::check_send`](super::Provider::check_send) applies that limit.
     pub default_max_bytes: Option<usize>,
+    /// Whether a template insists on property names that are JMS identifiers, as the broker's other clients do.
+    pub restricts_property_names: bool,
+    /// Whether commits are atomic. A provider without atomic commits must apply a transaction's sends before its
+    /// acknowledgements, so that a failure during the commit cannot lose a message.
+    pub has_atomic_transactions: bool,
+    /// Whether a listener may submit an output before its previous one is confirmed. It must not if the provider repeats
+    /// unconfirmed sends, and the broker could store the later one first.
+    pub can_pipeline_outputs: bool,
+    /// Where a failed message waits on a connection without [`Capability::BrokerRedelivery`].
+    pub retry_delays: RetryDelays,
+    /// The prefetch size that replaces adaptive prefetch, if the broker cannot resize a consumer.
+    pub fixed_prefetch: Option<u32>,
+    /// Whether the broker counts each return of a message, even of one that was only prefetched, and may drop the message
+    /// for it. Adaptive prefetch then starts at 1, grows only with successes, and ends at [`Self::fixed_prefetch`].
+    pub limits_returns: bool,
+    /// Whether the last acknowledgements of a closing connection can take seconds, for which a stopping listener waits.
+    pub closes_slowly: bool,
+    /// Whether a queue can have a dead-letter exchange, to which a consumer can reject a message.
+    pub has_dead_letter_exchanges: bool,
+    /// Whether the broker's configuration, which a client cannot read, chooses the dead-letter queue of a consumer that names none.
+    pub chooses_dead_letter_queues: bool,
+}
+
+/// Where a failed message waits for its next attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RetryDelays {
+    /// In its consumer. Closing that ends the delay, and can reorder the prefetched messages.
+    HeldByConsumer,
+    /// Unacknowledged in the connection, where it outlasts its consumer.
+    HeldByConnection,
+    /// In the broker, with its attempts. Closing a consumer costs its messages nothing.
+    StoredByBroker,
+}
+
+impl Profile {
+    /// Corriere's own broker.
+    pub const CORRIERE: Self = Self {
+        name: "Corriere",
+        capabilities: None,
+        default_max_bytes: None,
+        restricts_property_names: true,
+        has_atomic_transactions: true,
+        can_pipeline_outputs: true,
+        retry_delays: RetryDelays::HeldByConsumer,
+        fixed_prefetch: None,
+        limits_returns: false,
+        closes_slowly: false,
+        has_dead_letter_exchanges: false,
+        chooses_dead_letter_queues: true,
+    };
+
+    /// Returns `false` if [`Self::capabilities`] rules `capability` out.
+    #[must_use]
+    pub fn may_have(&self, capability: Capability) -> bool {
+        self.capabilities.is_none_or(|capabilities| capabilities.has(capability))
+    }
 }

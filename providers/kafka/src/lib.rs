@@ -39,6 +39,8 @@ impl Driver for KafkaDriver {
     type Link = KafkaLink;
 
     const NAME: &'static str = error::BROKER_NAME;
+    // Only the last commit keeps finished messages from running again, and a rebalance can delay it.
+    const CLOSES_SLOWLY: bool = true;
     const CAPABILITIES: &'static [Capability] = &[
         Capability::Authentication,
         Capability::DurableAcknowledge,

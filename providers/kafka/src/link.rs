@@ -5,7 +5,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use corriere_core::provider::{ProviderError, SubscriptionKind};
 use corriere_core::{Destination, Message};
-use corriere_provider_kit::{Batch, Confirm, Context, Link, Subscription, invalid_destination};
+use corriere_provider_kit::{Batch, Confirm, Context, Failed, Link, Subscription, invalid_destination};
 use parking_lot::Mutex;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::runtime::Handle;
@@ -102,9 +102,9 @@ impl Link for KafkaLink {
         &self,
         destination: &Destination,
         letter: &Message,
-        original: &Tag,
+        failed: Failed<'_, Tag>,
     ) -> Result<Record, ProviderError> {
-        Ok(Record::dead_letter(destination, letter, original))
+        Ok(Record::dead_letter(destination, letter, failed.tag))
     }
 
     async fn publish(&self, batch: Batch<Record>) -> Result<Confirm, ProviderError> {

@@ -1,19 +1,23 @@
-//! Addresses the dead letter of a failed message.
+//! Addresses and encodes the dead letter of a failed message.
 
 use corriere_core::dead_letter::{self, Subscriber};
 use corriere_core::provider::{Cause, ProviderError};
-use corriere_core::{Clock, DeliveryMode, Destination, Message};
+use corriere_core::{Clock, DeliveryMode};
 
 use crate::checks::invalid_destination;
+use crate::driver::{Failed, Link, Receiver};
+use crate::publisher::Outgoing;
 
-/// Returns the dead-letter queue for a message from `source`, and the copy of `message` to send there.
-pub(crate) fn build(
+/// Returns the copy of a failed message for its dead-letter queue.
+pub(crate) fn encode<L: Link>(
+    link: &L,
     subscriber: &Subscriber,
-    source: &Destination,
-    message: &Message,
+    failed: Failed<'_, <L::Receiver as Receiver>::Tag>,
     cause: &Cause,
     failures: u32,
-) -> Result<(Destination, Message), ProviderError> {
+) -> Result<Outgoing<L::Record>, ProviderError> {
+    let message = failed.message;
+    let source = message.headers().destination.as_ref().unwrap_or(failed.subscribed);
     let queue = match cause.dead_letter_queue.as_deref() {
         Some(named) => named.clone(),
         None => source
@@ -27,5 +31,6 @@ pub(crate) fn build(
     if !dead_letter::is_returning(message, source, cause) {
         subscriber.sign(&mut letter);
     }
-    Ok((queue, letter))
+    let record = link.encode_dead_letter(&queue, &letter, failed)?;
+    Ok(Outgoing { record, destination: queue, serial_producer: None })
 }

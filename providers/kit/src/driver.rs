@@ -36,6 +36,10 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// to [`Self::PREFETCH`] with fast successes. See also [`Receiver::keeps_messages`]. Default: `false`.
     const LIMITS_RETURNS: bool = false;
 
+    /// Whether the last acknowledgements can take seconds. A stopping listener then waits for them until its
+    /// `shutdown_timeout`. Default: `false`.
+    const CLOSES_SLOWLY: bool = false;
+
     /// Whether the receiver implements [`Receiver::reject`]. Default: `false`.
     const HAS_DEAD_LETTER_EXCHANGES: bool = false;
 
@@ -147,7 +151,7 @@ pub trait Link: Send + Sync + 'static {
         &self,
         destination: &Destination,
         letter: &Message,
-        _original: &<Self::Receiver as Receiver>::Tag,
+        _failed: Failed<'_, <Self::Receiver as Receiver>::Tag>,
     ) -> Result<Self::Record, ProviderError> {
         self.encode(destination, letter)
     }
@@ -234,6 +238,18 @@ pub trait Link: Send + Sync + 'static {
     /// Deletes the remaining temporary destinations, and disconnects. All receivers have been closed, and all
     /// batches have completed.
     async fn close(&self) {}
+}
+
+/// The message of which a dead letter is a copy.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Failed<'a, Tag> {
+    /// The message as it was received.
+    pub message: &'a Arc<Message>,
+    /// The destination of its consumer, which may have wildcards.
+    pub subscribed: &'a Destination,
+    /// `None` if the message has left the broker, and has waited for its last attempt in a data source.
+    pub tag: Option<&'a Tag>,
 }
 
 /// The messages that a queue had when [`Link::browse`] was called.

@@ -38,7 +38,7 @@ pub use corriere_core::provider::{
 
 pub use self::checks::invalid_destination;
 pub use self::context::Context;
-pub use self::driver::{Batch, Browser, Confirm, Driver, Link, Receiver};
+pub use self::driver::{Batch, Browser, Confirm, Driver, Failed, Link, Receiver};
 pub use self::health::Health;
 pub use self::registration::{provider, split_options};
 pub use self::subscription::Subscription;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::provider::{
-    ConnectOptions, Cursor, DeliverySink, Profile, Provider, ProviderConnection, ProviderError,
+    ConnectOptions, Cursor, DeliverySink, Profile, Provider, ProviderConnection, ProviderError, RetryDelays,
     SubscriptionKind,
 };
 use corriere_core::{Destination, Message, RedeliveryPolicy, Selector};
@@ -12,7 +12,7 @@ use percent_encoding::percent_decode_str;
 
 use crate::checks;
 use crate::connection::{Connection, capabilities};
-use crate::driver::{Driver, Link};
+use crate::driver::{Driver, Link, Receiver};
 
 /// Registers a driver for a URL scheme: `register_driver!("acme", AcmeDriver::parse)`.
 ///
@@ -79,52 +79,38 @@ impl<D: Driver> Provider for KitProvider<D> {
         self.0.consumer_group(destination, kind, client_id, cursor)
     }
 
-    fn restricts_property_names(&self) -> bool {
-        false
-    }
-
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
         checks::later_send(&*self.0, message)
-    }
-
-    fn has_atomic_transactions(&self) -> bool {
-        D::Link::HAS_ATOMIC_COMMITS
-    }
-
-    fn keeps_redelivery_delays(&self) -> bool {
-        true
-    }
-
-    fn can_pipeline_outputs(&self) -> bool {
-        D::CAN_PIPELINE_OUTPUTS
     }
 
     fn check_redelivery(&self, policy: &RedeliveryPolicy) -> Result<(), String> {
         self.0.check_redelivery(policy)
     }
 
-    fn limits_returns(&self) -> bool {
-        D::LIMITS_RETURNS
-    }
-
-    fn has_dead_letter_exchanges(&self) -> bool {
-        D::HAS_DEAD_LETTER_EXCHANGES
-    }
-
     fn alarm(&self) -> Option<String> {
         self.0.alarm()
     }
 
-    fn fixed_prefetch(&self) -> Option<u32> {
-        D::PREFETCH
-    }
-
-    fn profile(&self) -> Option<Profile> {
-        Some(Profile {
+    fn profile(&self) -> Profile {
+        let stores_attempts = <D::Link as Link>::Receiver::STORES_ATTEMPTS;
+        Profile {
             name: D::NAME,
-            capabilities: capabilities::<D>(),
+            capabilities: Some(capabilities::<D>()),
             default_max_bytes: D::DEFAULT_MAX_BYTES,
-        })
+            restricts_property_names: false,
+            has_atomic_transactions: D::Link::HAS_ATOMIC_COMMITS,
+            can_pipeline_outputs: D::CAN_PIPELINE_OUTPUTS,
+            retry_delays: if stores_attempts {
+                RetryDelays::StoredByBroker
+            } else {
+                RetryDelays::HeldByConnection
+            },
+            fixed_prefetch: D::PREFETCH,
+            limits_returns: D::LIMITS_RETURNS,
+            closes_slowly: D::CLOSES_SLOWLY,
+            has_dead_letter_exchanges: D::HAS_DEAD_LETTER_EXCHANGES,
+            chooses_dead_letter_queues: false,
+        }
     }
 
     async fn connect(

@@ -23,8 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
 use crate::dead_letter;
-use crate::driver::{Link, Receiver};
-use crate::publisher::{Outgoing, PendingAcks, Publisher};
+use crate::driver::{Failed, Link, Receiver};
+use crate::publisher::{PendingAcks, Publisher};
 use crate::subscription::Subscription;
 use crate::window::Window;
 
@@ -560,11 +560,9 @@ impl<L: Link> Task<L> {
         let source = message.headers().destination.as_ref().unwrap_or(&subscription.destination);
         let (client_id, group) = (context.options().client_id.as_deref(), link.consumer_group(subscription));
         let subscriber = Subscriber::new(&subscription.kind, client_id, group.as_deref());
-        let letter = dead_letter::build(&subscriber, source, message, cause, entry.attempts.failures());
-        let encoded = letter.and_then(|(destination, letter)| {
-            let record = link.encode_dead_letter(&destination, &letter, &entry.incoming.tag)?;
-            Ok(Outgoing { record, destination, serial_producer: None })
-        });
+        let failed =
+            Failed { message, subscribed: &subscription.destination, tag: Some(&entry.incoming.tag) };
+        let encoded = dead_letter::encode(&**link, &subscriber, failed, cause, entry.attempts.failures());
         let (confirmer, receipt) = Receipt::pending();
         match encoded {
             Ok(letter) => publisher.publish(vec![letter], Vec::new(), None, false, |result| {

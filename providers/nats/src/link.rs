@@ -6,13 +6,13 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use corriere_core::provider::{ProviderError, SubscriptionKind};
 use corriere_core::{Destination, Message};
-use corriere_provider_kit::{Batch, Confirm, Link, Subscription, invalid_destination};
+use corriere_provider_kit::{Batch, Confirm, Failed, Link, Subscription, invalid_destination};
 use parking_lot::Mutex;
 
 use crate::connection::Connection;
 use crate::consumers::Consumer;
 use crate::count;
-use crate::message::Record;
+use crate::message::{Original, Record};
 use crate::publisher::Publisher;
 use crate::receiver::{Inbox, NatsReceiver, PullReceiver, Tag};
 
@@ -46,9 +46,14 @@ impl Link for NatsLink {
         &self,
         destination: &Destination,
         letter: &Message,
-        tag: &Tag,
+        failed: Failed<'_, Tag>,
     ) -> Result<Record, ProviderError> {
-        let mut record = match &tag.original {
+        let stored = Original {
+            message: Arc::clone(failed.message),
+            wildcard: failed.subscribed.is_wildcard().then(|| failed.subscribed.clone()),
+            encoded_headers: None,
+        };
+        let mut record = match failed.tag.map_or(Some(&stored), |tag| tag.original.as_ref()) {
             Some(original) => Record::dead_letter(&self.connection, destination, letter, original)?,
             None => self.encode(destination, letter)?,
         };

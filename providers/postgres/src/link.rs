@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use corriere_core::provider::{ProviderError, SubscriptionKind};
 use corriere_core::schedule::SchedulerRequest;
 use corriere_core::{ConnectionId, Destination, DiscardReason, Message};
-use corriere_provider_kit::{Batch, Browser, Confirm, Context, Link, Subscription};
+use corriere_provider_kit::{Batch, Browser, Confirm, Context, Failed, Link, Subscription};
 use sqlx::postgres::PgRow;
 use sqlx::{Decode, Postgres, Row, Type};
 
@@ -79,9 +79,9 @@ impl Link for PostgresLink {
         &self,
         queue: &Destination,
         letter: &Message,
-        original: &Tag,
+        failed: Failed<'_, Tag>,
     ) -> Result<Record, ProviderError> {
-        Ok(Record::Send(Outgoing::encode(queue, letter)?, Some(Arc::clone(&original.claim))))
+        Ok(Record::Send(Outgoing::encode(queue, letter)?, failed.tag.map(|tag| Arc::clone(&tag.claim))))
     }
 
     fn encode_ack(&self, tag: &Tag) -> Option<Record> {

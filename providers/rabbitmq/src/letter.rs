@@ -1,10 +1,10 @@
 //! Writes dead letters with all AMQP properties of their originals, and reads those that RabbitMQ has moved itself.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
+use corriere_core::message::{amqp_sections, set_amqp_sections};
 use corriere_core::provider::ProviderError;
-use corriere_core::{Destination, Message, NativeRecord, Properties, Value, dead_letter};
+use corriere_core::{Destination, Message, Properties, Value, dead_letter};
 use lapin::BasicProperties;
 use lapin::protocol::basic::{gen_properties, parse_properties};
 use lapin::types::generation::gen_value;
@@ -15,8 +15,6 @@ use crate::message::{
     as_text, decode_value,
 };
 
-/// The header of a letter's native record that holds its encoded AMQP properties.
-const RAW_PROPERTIES: &str = "amqp_properties";
 /// What RabbitMQ's default frame of 128 KiB leaves beside the other properties.
 const MAX_HEADER_BYTES: usize = 125 * 1024;
 
@@ -116,19 +114,16 @@ pub(crate) fn describe_death(message: &mut Message, properties: &BasicProperties
     }
 }
 
-/// Lets a letter that is being read carry its AMQP properties, in case it fails again and is sent back.
-pub(crate) fn attach_properties(letter: &mut Message, properties: &BasicProperties) {
+/// Lets a received message carry its AMQP properties to its dead letter, also through a data source. A send clears them.
+pub(crate) fn attach_properties(message: &mut Message, properties: &BasicProperties) {
     // Whatever has been parsed can be encoded.
     let Ok(encoded) = gen_properties(properties)(Vec::<u8>::new().into()) else { return };
-    let mut record = NativeRecord::new(Arc::default(), None, 0, None, None);
-    record.push_header(RAW_PROPERTIES, Some(&encoded.write));
-    letter.set_native_record(record);
+    set_amqp_sections(message, Some(encoded.write.into()));
 }
 
-/// Returns the [attached](attach_properties) properties of a letter that is being sent back.
+/// Returns the [attached](attach_properties) properties of a dead letter.
 pub(crate) fn attached_properties(letter: &Message) -> Option<BasicProperties> {
-    let encoded = letter.native_record()?.header(RAW_PROPERTIES)?;
-    Some(parse_properties(encoded).ok()?.1)
+    Some(parse_properties(&amqp_sections(letter)?[..]).ok()?.1)
 }
 
 #[cfg(test)]

@@ -43,6 +43,8 @@ impl Driver for Endpoint {
     type Link = RabbitLink;
 
     const NAME: &'static str = "RabbitMQ";
+    // The last acks wait until the queue has replicated the end of their consumers.
+    const CLOSES_SLOWLY: bool = true;
     const CAPABILITIES: &'static [Capability] = &[
         Capability::Authentication,
         Capability::DurableSubscriptions,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use corriere_core::provider::{ProviderError, SubscriptionKind};
 use corriere_core::{ConnectionId, Destination, DiscardReason, Message};
-use corriere_provider_kit::{Batch, Confirm, Link, Subscription, invalid_destination};
+use corriere_provider_kit::{Batch, Confirm, Failed, Link, Subscription, invalid_destination};
 use lapin::types::ShortString;
 use tokio::sync::Mutex;
 
@@ -172,9 +172,9 @@ impl Link for RabbitLink {
         &self,
         destination: &Destination,
         letter: &Message,
-        original: &Unacked,
+        _failed: Failed<'_, Unacked>,
     ) -> Result<Outgoing, ProviderError> {
-        letter::encode(destination, letter, &original.properties)
+        letter::encode(destination, letter, &letter::attached_properties(letter).unwrap_or_default())
     }
 
     async fn publish(&self, batch: Batch<Outgoing>) -> Result<Confirm, ProviderError> {

@@ -106,7 +106,7 @@ impl SendSettings<'_> {
         resolver: &dyn DestinationResolver,
     ) -> Result<(), TemplateError> {
         if let Some(error) = self.write_to(message)?
-            && factory.restricts_property_names()
+            && factory.profile().restricts_property_names
         {
             return Err(error.into());
         }

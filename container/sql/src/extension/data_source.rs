@@ -13,7 +13,7 @@ use corriere_container::dead_letters::LetterTable;
 use corriere_container::extension::{DataSourceBean, DataSourcePlan};
 use corriere_container::job::JobStores;
 use corriere_container::listener::ListenerDef;
-use corriere_container::retry_table::{RetryTable, stores_retries};
+use corriere_container::retry_table::{RetryTable, needs_retry_table, stores_retries};
 use corriere_core::ConnectionFactory;
 use corriere_database::{DataSource, Dialect, SqlError};
 use sqlx::pool::PoolOptions;
@@ -148,7 +148,7 @@ fn define_valid(
     };
     #[cfg(feature = "postgres")]
     let queue_factory = factory.clone();
-    let has_retries = !plan.is_test && stores_retries(table, &factory);
+    let has_retries = !plan.is_test && needs_retry_table(&factory);
     let (table, target) = (table.clone(), target::describe(plan, source.clone(), factory));
     let is_test = plan.is_test;
     let is_send_only = plan.configuration.application.send_only;
@@ -192,7 +192,7 @@ fn define_valid(
             let letters = DeadLetterTable::open(database.clone()).await.map_err(build_error)?;
             bean = bean.and_interface::<_, dyn LetterTable>(&Bean::new(letters), Some(|it| it));
         }
-        if has_retries {
+        if has_retries && (stores_retries(&table) || Retries::exists(&database).await) {
             let retries = Retries::open(database.clone()).await.map_err(build_error)?;
             bean = bean.and_interface::<_, dyn RetryTable>(&Bean::new(retries), Some(|it| it));
         }

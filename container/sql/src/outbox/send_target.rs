@@ -29,7 +29,6 @@ impl SendTarget {
             return Ok(None);
         }
         let provider = factory.provider().ok();
-        let profile = provider.as_ref().and_then(|provider| provider.profile());
         // What a connection to the same broker has found out is more exact.
         let upsert = format!(
             "INSERT INTO {} AS known (id, broker, queue_schema, refused_arguments, refused_characters) \
@@ -44,10 +43,10 @@ impl SendTarget {
             .statement(&upsert)
             .bind(broker)
             .bind(queue_schema.unwrap_or_default())
-            .bind(profile.map(|profile| refused_arguments(profile.capabilities)).unwrap_or_default())
+            .bind(factory.profile().capabilities.map(refused_arguments).unwrap_or_default())
             .bind(provider.as_deref().map(refused_characters).unwrap_or_default());
         tables.database.execute(upsert).await?;
-        if !factory.url().starts_with("postgres") {
+        if queue_schema.is_none() {
             warn_about_queued_messages(tables, broker).await?;
         }
         Ok(Some(Self { broker: broker.to_owned() }))

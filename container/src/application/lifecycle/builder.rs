@@ -456,6 +456,7 @@ impl ApplicationBuilder {
             jobs: JobTasks::default(),
             sends: Arc::clone(&sends),
         });
+        monitor.health().add_indicator(launcher.membership.health_indicator());
         if let Err(error) = launcher.start_all(&mut listeners).await {
             // Stop the listeners that did start before their beans are closed.
             drop(launcher);

@@ -238,11 +238,11 @@ impl Launcher {
 /// Waits only for a listener that could miss messages or depends on the kind of broker, and only briefly, because the broker could be down for a long time.
 async fn wait_for_remote_subscription(container: &ListenerContainer) -> Result<(), Error> {
     let (listener, settings) = (container.listener(), container.settings());
-    if !settings.is_subscriber() {
+    if !settings.is_subscriber() && !container.may_lose_patience() {
         return Ok(());
     }
     tokio::select! {
-        () = container.ready() => return Ok(()),
+        () = container.ready() => return Ok(container.check_long_waits()?),
         () = tokio::time::sleep(REMOTE_SUBSCRIPTION_WAIT) => return Ok(()),
         _ = container.wait_for_failure() => {}
     }

@@ -25,8 +25,7 @@ impl Planner<'_> {
             settings.dead_letter_queue = self.dead_letter_queue(listener, name, settings);
         }
         if let Some(Setting { value: true, location }) = &options.use_dead_letter_exchange
-            && (settings.destination.is_topic()
-                || !settings.factory.provider().is_ok_and(|provider| provider.has_dead_letter_exchanges()))
+            && (settings.destination.is_topic() || !settings.factory.profile().has_dead_letter_exchanges)
         {
             let reason = format!(
                 "listener `{}`: only a queue on RabbitMQ has a dead-letter exchange; remove `use_dead_letter_exchange`",

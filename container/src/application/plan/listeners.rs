@@ -22,7 +22,7 @@ use crate::config::{ConfigError, DEFAULT_CONTAINER, ListenerConfig, Setting, kno
 use crate::job::JobSettings;
 use crate::listener::{Concurrency, ListenerDef};
 use crate::listener_container::ContainerSettings;
-use crate::retry_table::stores_retries;
+use crate::retry_table::{needs_retry_table, stores_retries};
 
 /// A listener with its effective settings.
 ///
@@ -60,10 +60,9 @@ impl fmt::Display for PlannedListener {
         let Self { listener, container, connection_factory, settings, .. } = self;
         let ContainerSettings { destination, acknowledge, concurrency, prefetch, .. } = settings;
         write!(f, "listener `{}` in `{}`: {destination}, ack {acknowledge}", listener.id, listener.module)?;
-        let is_fixed = settings.factory.provider().is_ok_and(|provider| {
-            provider.fixed_prefetch().is_some()
-                && (!provider.limits_returns() || destination.consumer_exclusive())
-        });
+        let profile = settings.factory.profile();
+        let is_fixed =
+            profile.fixed_prefetch.is_some() && (!profile.limits_returns || destination.consumer_exclusive());
         let default = if is_fixed { "fixed" } else { "adaptive" };
         let prefetch = prefetch.map_or_else(|| default.to_owned(), |size| size.to_string());
         write!(f, ", concurrency {concurrency}, prefetch {prefetch}")?;
@@ -160,8 +159,8 @@ impl Planner<'_> {
         (dependents, listeners)
     }
 
-    /// Returns the data source in which the listener's long retries wait.
-    fn retry_data_source(&self, planned: &PlannedListener) -> Option<String> {
+    /// Returns the data source in which the listener's long retries wait, and whether it accepts further ones.
+    fn retry_data_source(&self, planned: &PlannedListener) -> Option<(String, bool)> {
         let PlannedListener { listener, settings, connection_factory, .. } = planned;
         // Only a message that is still unacknowledged can be rejected to an exchange.
         if listener.saga.is_some() || !settings.outlives_connection() || settings.uses_dead_letter_exchange()
@@ -172,16 +171,22 @@ impl Planner<'_> {
         if settings.destination.consumer_exclusive() {
             return None;
         }
+        let mut former = None;
         for (name, source) in self.configuration.data_sources.iter() {
+            if source.connection_factory.as_ref().is_some_and(|named| named.value != *connection_factory) {
+                continue;
+            }
             // The test kit may have replaced the database with SQLite.
             let may_store_in_production = self.inputs.url.is_some() && source.store_retries != Some(false);
-            if source.connection_factory.as_ref().is_none_or(|named| named.value == *connection_factory)
-                && (may_store_in_production || stores_retries(source, &settings.factory))
-            {
-                return Some(name.to_owned());
+            let has_table = needs_retry_table(&settings.factory);
+            if may_store_in_production || (has_table && stores_retries(source)) {
+                return Some((name.to_owned(), true));
+            }
+            if has_table {
+                former.get_or_insert((name.to_owned(), false));
             }
         }
-        None
+        former
     }
 
     /// Reports an error if the provider does not support the listener's destination, selector or `send_to`
@@ -191,8 +196,7 @@ impl Planner<'_> {
         // An invalid URL is reported with its factory, and the embedded broker has not started yet.
         let Ok(provider) = factory.provider() else { return };
         let policy = planned.settings.redelivery_policy();
-        let is_stored = planned.settings.retry_data_source.is_some()
-            && !policy.blocks_consumer(CauseKind::Failure, false);
+        let is_stored = planned.settings.stores_retries && !policy.blocks_consumer(CauseKind::Failure, false);
         // A saga's failed messages wait in its database too.
         if !is_stored
             && planned.listener.saga.is_none()
@@ -228,7 +232,10 @@ impl Planner<'_> {
         }
         let mut planned = self.enabled_listener(listener, table, container, converter);
         if let Some(planned) = &mut planned {
-            planned.settings.retry_data_source = self.retry_data_source(planned);
+            if let Some((name, stores_retries)) = self.retry_data_source(planned) {
+                planned.settings.retry_data_source = Some(name);
+                planned.settings.stores_retries = stores_retries;
+            }
             self.check_provider(planned, table);
             dependencies.extend(self.check_options(&planned.listener, table, &planned.settings));
         }

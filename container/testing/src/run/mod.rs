@@ -203,7 +203,7 @@ impl Run {
             bodies,
             is_last_attempt: invocation.delivery().is_last_attempt(),
             is_retriable,
-            has_atomic_commits: provider.is_ok_and(|provider| provider.has_atomic_transactions()),
+            has_atomic_commits: provider.is_ok_and(|provider| provider.profile().has_atomic_transactions),
             ..Call::new(invocation.listener())
         };
         let (id, is_too_late) = self.state.lock().begin(call, invocation.deliveries());

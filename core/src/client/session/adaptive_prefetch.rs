@@ -55,7 +55,7 @@ impl AdaptivePrefetch {
         }
     }
 
-    /// Creates the state for a broker that [limits returns](crate::provider::Provider::limits_returns).
+    /// Creates the state for a broker that [limits returns](crate::provider::Profile::limits_returns).
     pub(super) fn cautious(limit: u32) -> Self {
         Self { is_cautious: true, ..Self::new(1, Some(limit)) }
     }

@@ -32,6 +32,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::collections::LookupMap;
+use crate::dead_letter::Subscriber;
 
 use parking_lot::Mutex;
 
@@ -47,7 +48,7 @@ use crate::destination::Destination;
 use crate::error::JmsError;
 use crate::id::{MessageId, SessionId, SubscriptionId, TransactionId, Xid};
 use crate::message::Message;
-use crate::provider::{AckKind, Cause, CauseKind, Receipt, RollbackReason};
+use crate::provider::{AckKind, Cause, CauseKind, Command, DeadLetter, Receipt, RollbackReason};
 
 pub use crate::provider::AcknowledgeMode;
 pub use ack_batch::pipeline_acks;
@@ -170,6 +171,26 @@ impl Session {
     #[must_use]
     pub fn is_transacted(&self) -> bool {
         self.inner.mode == AcknowledgeMode::Transacted
+    }
+
+    /// Moves `message`, which has waited in a data source, to its dead-letter queue. See [`Command::DeadLetter`].
+    ///
+    /// # Errors
+    /// Fails if the broker refuses the letter.
+    #[doc(hidden)]
+    pub async fn dead_letter(
+        &self,
+        subscribed: Destination,
+        subscriber: Subscriber,
+        message: Arc<Message>,
+        cause: Cause,
+        failures: u32,
+    ) -> Result<(), JmsError> {
+        self.inner().check_open("dead_letter")?;
+        let letter =
+            DeadLetter { session: self.inner().id, subscribed, subscriber, message, cause, failures };
+        self.inner().connection().submit(Command::DeadLetter(Box::new(letter))).await?;
+        Ok(())
     }
 
     /// Returns `true` until the session is closed or its connection is lost.

@@ -234,11 +234,11 @@ impl Session {
         let mut cautious = None;
         if options.adaptive_prefetch
             && configured.is_none()
-            && let Some(fixed) = factory.provider()?.fixed_prefetch()
+            && let Some(fixed) = factory.profile().fixed_prefetch
         {
             let size = limit.unwrap_or(fixed);
             // Resizing takes a new consumer at the broker, which would cost an exclusive one its turn.
-            if size > 0 && factory.provider()?.limits_returns() && !destination.consumer_exclusive() {
+            if size > 0 && factory.profile().limits_returns && !destination.consumer_exclusive() {
                 cautious = Some(AdaptivePrefetch::cautious(size));
             } else {
                 configured = Some(size);

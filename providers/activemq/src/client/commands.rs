@@ -86,6 +86,7 @@ impl State {
             Command::DeleteTemporary { destination } | Command::DeleteDestination { destination } => {
                 self.delete_destination(&destination)
             }
+            Command::DeadLetter(letter) => self.send_stored_letter(&letter),
             Command::WatchEvents => Ok(self.watch_events()),
             Command::Close => Ok(self.close()),
             Command::Unsubscribe { name, is_shared } => {

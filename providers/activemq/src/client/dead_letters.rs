@@ -5,15 +5,16 @@
 
 use std::sync::Arc;
 
+use corriere_core::dead_letter::Subscriber;
 use corriere_core::id::{ProducerId, SessionId, SubscriptionId};
-use corriere_core::provider::{Cause, Confirmation, Confirmer, ProviderError, Receipt};
-use corriere_core::{Clock, Message, MessageId, dead_letter, identity};
+use corriere_core::provider::{Cause, Confirmation, Confirmer, DeadLetter, ProviderError, Receipt};
+use corriere_core::{Clock, Destination, Message, MessageId, dead_letter, identity};
 
 use super::acks::AckTemplate;
 use super::commands::done;
 use super::error::RequestContext;
 use super::outgoing::Outgoing;
-use super::state::{PendingAction, PendingLetter, Producer, State};
+use super::state::{PendingAction, PendingLetter, Producer, State, not_found};
 use super::subscription::Rejected;
 use crate::codec::conversion::Envelope;
 use crate::codec::structures::{AckType, ProducerId as WireProducerId, ProducerInfo};
@@ -24,32 +25,41 @@ impl State {
     pub(super) fn send_dead_letters(&mut self, id: SubscriptionId, cause: &Cause) -> Option<Receipt> {
         let subscription = self.subscriptions.get_mut(&id)?;
         let (cause, rejected) = subscription.take_rejected(cause)?;
-        let (session, queue) = (subscription.session, cause.dead_letter_queue.clone()?);
+        let session = subscription.session;
+        let queue = cause.dead_letter_queue.clone()?;
         let subscriber = subscription.subscriber.clone();
-        let producer = self.letter_producer(session);
         let mut receipt = done();
         for Rejected { arrival, message, failures } in rejected {
-            let source = message.headers().destination.as_ref().unwrap_or(&queue);
-            let mut letter = dead_letter::build(&message, source, &cause, failures, Clock::system().now());
-            letter.headers_mut().destination = Some((*queue).clone());
-            subscriber.sign(&mut letter);
-            self.letters_sent += 1;
-            // The broker would drop an id that the queue has seen before, as it has if a retried letter fails again.
-            renew_id(&mut letter, MessageId::new(producer.to_string().into(), self.letters_sent));
-            let context = RequestContext::Send {
-                message_id: letter.headers().message_id.clone(),
-                destination: letter.headers().destination.clone(),
-            };
-            let envelope = Envelope {
-                response_required: true,
-                producer_id: Some(producer.clone()),
-                ..Envelope::default()
-            };
+            let letter = build(&message, &queue, &subscriber, &cause, failures);
             let pending = PendingLetter { subscription: id, arrival, cause: cause.clone() };
-            let send = Outgoing::Send(Arc::new(letter), Box::new(envelope));
-            receipt = self.request(send, context, PendingAction::LetterSent(Box::new(pending)));
+            receipt = self.send_letter(session, letter, PendingAction::LetterSent(Box::new(pending)));
         }
         Some(receipt)
+    }
+
+    /// Sends the letter of a message that has waited in a data source.
+    pub(super) fn send_stored_letter(&mut self, stored: &DeadLetter) -> Result<Receipt, ProviderError> {
+        let DeadLetter { session, subscriber, message, cause, failures, .. } = stored;
+        let queue = cause
+            .dead_letter_queue
+            .as_deref()
+            .ok_or_else(|| not_found("`dead_letter_queue` of the listener"))?;
+        let letter = build(message, queue, subscriber, cause, *failures);
+        Ok(self.send_letter(*session, letter, PendingAction::Confirm(Confirmation::Done)))
+    }
+
+    fn send_letter(&mut self, session: SessionId, mut letter: Message, action: PendingAction) -> Receipt {
+        let producer = self.letter_producer(session);
+        self.letters_sent += 1;
+        // The broker would drop an id that the queue has seen before, as it has if a retried letter fails again.
+        renew_id(&mut letter, MessageId::new(producer.to_string().into(), self.letters_sent));
+        let context = RequestContext::Send {
+            message_id: letter.headers().message_id.clone(),
+            destination: letter.headers().destination.clone(),
+        };
+        let envelope =
+            Envelope { response_required: true, producer_id: Some(producer), ..Envelope::default() };
+        self.request(Outgoing::Send(Arc::new(letter), Box::new(envelope)), context, action)
     }
 
     /// Acknowledges the original of a letter. If the broker has refused the letter, the original goes to the broker's own
@@ -91,6 +101,20 @@ impl State {
         self.send_oneway(ProducerInfo { producer_id: id.clone(), ..ProducerInfo::default() });
         id
     }
+}
+
+fn build(
+    message: &Message,
+    queue: &Destination,
+    subscriber: &Subscriber,
+    cause: &Cause,
+    failures: u32,
+) -> Message {
+    let source = message.headers().destination.as_ref().unwrap_or(queue);
+    let mut letter = dead_letter::build(message, source, cause, failures, Clock::system().now());
+    letter.headers_mut().destination = Some(queue.clone());
+    subscriber.sign(&mut letter);
+    letter
 }
 
 /// Gives `letter` the id of a new send. It keeps its `JMSMessageID`, and an inbox still recognises it.

@@ -120,12 +120,13 @@ impl Provider for TcpProvider {
     }
 
     /// Only the handshake tells Corriere's server from ActiveMQ, so this describes the one that can do less.
-    fn profile(&self) -> Option<Profile> {
-        Some(Profile {
+    fn profile(&self) -> Profile {
+        Profile {
             name: "ActiveMQ",
-            capabilities: state::capabilities(Dialect::of(&PrimitiveMap::default())),
+            capabilities: Some(state::capabilities(Dialect::of(&PrimitiveMap::default()))),
             default_max_bytes: Some(DEFAULT_MAXIMUM_FRAME_SIZE),
-        })
+            ..Profile::CORRIERE
+        }
     }
 
     async fn connect(

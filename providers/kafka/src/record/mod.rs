@@ -74,9 +74,11 @@ impl Record {
     }
 
     /// Encodes `letter`, the dead letter of the record `original`.
-    pub(crate) fn dead_letter(destination: &Destination, letter: &Message, original: &Tag) -> Self {
+    pub(crate) fn dead_letter(destination: &Destination, letter: &Message, original: Option<&Tag>) -> Self {
         let record = match letter.native_record() {
-            Some(native) => Self::copy(destination, letter, native, original.unusual.as_deref()),
+            Some(native) => {
+                Self::copy(destination, letter, native, original.and_then(|tag| tag.unusual.as_deref()))
+            }
             None => Self::new(destination, letter),
         };
         Self { is_dead_letter: true, ..record }

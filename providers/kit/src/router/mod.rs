@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{
-    Ack, Capability, Command, Confirmation, Confirmer, ProviderError, Receipt, SubscriptionKind,
+    Ack, Capability, Command, Confirmation, Confirmer, DeadLetter, ProviderError, Receipt, SubscriptionKind,
 };
 use corriere_core::{Destination, TransactionId};
 use futures_util::future::try_join_all;
@@ -19,7 +19,8 @@ use self::browsers::Browsers;
 use self::subscriptions::Subscriptions;
 use crate::checks::invalid_destination;
 use crate::context::Context;
-use crate::driver::{Browser, Link};
+use crate::dead_letter;
+use crate::driver::{Browser, Failed, Link};
 use crate::publisher::{Outgoing, Publisher};
 use crate::source::Source;
 
@@ -169,6 +170,18 @@ impl<L: Link> Router<L> {
             Command::Browse { subscription, session, destination, selector } => {
                 let browser = self.browse(&destination).await;
                 browser.map(|it| self.browsers.start(&self.context, subscription, session, it, selector))
+            }
+            Command::DeadLetter(letter) => {
+                let DeadLetter { subscribed, subscriber, message, cause, failures, .. } = &*letter;
+                let failed = Failed { message, subscribed, tag: None };
+                match dead_letter::encode(&*self.link, subscriber, failed, cause, *failures) {
+                    Ok(letter) => {
+                        return self.publisher.publish(vec![letter], Vec::new(), None, false, |result| {
+                            confirmer.confirm(result.map(|()| Confirmation::Done));
+                        });
+                    }
+                    Err(error) => Err(error),
+                }
             }
             Command::RemoveBrowsed { queue, position } => self.link.remove_browsed(&queue, position).await,
             Command::Count { queue, group } => match self.link.count(&queue, group.as_deref()).await {

@@ -14,9 +14,9 @@ use corriere_core::provider::{Cause, LagGauge, ProviderError, SubscriptionKind};
 use corriere_core::{DiscardReason, Message};
 use corriere_provider_kit::{Incoming, Receiver, Subscription, Window, invalid_destination};
 use futures_util::FutureExt;
+use lapin::Connection;
 use lapin::message::Delivery;
 use lapin::types::ShortString;
-use lapin::{BasicProperties, Connection};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -41,12 +41,11 @@ const STALL_WARNING_DELAY: Duration = Duration::from_secs(5);
 const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const LAG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A delivery that has not been acknowledged, with the properties for its dead letter.
+/// A delivery that has not been acknowledged.
 pub(crate) struct Unacked {
     /// `None` for a direct reply, which RabbitMQ does not track.
     tag: Option<Tag>,
     was_returned: bool,
-    pub(crate) properties: Box<BasicProperties>,
 }
 
 /// What a request has revealed about the queue.
@@ -567,8 +566,7 @@ impl RabbitReceiver {
 
     fn incoming(&self, tag: Option<Tag>, mut delivery: Delivery) -> Incoming<Unacked> {
         let message = decode(&self.subscription, &mut delivery);
-        let unacked =
-            Unacked { tag, was_returned: delivery.redelivered, properties: Box::new(delivery.properties) };
+        let unacked = Unacked { tag, was_returned: delivery.redelivered };
         let mut incoming = Incoming::new(unacked, message);
         incoming.is_redelivered = delivery.redelivered;
         incoming
@@ -591,9 +589,7 @@ fn decode(subscription: &Subscription, delivery: &mut Delivery) -> Message {
             letter::describe_death(&mut message, properties, source);
         }
     }
-    if may_read_letters && (letter::is_in_its_queue(&message) || source.name().starts_with("DLQ.")) {
-        letter::attach_properties(&mut message, properties);
-    }
+    letter::attach_properties(&mut message, properties);
     message::identify(&mut message, properties);
     message
 }

@@ -1,0 +1,80 @@
+//! Finds the stored retries that belong to no listener, because its destination, subscription, group or selector has changed.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::Result;
+use parking_lot::Mutex;
+
+use super::summary::Instance;
+use crate::controls::{Kind, ServiceStore};
+use crate::listener_container::WeakContainerSet;
+use crate::observability::{ComponentHealth, HealthIndicator, HealthStatus, Probe};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The result of the latest check.
+#[derive(Debug, Default)]
+pub(super) struct StrandedRetries(Mutex<Option<String>>);
+
+impl StrandedRetries {
+    /// Never returns. During an outage, which the data source reports, the result stays as it was.
+    pub(super) async fn watch(&self, listeners: &WeakContainerSet, store: &dyn ServiceStore) {
+        loop {
+            // The first check waits too, because the other instances may be starting with this one.
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let Ok(owners) = owners_without_listener(listeners, store).await else { continue };
+            let problem = owners.first().map(|owner| {
+                format!(
+                    "no running instance has a listener for the stored retries of `{owner}`; if its destination, \
+                     subscription, group or selector has changed, update their `source` in `corriere_retries`"
+                )
+            });
+            let former = std::mem::replace(&mut *self.0.lock(), problem.clone());
+            if problem != former
+                && let Some(problem) = problem
+            {
+                tracing::warn!("{problem}");
+            }
+        }
+    }
+}
+
+async fn owners_without_listener(
+    listeners: &WeakContainerSet,
+    store: &dyn ServiceStore,
+) -> Result<Vec<String>> {
+    let mut tables = BTreeMap::new();
+    let mut known = Vec::new();
+    for container in listeners.all() {
+        if let Some((table, owner)) = container.stored_retries() {
+            tables.insert(container.settings().retry_data_source.clone(), table);
+            known.push(owner);
+        }
+    }
+    if tables.is_empty() {
+        return Ok(Vec::new());
+    }
+    // Another service can have its retries in the same table.
+    for (_, content) in store.list(&[Kind::Instance]).await? {
+        if let Ok(instance) = serde_json::from_str::<Instance>(&content) {
+            known.extend(instance.listeners.into_iter().filter_map(|listener| listener.retry_owner));
+        }
+    }
+    let mut owners = Vec::new();
+    for table in tables.into_values() {
+        owners.extend(table.other_owners(&known).await?);
+    }
+    Ok(owners)
+}
+
+impl HealthIndicator for StrandedRetries {
+    fn check(&self, probe: Probe<'_>, _is_running: bool) -> Vec<(String, ComponentHealth)> {
+        match (probe, &*self.0.lock()) {
+            (Probe::Readiness, Some(problem)) => {
+                vec![("stored_retries".to_owned(), ComponentHealth::new(HealthStatus::Degraded, problem))]
+            }
+            _ => Vec::new(),
+        }
+    }
+}
