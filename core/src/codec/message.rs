@@ -33,7 +33,11 @@ impl Summary {
 
     pub fn read(fields: &mut FieldReader<'_>) -> Result<Self, DecodeError> {
         Ok(Self {
-            priority: Priority::new(fields.u8()?).map_err(|_| "priority is greater than 9")?,
+            priority: match fields.u8()? {
+                // The format does not record whether the sender has chosen the default level. Most have not.
+                level if level == Priority::default().level() => Priority::default(),
+                level => Priority::new(level).map_err(|_| "priority is greater than 9")?,
+            },
             expiration: fields.option(read_timestamp)?,
             message_id: fields.option(|fields| {
                 Ok(MessageId { producer: fields.shared_text()?, sequence: fields.u64()? })

@@ -19,10 +19,14 @@ pub enum DeliveryMode {
 }
 
 /// A message priority from 0 (lowest) to 9 (highest). Default: 4.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy)]
 pub struct Priority(u8);
 
 impl Priority {
+    const DEFAULT_LEVEL: u8 = 4;
+    /// Stands for the default level, where nobody has chosen it.
+    const UNSET: u8 = u8::MAX;
+
     /// Creates a priority.
     ///
     /// # Errors
@@ -37,13 +41,51 @@ impl Priority {
     /// Returns the priority as a number from 0 to 9.
     #[must_use]
     pub fn level(self) -> u8 {
-        self.0
+        self.chosen_level().unwrap_or(Self::DEFAULT_LEVEL)
+    }
+
+    /// Returns the level, unless this is [`Priority::default`]. A broker may rank a message without a priority differently.
+    #[must_use]
+    pub fn chosen_level(self) -> Option<u8> {
+        (self.0 != Self::UNSET).then_some(self.0)
     }
 }
 
 impl Default for Priority {
     fn default() -> Self {
-        Self(4)
+        Self(Self::UNSET)
+    }
+}
+
+impl fmt::Debug for Priority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Priority").field(&self.level()).finish()
+    }
+}
+
+impl PartialEq for Priority {
+    fn eq(&self, other: &Self) -> bool {
+        self.level() == other.level()
+    }
+}
+
+impl Eq for Priority {}
+
+impl PartialOrd for Priority {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Priority {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        self.level().cmp(&other.level())
+    }
+}
+
+impl std::hash::Hash for Priority {
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        self.level().hash(state);
     }
 }
 
