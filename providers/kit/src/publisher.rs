@@ -10,7 +10,7 @@ use std::time::Duration;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, ProducerId};
 use futures_util::future::{Fuse, FusedFuture};
-use futures_util::stream::FuturesOrdered;
+use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -153,7 +153,8 @@ async fn run<L: Link>(
 ) {
     let mut queue = Queue { ready: VecDeque::new(), held: HashMap::new() };
     let mut starting = pin!(Fuse::terminated());
-    let mut in_flight = FuturesOrdered::new();
+    // A blocked destination must not hold back the results of the others.
+    let mut in_flight = FuturesUnordered::new();
     loop {
         if starting.is_terminated()
             && let Some(next) = queue.ready.pop_front()
@@ -162,7 +163,7 @@ async fn run<L: Link>(
         }
         tokio::select! {
             biased;
-            started = &mut starting, if !starting.is_terminated() => in_flight.push_back(wait::<L>(&context, started)),
+            started = &mut starting, if !starting.is_terminated() => in_flight.push(wait::<L>(&context, started)),
             // Starting the waiting batches back to back lets the link put them into one request.
             Some(job) = jobs.recv() => queue.push(job),
             Some((waiter, result)) = in_flight.next() => queue.complete(waiter, result),
