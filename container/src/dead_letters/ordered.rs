@@ -172,6 +172,9 @@ impl OrderedReader {
     }
 
     fn owns(&self, letter: &Message) -> bool {
+        if self.owner.claims_queues && !self.has_own_group() {
+            return true;
+        }
         // A letter that is too large for its description, or that the broker has moved itself, names no origin.
         let is_from_own_queue = !self.has_own_group()
             && !self.owner.destination.is_topic()

@@ -23,6 +23,8 @@ pub(super) struct Owner {
     pub(super) queues: Vec<Destination>,
     /// Whether those queues are said to have nobody else's letters.
     pub(super) owns_queues: bool,
+    /// Whether the configuration says so, and not only their names.
+    pub(super) claims_queues: bool,
     /// Whether the listener also answers for the letters that name another id, as it must after it has been renamed. It
     /// does if it is the application's only consumer of its queue or subscription, and so would get their messages now.
     is_successor: bool,
@@ -65,6 +67,7 @@ impl Owner {
             log_group,
             queues,
             owns_queues: settings.options.owns_dead_letter_queue.unwrap_or(is_named_after_source),
+            claims_queues: settings.options.owns_dead_letter_queue == Some(true),
             is_successor,
             policy: settings.effective_redelivery().0,
             clock: settings.clock.clone(),

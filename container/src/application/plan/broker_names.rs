@@ -23,6 +23,8 @@ impl Planner<'_> {
         let options = &table.settings.options;
         if let Some(name) = &options.dead_letter_queue {
             settings.dead_letter_queue = self.dead_letter_queue(listener, name, settings);
+        } else {
+            settings.dead_letter_queue = common_dead_letter_queue(settings);
         }
         if let Some(Setting { value: true, location }) = &options.use_dead_letter_exchange
             && (settings.destination.is_topic() || !settings.factory.profile().has_dead_letter_exchanges)
@@ -107,6 +109,22 @@ impl Planner<'_> {
         self.problems.push(ConfigError::invalid(name.location.clone(), reason));
         None
     }
+}
+
+/// Returns one queue for the dead letters of all topics that a wildcard matches, if the broker could not read a queue for
+/// each of them with a wildcard.
+fn common_dead_letter_queue(settings: &ContainerSettings) -> Option<Destination> {
+    let ContainerSettings { factory, destination, .. } = settings;
+    if !destination.is_topic() || !destination.is_wildcard() {
+        return None;
+    }
+    let provider = factory.provider().ok()?;
+    let pattern = destination.default_dead_letter_queue().ok()?;
+    if pattern.is_wildcard() && provider.check_destination(&pattern, None).is_ok() {
+        return None;
+    }
+    let queue = Destination::queue(&pattern.name().replace('*', "ANY").replace('>', "ALL")).ok()?;
+    (queue.is_physical() && provider.check_destination(&queue, None).is_ok()).then_some(queue)
 }
 
 fn expand(template: &str, listener: &ListenerDef, destination: &Destination) -> String {
