@@ -69,6 +69,7 @@ async fn startup_fails_and_names_the_listener_that_needs_an_unsupported_feature(
 fn native_url_is_accepted_unless_an_option_would_be_a_false_promise() {
     for (url, address) in [
         ("amqp://shop:s%2Fe&cret@mq/v?heartbeat=5&connection_timeout=9", "rabbitmq://mq/v"),
+        ("amqps://mq?auth_mechanism=external", "rabbitmq+ssl://mq"),
         ("amqps://mq?cacertfile=ca.pem&verify=verify_peer", "rabbitmq+ssl://mq"),
         ("failover:(amqp://a,amqp://b)?rabbitmq.mandatory=true", "failover:(rabbitmq://a,rabbitmq://b)"),
     ] {
@@ -76,7 +77,7 @@ fn native_url_is_accepted_unless_an_option_would_be_a_false_promise() {
         assert_eq!(factory.url(), address);
         assert!(factory.profile().limits_returns, "{url}");
     }
-    let factory = ConnectionFactory::from_url("amqps://shop:secret@mq?auth_mechanism=external").unwrap();
+    let factory = ConnectionFactory::from_url("amqps://shop:secret@mq?auth_mechanism=gssapi").unwrap();
     let error = factory.provider().unwrap_err().to_string();
     assert!(error.contains("auth_mechanism") && !error.contains("secret"), "{error}");
 }

@@ -10,8 +10,11 @@ use corriere::prelude::*;
 use corriere::sql::Inbox;
 use corriere_core::{AcknowledgeMode, DiscardReason, NativeRecord, identity};
 use corriere_tests::application_helpers::application_builder;
+use corriere_tests::log_capture::LogCapture;
 use lapin::BasicProperties;
-use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueDeclareOptions, QueueDeleteOptions};
+use lapin::options::{
+    BasicGetOptions, BasicPublishOptions, ExchangeDeleteOptions, QueueDeclareOptions, QueueDeleteOptions,
+};
 use lapin::types::{AMQPValue, FieldTable};
 
 use crate::peer::{Peer, next, or_timeout, queue, shared_rabbitmq, wait_until};
@@ -200,9 +203,8 @@ async fn transient_message_becomes_a_letter_that_stays_intact_in_a_failed_retry(
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
-async fn shared_dead_letter_queue_with_a_delivery_limit_is_refused() {
+async fn dead_letter_queue_with_a_delivery_limit_is_refused_unless_it_is_claimed() {
     let peer = Peer::rabbitmq();
-    // A wrong claim costs the first letter of the others one return.
     for (name, is_claimed) in [("shared", false), ("claimed", true)] {
         let (dead, mut arguments) = (peer.queue(name), FieldTable::default());
         arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(1));
@@ -213,18 +215,144 @@ async fn shared_dead_letter_queue_with_a_delivery_limit_is_refused() {
             listener = listener.set("owns_dead_letter_queue", "true");
         }
         let app = start(peer.url(), "", [listener]).await;
-        for _ in 0..3 {
-            let error = app.dead_letters().discard("orders", Selection::all()).await.unwrap_err();
-            assert!(
-                matches!(&error, DeadLetterError::Refused { reason, .. } if reason.contains("of others")),
-                "{error}"
-            );
+        if is_claimed {
+            assert_eq!(app.dead_letters().discard("orders", Selection::all()).await.unwrap().discarded, 2);
+        } else {
+            for _ in 0..3 {
+                let error = app.dead_letters().discard("orders", Selection::all()).await.unwrap_err();
+                assert!(
+                    matches!(&error, DeadLetterError::Refused { reason, .. } if reason.contains("of others")),
+                    "{error}"
+                );
+            }
+            wait_for_ready(&peer, dead.name(), 2).await;
+            for _ in 0..2 {
+                assert!(!take(&peer, dead.name()).await.redelivered);
+            }
         }
-        wait_for_ready(&peer, dead.name(), 2).await;
-        assert_eq!(take(&peer, dead.name()).await.redelivered, is_claimed);
-        assert!(!take(&peer, dead.name()).await.redelivered);
         or_timeout(app.stop()).await;
     }
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn configured_queue_is_declared_again_and_a_missing_dead_letter_queue_is_reported() {
+    let (log, _guard) = LogCapture::capture();
+    let peer = Peer::rabbitmq();
+    let config =
+        "create_destinations = false\nexchanges.returning = {}\nqueues.returning.bindings = ['returning/#']";
+    let app = start(peer.url(), config, [ListenerDef::new("jobs", async || {}).queue("returning")]).await;
+    assert_eq!(log.lines_containing(&["DLQ.returning", "will be stuck"]).len(), 1);
+    let channel = raw_channel(&peer).await;
+    channel.exchange_delete("returning".into(), ExchangeDeleteOptions::default()).await.unwrap();
+    channel.queue_delete("returning".into(), QueueDeleteOptions::default()).await.unwrap();
+    wait_until("the listener is back", || {
+        log.lines_containing(&["DLQ.returning", "will be stuck"]).len() > 1
+    })
+    .await;
+    publish(&peer, "returning", "key", b"1", BasicProperties::default()).await;
+    wait_until("the message is handled", || app.listener_registry().all()[0].status().handled == 1).await;
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn full_queue_delays_no_send_to_another() {
+    let peer = Peer::rabbitmq();
+    let config =
+        "queues.full = { type = 'classic', arguments = { x-max-length = 0, x-overflow = 'reject-publish' } }";
+    let app = start(peer.url(), config, []).await;
+    let template = app.template().unwrap();
+    let healthy = peer.queue("healthy");
+    // The provider retries a rejected send for several seconds, in case its queue is electing a leader.
+    let blocked = template.to("full").convert_and_send(&1);
+    let others = async {
+        for number in 0..20 {
+            template.to(healthy.name()).convert_and_send(&number).await.unwrap();
+        }
+    };
+    tokio::select! {
+        biased;
+        result = blocked => panic!("the other sends have waited for {result:?}"),
+        () = others => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn chosen_priorities_keep_their_order_and_the_default_is_the_lowest() {
+    let peer = Peer::rabbitmq();
+    let app =
+        start(peer.url(), "queues.ranked = { type = 'classic', arguments = { x-max-priority = 9 } }", [])
+            .await;
+    let template = app.template().unwrap();
+    or_timeout(template.to("ranked").convert_and_send(&0)).await.unwrap();
+    for level in [1, 3, 4, 5] {
+        or_timeout(template.to("ranked").priority(level).convert_and_send(&level)).await.unwrap();
+    }
+    let order = peer.drain(&queue("ranked"), 5).await.into_iter().map(|it| it.text);
+    assert_eq!(Vec::from_iter(order), ["5", "4", "3", "1", "0"]);
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn handler_ends_a_loop_through_a_delay_queue_by_its_death_count() {
+    let peer = Peer::rabbitmq();
+    let config = "queues.looping.arguments = { x-dead-letter-exchange = '', x-dead-letter-routing-key = 'delay' }\n\
+        queues.delay.arguments = { x-message-ttl = 1, x-dead-letter-exchange = '', x-dead-letter-routing-key = 'looping' }";
+    let listener = ListenerDef::new("jobs", async |delivery: Delivery| {
+        match delivery.property::<i64>("x-death-count").unwrap() {
+            Some(2) => Ok(()),
+            _ => Err(ListenerError::dead_letter("later")),
+        }
+    });
+    let app =
+        start(peer.url(), config, [listener.queue("looping").set("use_dead_letter_exchange", "true")]).await;
+    publish(&peer, "", "looping", b"1", BasicProperties::default()).await;
+    wait_until("the loop has ended", || app.listener_registry().all()[0].status().handled == 1).await;
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn wildcard_subscription_has_one_dead_letter_queue() {
+    let peer = Peer::rabbitmq();
+    let app = start(peer.url(), "exchanges.wild = {}", [refusing().topic("wild/order.*")]).await;
+    for key in ["order.created", "order.paid"] {
+        publish(&peer, "wild", key, b"1", BasicProperties::default()).await;
+    }
+    or_timeout(async {
+        while app.dead_letters().summary("orders").await.unwrap().count != 2 {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+    assert!(exists(&peer, "DLQ.topic.wild/order.ANY").await);
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn retry_from_a_queue_with_a_single_active_consumer_is_not_stored() {
+    let peer = Peer::rabbitmq();
+    let directory = tempfile::tempdir().unwrap();
+    let config = format!(
+        "queues.turns.arguments.x-single-active-consumer = true\n\
+         [data_sources.db]\nurl = 'sqlite:{}/db'\nstore_retries = true",
+        directory.path().display()
+    );
+    let listener = ListenerDef::new("jobs", async |number: u32| {
+        if number == 0 { Err(ListenerError::postpone(Duration::from_mins(10), "later")) } else { Ok(()) }
+    });
+    let app = start(peer.url(), &config, [listener.queue("turns").set("prefetch", "2")]).await;
+    for body in [b"0", b"1"] {
+        publish(&peer, "", "turns", body, BasicProperties::default()).await;
+    }
+    wait_until("the second message is handled", || app.listener_registry().all()[0].status().handled == 1)
+        .await;
+    or_timeout(app.stop()).await;
+    wait_for_ready(&peer, "turns", 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

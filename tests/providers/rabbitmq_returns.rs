@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
 use corriere::prelude::*;
 use corriere_core::{AcknowledgeMode, Destination};
 use corriere_tests::fault_proxy::FaultProxy;
+use corriere_tests::log_capture::LogCapture;
 use corriere_tests::process::KillOnDrop;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::{AMQPValue, FieldTable};
@@ -41,6 +42,31 @@ async fn fill(peer: &Peer, queue: &Destination, count: u32) {
     or_timeout(session.commit()).await.unwrap();
 }
 
+/// Returns the URL of a user who has only the read permission.
+fn read_only_url(peer: &Peer) -> String {
+    static USER: Once = Once::new();
+    USER.call_once(|| {
+        shared_rabbitmq().control(0, "add_user reader secret");
+        shared_rabbitmq().control(0, "set_permissions reader ^$ ^$ .*");
+    });
+    amqp_url(peer).replace("//", "//reader:secret@")
+}
+
+/// Declares a queue of the type `kind`, whose dead-letter key is its own name.
+async fn typed_queue(peer: &Peer, name: &str, kind: &str, is_single_active: bool) -> Destination {
+    let queue = peer.queue(&format!("{name}.{kind}.{is_single_active}"));
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
+    if is_single_active {
+        arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+        arguments.insert("x-dead-letter-exchange".into(), AMQPValue::LongString("amq.direct".into()));
+        arguments.insert("x-dead-letter-routing-key".into(), AMQPValue::LongString(queue.name().into()));
+    }
+    let channel = raw_channel(peer).await;
+    channel.queue_declare(queue.name().into(), QueueDeclareOptions::durable(), arguments).await.unwrap();
+    queue
+}
+
 /// Returns the number of messages in `queue` that no consumer holds.
 async fn ready(channel: &lapin::Channel, queue: &str) -> u32 {
     let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
@@ -58,7 +84,11 @@ pub(crate) async fn wait_for_ready(peer: &Peer, queue: &str, count: u32) {
 }
 
 async fn start(peer: &Peer, queue: &Destination, listener: ListenerDef) -> Application {
-    or_timeout(application(peer.url(), listener.queue(queue.name())).start()).await.unwrap()
+    start_at(peer.url(), queue, listener).await
+}
+
+async fn start_at(url: &str, queue: &Destination, listener: ListenerDef) -> Application {
+    or_timeout(application(url, listener.queue(queue.name())).start()).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,21 +165,93 @@ async fn prefetch_grows_in_order_and_pauses_return_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
-async fn messages_pass_postponed_ones_in_a_classic_queue_with_a_single_active_consumer() {
+async fn read_permission_lets_messages_pass_waiting_retries_and_fill_batches() {
     let peer = Peer::rabbitmq();
-    let (queue, mut arguments) = (peer.queue("single"), FieldTable::default());
-    arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
-    let channel = raw_channel(&peer).await;
-    channel.queue_declare(queue.name().into(), QueueDeclareOptions::durable(), arguments).await.unwrap();
-    let session = peer.session(AcknowledgeMode::Auto).await;
-    for number in 0..10 {
-        send_text(&session, &queue, &number.to_string()).await;
+    let url = read_only_url(&peer);
+    for (kind, is_single_active) in
+        [("classic", false), ("classic", true), ("quorum", false), ("quorum", true)]
+    {
+        let queue = typed_queue(&peer, "retries", kind, is_single_active).await;
+        let listener = ListenerDef::new("jobs", async |number: u32| match number {
+            0..3 => Err(ListenerError::postpone(Duration::from_secs(1), "not ready")),
+            3..10 => Err(ListenerError::redeliver("down")),
+            _ => Ok(()),
+        });
+        let listener = listener.set("concurrency", "4-4").set("redelivery.non_blocking", "true");
+        let listener =
+            listener.set("redelivery.initial_delay", "3m").set("redelivery.maximum_redeliveries", "1");
+        let app = start_at(&url, &queue, listener).await;
+        let status = || app.listener_registry().all()[0].status();
+        // The second round finds the window full of retries, and the queue empty.
+        for handled in [5, 10] {
+            fill(&peer, &queue, 15).await;
+            wait_until(&format!("the others have passed in {queue}"), || status().handled == handled).await;
+        }
+        or_timeout(app.stop()).await;
+
+        let queue = typed_queue(&peer, "batches", kind, is_single_active).await;
+        fill(&peer, &queue, 600).await;
+        let listener = ListenerDef::new("jobs", async |batch: Batch<u32>| assert_eq!(batch.len(), 300));
+        let app = start_at(&url, &queue, listener.set("batch.size", "300").set("batch.linger", "1h")).await;
+        let status = || app.listener_registry().all()[0].status();
+        wait_until(&format!("the batches of {queue} are full"), || status().handled == 600).await;
+        or_timeout(app.stop()).await;
     }
-    let listener = ListenerDef::new("jobs", async |number: u32| {
-        if number < 3 { Err(ListenerError::postpone(Duration::from_secs(1), "not ready")) } else { Ok(()) }
-    });
-    let app = start(&peer, &queue, listener.set("concurrency", "4-4")).await;
-    wait_until("the others have passed", || app.listener_registry().all()[0].status().handled == 7).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn stream_is_refused() {
+    let peer = Peer::rabbitmq();
+    let stream = typed_queue(&peer, "events", "stream", false).await;
+    for url in [peer.url(), &read_only_url(&peer)] {
+        let app = start_at(url, &stream, ListenerDef::new("jobs", async || {})).await;
+        let error = || app.listener_registry().all()[0].status().connection_error;
+        wait_until("the listener is down", || error().is_some_and(|it| it.contains("is a RabbitMQ stream")))
+            .await;
+        or_timeout(app.stop()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn exclusive_listener_holds_one_message_of_a_queue_with_a_delivery_limit() {
+    let peer = Peer::rabbitmq();
+    let queue = peer.queue("q");
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+    arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(3));
+    declare_quorum_queue(&peer, &queue, arguments).await;
+    fill(&peer, &queue, 60).await;
+    for (round, url) in (1..).zip([peer.url(), &read_only_url(&peer), peer.url(), peer.url()]) {
+        let listener = ListenerDef::new("jobs", async |shutdown: Shutdown| shutdown.requested().await);
+        let listener = listener.queue(&format!("{}?consumer.exclusive=true", queue.name()));
+        let app = or_timeout(application(url, listener).start()).await.unwrap();
+        wait_until("a job is running", || app.listener_registry().all()[0].status().busy == 1).await;
+        wait_for_ready(&peer, queue.name(), 60 - round).await;
+        or_timeout(app.stop()).await;
+    }
+    wait_for_ready(&peer, queue.name(), 56).await;
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn backlog_that_has_returned_twice_causes_a_warning_and_soon_occupies_every_worker() {
+    let (log, _guard) = LogCapture::capture();
+    let peer = Peer::rabbitmq();
+    let queue = typed_queue(&peer, "backlog", "quorum", false).await;
+    fill(&peer, &queue, 200).await;
+    for _ in 0..2 {
+        let session = peer.session(AcknowledgeMode::Client).await;
+        let _consumer = or_timeout(session.create_consumer_with_prefetch(&queue, 200)).await.unwrap();
+        wait_for_ready(&peer, queue.name(), 0).await;
+        or_timeout(session.connection().close()).await.unwrap();
+        wait_for_ready(&peer, queue.name(), 200).await;
+    }
+    let listener = ListenerDef::new("jobs", async || tokio::time::sleep(Duration::from_millis(200)).await);
+    let app = start(&peer, &queue, listener.set("concurrency", "8-8")).await;
+    wait_until("all workers are busy", || app.listener_registry().all()[0].status().busy == 8).await;
+    assert_eq!(log.lines_containing(&[queue.name(), "rabbitmq.deliveryLimit"]).len(), 1);
     or_timeout(app.stop()).await;
 }
 
@@ -180,10 +282,8 @@ async fn auto_delete_queue_survives_resizing() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn auto_delete_queue_survives_a_pause() {
-    let (peer, broker) = (Peer::rabbitmq(), shared_rabbitmq());
-    broker.control(0, "add_user reader secret");
-    broker.control(0, "set_permissions reader ^$ ^$ .*");
-    let read_only = amqp_url(&peer).replace("//", "//reader:secret@");
+    let peer = Peer::rabbitmq();
+    let read_only = read_only_url(&peer);
     let channel = raw_channel(&peer).await;
     for (url, key, value) in [
         (peer.url(), "concurrency", "4-4"),
@@ -215,19 +315,31 @@ async fn auto_delete_queue_survives_a_pause() {
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn single_active_consumer_keeps_its_turn_whatever_its_speed() {
     let peer = Peer::rabbitmq();
-    let channel = raw_channel(&peer).await;
-    for (kind, concurrency) in [("quorum", "1"), ("quorum", "1-4"), ("classic", "1")] {
-        let (queue, mut arguments) = (peer.queue(&format!("{kind}{concurrency}")), FieldTable::default());
-        arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
-        arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
-        channel.queue_declare(queue.name().into(), QueueDeclareOptions::durable(), arguments).await.unwrap();
-        let listener = ListenerDef::new("jobs", async |number: u32| {
+    let read_only = read_only_url(&peer);
+    // RabbitMQ truncates the refusals that would describe a queue with such a name.
+    let long_name = "n".repeat(180);
+    for (url, name, kind, concurrency) in [
+        (peer.url(), "one", "quorum", "1"),
+        (peer.url(), "four", "quorum", "1-4"),
+        (peer.url(), "one", "classic", "1"),
+        (peer.url(), &long_name, "quorum", "1"),
+        (peer.url(), &long_name, "classic", "1"),
+        (&read_only, "read", "quorum", "1"),
+        (&read_only, "read", "classic", "1"),
+    ] {
+        let queue = typed_queue(&peer, name, kind, true).await;
+        let next = Arc::new(AtomicU32::new(0));
+        let listener = ListenerDef::new("jobs", async move |number: u32| {
+            assert!(
+                concurrency != "1" || next.fetch_add(1, Ordering::Relaxed) == number,
+                "{number} is out of order"
+            );
             if (150..154).contains(&number) {
                 tokio::time::sleep(Duration::from_millis(300)).await;
             }
         });
         let listener = listener.set("concurrency", concurrency);
-        let apps = [start(&peer, &queue, listener.clone()).await, start(&peer, &queue, listener).await];
+        let apps = [start_at(url, &queue, listener.clone()).await, start_at(url, &queue, listener).await];
         for app in &apps {
             or_timeout(app.listener_registry().all()[0].ready()).await;
         }

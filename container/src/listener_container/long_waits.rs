@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use corriere_core::attempts::Attempts;
 use corriere_core::provider::{Capability, Cause, CauseKind};
-use corriere_core::{Clock, Delivery, Message, RedeliveryPolicy};
+use corriere_core::{Clock, Delivery, Destination, Message, RedeliveryPolicy};
 use parking_lot::Mutex;
 
 use super::ContainerSettings;
@@ -199,7 +199,10 @@ impl LongWaits {
         };
         let capabilities = delivery.session().connection().capabilities();
         let is_grouped = delivery.group_id().is_some() && capabilities.has(Capability::MessageGroups);
-        let holds_back = is_grouped || self.policy.blocks_consumer(cause, false);
+        // The provider can find that the queue has one active consumer. A standby would run a stored retry too.
+        let is_exclusive =
+            delivery.headers().destination.as_ref().is_some_and(Destination::consumer_exclusive);
+        let holds_back = is_grouped || is_exclusive || self.policy.blocks_consumer(cause, false);
         if !must_wait || holds_back || delivery.is_settled() || capabilities.has(Capability::BrokerRedelivery)
         {
             return false;

@@ -708,13 +708,15 @@ impl Worker {
     async fn open_consumer(&self, session: &Session) -> Result<ActiveConsumer, JmsError> {
         let destination = &self.shared.settings.destination;
         let selector = self.shared.settings.selector.clone();
+        let mut redelivery = self.shared.settings.consumer_redelivery(self.shared.listener.id);
+        redelivery.has_default_prefetch = self.prefetch().or(destination.consumer_prefetch()).is_none();
         let options = ConsumerOptions::default()
             .with_prefetch(self.prefetch())
             .with_adaptive_prefetch(true)
             .with_selector(selector)
             .with_no_local(self.shared.settings.options.no_local)
             .with_cursor(self.shared.settings.cursor.clone())
-            .with_redelivery(self.shared.settings.consumer_redelivery(self.shared.listener.id));
+            .with_redelivery(redelivery);
         let consumer = match &self.shared.settings.subscription {
             SubscriptionKind::Shared(name) => {
                 session.create_shared_consumer_with(destination, name, &options).await?

@@ -100,6 +100,10 @@ impl Endpoint {
             "deliveryLimit" => {
                 self.delivery_limit = Some(value.parse().map_err(|_| "rabbitmq.deliveryLimit=RETURNS")?);
             }
+            "auth_mechanism" => {
+                let mechanism = value.parse().map_err(|_| "auth_mechanism=external, plain or amqplain")?;
+                self.uri.query.auth_mechanism = Some(mechanism);
+            }
             "heartbeat" => self.uri.query.heartbeat = Some(value.parse().map_err(|_| "heartbeat=SECONDS")?),
             "mandatory" => self.is_mandatory = value.parse().map_err(|_| "true or false")?,
             "queuePrefix" => self.queue_prefix = value,

@@ -21,6 +21,9 @@ use crate::queue_settings::{Kind, Origin, QueueSettings};
 use crate::receiver::{RabbitReceiver, Unacked};
 use crate::topology::Topology;
 
+/// The kind of a queue that belongs to one connection.
+const EXCLUSIVE_KIND: Kind = Kind::Classic { may_auto_delete: false };
+
 pub(crate) struct RabbitLink {
     connector: Arc<Connector>,
     publisher: Publisher,
@@ -56,7 +59,7 @@ impl RabbitLink {
             })?;
         }
         Ok(Self {
-            publisher: Publisher::start(&connector),
+            publisher: Publisher::new(&connector),
             connector,
             topology: Mutex::new(topology),
             client_id_lock,
@@ -100,7 +103,7 @@ impl RabbitLink {
         topology.ensure_queue(&self.connector, destination, may_create).await?;
         let known = self.known_queues.lock().get(destination).copied();
         let is_plain_consumer = redelivery.listener.is_none() && !redelivery.needs_free_returns;
-        let settings = match known {
+        let mut settings = match known {
             Some(settings) if is_plain_consumer => settings,
             _ => topology.read_settings(destination).await.map_err(report)?,
         };
@@ -108,7 +111,7 @@ impl RabbitLink {
         if redelivery.needs_free_returns && settings.origin == Origin::Foreign {
             return Err(invalid_destination(destination, "it can have a delivery limit"));
         }
-        if subscription.is_exclusive {
+        if subscription.is_exclusive && settings.kind != Kind::Stream {
             let is_single_active = match settings.is_single_active {
                 Some(is_single_active) => is_single_active,
                 None => {
@@ -118,6 +121,9 @@ impl RabbitLink {
             if !is_single_active {
                 let reason = "an exclusive consumer needs a quorum queue with `x-single-active-consumer`";
                 return Err(invalid_destination(destination, reason));
+            }
+            if settings.is_single_active.replace(true).is_none() {
+                settings.kind = Kind::Quorum;
             }
         }
         Ok(settings)
@@ -129,7 +135,7 @@ impl RabbitLink {
         topology: &mut Topology,
         queue: &ShortString,
         subscription: &Subscription,
-    ) -> Result<Origin, ProviderError> {
+    ) -> Result<QueueSettings, ProviderError> {
         let Connector { endpoint, context } = &*self.connector;
         let report = |error| self.connector.report(&error);
         if context.options().creation.is_off && !subscription.is_private() {
@@ -139,7 +145,8 @@ impl RabbitLink {
                 );
                 return Err(invalid_destination(&subscription.destination, &reason));
             }
-            return Ok(Origin::Foreign);
+            let kind = topology.read_kind(queue.clone()).await.map_err(report)?;
+            return Ok(QueueSettings::unread(Origin::Foreign, kind));
         }
         if !declare(topology, queue, subscription, &endpoint.queue_prefix).await.map_err(report)? {
             let kind = &subscription.kind;
@@ -152,7 +159,31 @@ impl RabbitLink {
             // Each attempt to subscribe would leave another queue behind.
             topology.delete(queue).await.map_err(report)?;
         }
-        bound.map(|()| Origin::Provider).map_err(report)
+        let kind = if subscription.is_private() { EXCLUSIVE_KIND } else { Kind::Quorum };
+        bound.map(|()| QueueSettings::unread(Origin::Provider, kind)).map_err(report)
+    }
+
+    /// Warns if a listener's failed messages would be stuck, because their dead-letter queue may not be created.
+    async fn check_dead_letter_queue(&self, topology: &mut Topology, subscription: &Subscription) {
+        let Subscription { destination, redelivery, dead_letter_queue, .. } = subscription;
+        if redelivery.listener.is_none() || redelivery.uses_dead_letter_exchange || destination.is_temporary()
+        {
+            return;
+        }
+        let Some(queue) = dead_letter_queue.clone().or_else(|| destination.default_dead_letter_queue().ok())
+        else {
+            return;
+        };
+        if self.connector.context.options().creation.is_off
+            && matches!(topology.exists(&routing_key(&queue)).await, Ok(false))
+        {
+            tracing::warn!(
+                %destination,
+                dead_letter_queue = queue.name(),
+                "failed messages will be stuck, because the dead-letter queue does not exist on RabbitMQ, and \
+                 `create_destinations` is `false`; declare it in `queues`, or set `use_dead_letter_exchange`"
+            );
+        }
     }
 }
 
@@ -178,8 +209,7 @@ impl Link for RabbitLink {
     }
 
     async fn publish(&self, batch: Batch<Outgoing>) -> Result<Confirm, ProviderError> {
-        let result = self.publisher.publish(batch);
-        Ok(Box::pin(async move { result.await.unwrap_or(Err(ProviderError::ConnectionLost)) }))
+        Ok(self.publisher.publish(batch))
     }
 
     async fn subscribe(&self, subscription: &Subscription) -> Result<RabbitReceiver, ProviderError> {
@@ -187,23 +217,25 @@ impl Link for RabbitLink {
         let queue =
             if destination.is_topic() { self.subscription_queue(kind)? } else { routing_key(destination) };
         let mut topology = self.topology.lock().await;
-        let exclusive_kind = Kind::Classic { may_auto_delete: false };
         let settings = if destination.is_topic() {
-            let origin = self.prepare_subscription(&mut topology, &queue, subscription).await?;
-            QueueSettings::unread(
-                origin,
-                if subscription.is_private() { exclusive_kind } else { Kind::Quorum },
-            )
+            self.prepare_subscription(&mut topology, &queue, subscription).await?
         } else if destination.is_temporary() {
-            QueueSettings::unread(Origin::Provider, exclusive_kind)
+            QueueSettings::unread(Origin::Provider, EXCLUSIVE_KIND)
         } else {
             self.prepare_queue(&mut topology, subscription).await?
         };
+        if settings.kind == Kind::Stream {
+            let reason = format!(
+                "`{queue}` is a RabbitMQ stream, which does not remember what has been consumed; use a quorum or classic queue"
+            );
+            return Err(invalid_destination(destination, &reason));
+        }
+        self.check_dead_letter_queue(&mut topology, subscription).await;
         let is_only_worker =
             subscription.is_ordered && matches!(topology.consumer_count(&queue).await, Ok(Some(0)));
         let replies = self.direct_replies.lock().get(destination).cloned();
         let connection = &topology.connection;
-        Ok(RabbitReceiver::new(
+        RabbitReceiver::open(
             &self.connector,
             connection,
             &queue,
@@ -211,7 +243,9 @@ impl Link for RabbitLink {
             settings,
             is_only_worker,
             replies,
-        ))
+        )
+        .await
+        .map_err(|error| self.connector.report(&error))
     }
 
     async fn count(&self, queue: &Destination, _group: Option<&str>) -> Result<u64, ProviderError> {

@@ -29,6 +29,8 @@ pub(crate) const ACQUIRED_COUNT: &str = "x-acquired-count";
 /// The headers that a handler does not see.
 pub(crate) const HIDDEN_HEADERS: [&str; 6] =
     [BODY_TYPE, TIMESTAMP, EXPIRATION, DESTINATION, DELIVERY_COUNT, ACQUIRED_COUNT];
+/// The property that holds the highest `count` in `x-death`, an array that JMS cannot represent.
+const DEATH_COUNT: &str = "x-death-count";
 pub(crate) const CONTENT_ENCODING: &str = "content_encoding";
 
 /// The `x-jms-body` header value for a text message that has no `content_type` property. Such a message is
@@ -83,8 +85,8 @@ pub(crate) fn encode(destination: &Destination, message: &Message) -> Result<Out
         .with_delivery_mode(if headers.is_persistent() { PERSISTENT } else { TRANSIENT })
         .with_timestamp(headers.timestamp.0 / 1_000);
     // In a priority queue, JMS's default would overtake the ordinary messages of other clients.
-    if headers.priority != Priority::default() {
-        properties = properties.with_priority(headers.priority.level());
+    if let Some(level) = headers.priority.chosen_level() {
+        properties = properties.with_priority(level);
     }
     if let Some(encoding) = property(message, CONTENT_ENCODING) {
         properties = properties.with_content_encoding(short(CONTENT_ENCODING, encoding)?);
@@ -121,11 +123,12 @@ pub(crate) fn encode(destination: &Destination, message: &Message) -> Result<Out
     })
 }
 
-/// Returns the properties of `message` that have no AMQP property of their own.
+/// Returns the properties of `message` that have no AMQP property or header of their own.
 pub(crate) fn header_properties(message: &Message) -> impl Iterator<Item = (&str, &Value)> {
     let properties = message.properties().iter();
     properties.filter(|(name, value)| {
-        ![Properties::CONTENT_TYPE, CONTENT_ENCODING].contains(name) || value.as_str().is_none()
+        *name != DEATH_COUNT
+            && (![Properties::CONTENT_TYPE, CONTENT_ENCODING].contains(name) || value.as_str().is_none())
     })
 }
 
@@ -149,6 +152,9 @@ pub(crate) fn decode(destination: Destination, properties: &BasicProperties, bod
             message.properties_mut_unchecked().set_unchecked(name.as_str(), value);
         }
     }
+    if let Some(count) = death_count(properties) {
+        message.properties_mut_unchecked().set_unchecked(DEATH_COUNT, Value::Long(count));
+    }
     if let Some(content_type) = content_type {
         message.properties_mut_unchecked().set_unchecked(Properties::CONTENT_TYPE, content_type.into());
     }
@@ -171,6 +177,12 @@ pub(crate) fn decode(destination: Destination, properties: &BasicProperties, bod
     headers.message_type = text(properties.kind()).map(Into::into);
     headers.reply_to = text(properties.reply_to()).and_then(names::parse_reply_address);
     message
+}
+
+/// Returns how often RabbitMQ has dead-lettered a message for the same reason from the same queue.
+fn death_count(properties: &BasicProperties) -> Option<i64> {
+    let deaths = header(properties, "x-death")?.as_array()?.as_slice();
+    deaths.iter().filter_map(|death| death.as_field_table()?.inner().get("count")?.as_long_long_int()).max()
 }
 
 /// Records the exchange that `message` was sent to, unless that is the default one, and its routing key.

@@ -1,4 +1,6 @@
 //! Publishes messages in order and waits for their confirms. Any number of messages can await confirms at once.
+//!
+//! Each exchange and each named queue has a task and a channel of its own, so that a blocked one delays no other.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -7,18 +9,19 @@ use std::time::Duration;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DiscardReason};
 use corriere_provider_kit::{Batch, invalid_destination};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::types::ShortString;
 use lapin::{Channel, Confirmation, Connection};
-use tokio::sync::{mpsc, oneshot};
+use parking_lot::Mutex;
+use tokio::sync::{OnceCell, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::connector::Connector;
 use crate::direct_reply;
-use crate::error::{is_missing_exchange, reply};
+use crate::error::{REPLY_SUCCESS, is_missing_exchange, reply};
 use crate::message::Outgoing;
 use crate::names::{DIRECT_REPLY_TO, exchange, routing_key};
 use crate::topology::Topology;
@@ -30,27 +33,87 @@ const RETRY_DELAYS_MILLIS: [u64; 7] = [100, 200, 400, 800, 1_600, 3_200, 6_400];
 /// The maximum number of queues that the publisher remembers having published to. Without a limit,
 /// `used_queues` would grow with every new reply address.
 const MAX_USED_QUEUES: usize = 10_000;
+/// The most routes that have a channel of their own. Further ones share that of [`Route::Other`].
+const MAX_ROUTES: usize = 64;
 
 /// RabbitMQ's response to a published message, or `None` if the timeout elapsed.
 type Confirm = Option<lapin::Result<Confirmation>>;
 type ResultSender = oneshot::Sender<Result<(), ProviderError>>;
 
-/// A handle to the publishing task.
-pub(crate) struct Publisher(mpsc::UnboundedSender<Request>);
+/// The AMQP connection for sends, which the first one opens.
+type SharedConnection = Arc<OnceCell<Arc<Connection>>>;
 
-enum Request {
-    Publish(Batch<Outgoing>, ResultSender),
-    Close,
+pub(crate) struct Publisher {
+    connector: Arc<Connector>,
+    connection: SharedConnection,
+    tasks: Mutex<HashMap<Route, mpsc::UnboundedSender<Request>>>,
+}
+
+/// The destinations whose messages keep their order among each other.
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Route {
+    Queue(Destination),
+    /// All keys of an exchange, because one queue can be bound to several.
+    Exchange(String),
+    Other,
+}
+
+impl Route {
+    fn of(destination: &Destination) -> Self {
+        if is_named_queue(destination) {
+            Self::Queue(destination.clone())
+        } else {
+            Self::Exchange(exchange(destination).to_owned())
+        }
+    }
+}
+
+/// The messages of a batch that take one route.
+struct Request {
+    messages: Vec<Outgoing>,
+    deadline: Instant,
+    is_transaction: bool,
+    on_result: ResultSender,
 }
 
 impl Publisher {
-    /// Spawns the publisher's background task. The task connects to RabbitMQ when it receives the first
-    /// batch.
-    pub(crate) fn start(connector: &Arc<Connector>) -> Self {
+    pub(crate) fn new(connector: &Arc<Connector>) -> Self {
+        Self { connector: Arc::clone(connector), connection: Arc::default(), tasks: Mutex::default() }
+    }
+
+    /// Queues a batch, and returns its result, which is the first error among its routes.
+    pub(crate) fn publish(&self, batch: Batch<Outgoing>) -> corriere_provider_kit::Confirm {
+        let Batch { records, deadline, is_transaction, .. } = batch;
+        let mut tasks = self.tasks.lock();
+        let mut parts = Vec::<(Route, Vec<Outgoing>)>::new();
+        for message in records {
+            let mut route = Route::of(&message.destination);
+            if !tasks.contains_key(&route) {
+                if tasks.len() >= MAX_ROUTES {
+                    route = Route::Other;
+                }
+                tasks.entry(route.clone()).or_insert_with(|| self.start_task());
+            }
+            match parts.iter_mut().find(|(other, _)| *other == route) {
+                Some((_, messages)) => messages.push(message),
+                None => parts.push((route, vec![message])),
+            }
+        }
+        let mut results = Vec::new();
+        for (route, messages) in parts {
+            let (on_result, result) = oneshot::channel();
+            // If the connection has ended, the dropped sender fails the batch.
+            let _ = tasks[&route].send(Request { messages, deadline, is_transaction, on_result });
+            results.push(result.map(|result| result.unwrap_or(Err(ProviderError::ConnectionLost))));
+        }
+        Box::pin(async move { join_all(results).await.into_iter().collect() })
+    }
+
+    fn start_task(&self) -> mpsc::UnboundedSender<Request> {
         let (sender, requests) = mpsc::unbounded_channel();
         let task = Task {
-            connector: Arc::clone(connector),
-            topology: None,
+            connector: Arc::clone(&self.connector),
+            connection: Arc::clone(&self.connection),
             channel: None,
             in_flight: FuturesOrdered::new(),
             used_queues: HashSet::new(),
@@ -59,27 +122,23 @@ impl Publisher {
             request_channels: HashMap::new(),
             failure: None,
         };
-        connector.context.spawn(Box::pin(task.run(requests)));
-        Self(sender)
-    }
-
-    /// Queues a batch, and returns its result. The channel closes if the connection ends first.
-    pub(crate) fn publish(&self, batch: Batch<Outgoing>) -> oneshot::Receiver<Result<(), ProviderError>> {
-        let (sender, result) = oneshot::channel();
-        let _ = self.0.send(Request::Publish(batch, sender));
-        result
+        self.connector.context.spawn(Box::pin(task.run(requests)));
+        sender
     }
 
     /// Closes the publisher's AMQP connection.
     pub(crate) async fn close(&self) {
-        let _ = self.0.send(Request::Close);
-        self.0.closed().await;
+        if let Some(connection) = self.connection.get() {
+            // An error means that the connection is already closed.
+            let _ = connection.close(REPLY_SUCCESS, "OK".into()).await;
+        }
     }
 }
 
+/// Publishes the messages of one [`Route`].
 struct Task {
     connector: Arc<Connector>,
-    topology: Option<Topology>,
+    connection: SharedConnection,
     channel: Option<Arc<Channel>>,
     /// The unconfirmed messages. `lapin` queues a message when its future is first polled, which happens in order.
     in_flight: FuturesOrdered<BoxFuture<'static, Outcome>>,
@@ -113,18 +172,14 @@ impl Task {
                 biased;
                 Some(outcome) = self.in_flight.next() => self.complete(outcome),
                 request = requests.recv() => match request {
-                    Some(Request::Publish(batch, on_result)) => self.start(batch, on_result).await,
-                    Some(Request::Close) | None => break,
+                    Some(request) => self.start(request).await,
+                    None => break,
                 },
             }
         }
-        if let Some(topology) = &self.topology {
-            topology.close().await;
-        }
     }
 
-    async fn start(&mut self, batch: Batch<Outgoing>, on_result: ResultSender) {
-        let Batch { records: messages, deadline, is_transaction, .. } = batch;
+    async fn start(&mut self, Request { messages, deadline, is_transaction, on_result }: Request) {
         if let Err(error) = self.prepare(&messages, deadline).await {
             return drop(on_result.send(Err(error)));
         }
@@ -160,7 +215,8 @@ impl Task {
     /// forbidden exchange closes the channel, which would fail the others too.
     ///
     /// Retries if RabbitMQ rejects it. While a queue elects a leader, which is likely after a failover, RabbitMQ 3 rejects
-    /// a publisher's first message. Later messages need no retry, because RabbitMQ holds them instead.
+    /// a publisher's first message. Later messages need no retry, because RabbitMQ holds them instead. An exchange gets
+    /// no retry, which would delay its other keys, and repeat the message in the queues that have accepted it.
     async fn publish_first(&mut self, message: Outgoing, deadline: Instant) -> Confirm {
         let mut delays = RETRY_DELAYS_MILLIS.map(Duration::from_millis).into_iter();
         loop {
@@ -168,7 +224,8 @@ impl Task {
                 Ok(channel) => publish(channel, message.clone(), deadline).await,
                 Err(error) => Some(Err(error)),
             };
-            let is_rejected = matches!(confirm, Some(Ok(Confirmation::Nack(None))));
+            let is_rejected =
+                matches!(confirm, Some(Ok(Confirmation::Nack(None)))) && is_named_queue(&message.destination);
             match delays.next() {
                 Some(delay) if is_rejected && Instant::now() + 2 * delay <= deadline => {
                     tokio::time::sleep(delay).await;
@@ -191,8 +248,7 @@ impl Task {
         if let Some(channel) = self.current_channel(message) {
             return Ok(channel);
         }
-        let topology = self.topology.as_ref().expect("the batch has been prepared");
-        let channel = open_channel(&topology.connection).await?;
+        let channel = open_channel(self.connection.get().expect("the batch has been prepared")).await?;
         if let Some(queue) = &message.direct_reply {
             direct_reply::forward(&self.connector.context, Arc::clone(&channel), queue).await?;
             self.request_channels.retain(|_, channel| channel.status().connected());
@@ -207,19 +263,14 @@ impl Task {
     /// `messages` are addressed to.
     async fn prepare(&mut self, messages: &[Outgoing], deadline: Instant) -> Result<(), ProviderError> {
         let (connector, used_queues) = (&self.connector, &self.used_queues);
-        let topology = match &mut self.topology {
-            Some(topology) => topology,
-            none => match connector.connect("publisher").await {
-                Ok(connection) => none.insert(Topology::new(Arc::new(connection))),
-                Err(error) => {
-                    connector.context.fail(&error.to_string());
-                    return Err(ProviderError::ConnectionLost);
-                }
-            },
-        };
+        let connect = || Box::pin(connector.connect("publisher").map(|opened| opened.map(Arc::new)));
+        let connection = self.connection.get_or_try_init(connect).await.map_err(|error| {
+            connector.context.fail(&error.to_string());
+            ProviderError::ConnectionLost
+        })?;
         let prepare = async {
             // During an alarm, published messages would accumulate in memory and arrive after their sends failed.
-            while topology.connection.status().blocked() {
+            while connection.status().blocked() {
                 tokio::time::sleep(ALARM_POLL_INTERVAL).await;
             }
             let mut found = HashSet::new();
@@ -233,7 +284,9 @@ impl Task {
                     } else {
                         connector.context.check_creation(destination)
                     };
-                    topology.ensure_queue(connector, destination, may_create).await?;
+                    Topology::new(Arc::clone(connection))
+                        .ensure_queue(connector, destination, may_create)
+                        .await?;
                 }
             }
             Ok(())

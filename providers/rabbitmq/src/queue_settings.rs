@@ -6,6 +6,8 @@
 use lapin::options::QueueDeclareOptions;
 use lapin::types::{AMQPValue, FieldTable};
 
+use crate::message::as_text;
+
 /// Whose arguments a queue has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
@@ -22,6 +24,8 @@ pub(crate) enum Kind {
         /// Whether the queue may end with its last consumer.
         may_auto_delete: bool,
     },
+    /// Keeps acknowledged messages, and starts each consumer at its end.
+    Stream,
 }
 
 impl Kind {
@@ -35,16 +39,17 @@ impl Kind {
 pub(crate) struct QueueSettings {
     pub(crate) origin: Origin,
     pub(crate) kind: Kind,
-    /// `None` if the user may not declare the queue.
+    /// `None` if the queue's arguments could not be read.
     pub(crate) is_single_active: Option<bool>,
     pub(crate) delivery_limit: Option<u32>,
     pub(crate) has_dead_letter_exchange: bool,
 }
 
 impl QueueSettings {
-    /// Describes a queue whose arguments have not been read.
+    /// Describes a queue whose arguments have not been read. The provider declares none of these with a single active consumer.
     pub(crate) fn unread(origin: Origin, kind: Kind) -> Self {
-        Self { origin, kind, is_single_active: None, delivery_limit: None, has_dead_letter_exchange: false }
+        let is_single_active = (origin == Origin::Provider).then_some(false);
+        Self { origin, kind, is_single_active, delivery_limit: None, has_dead_letter_exchange: false }
     }
 }
 
@@ -82,7 +87,11 @@ impl Guess {
     /// Returns the settings of a queue that has accepted the declaration.
     pub(crate) fn confirm(&self) -> QueueSettings {
         let argument = |name: &str| self.arguments.inner().get(name);
-        let is_quorum = argument("x-queue-type") == Some(&AMQPValue::LongString("quorum".into()));
+        let kind = match argument("x-queue-type").and_then(as_text) {
+            Some("quorum") => Kind::Quorum,
+            Some("stream") => Kind::Stream,
+            _ => Kind::Classic { may_auto_delete: self.options.auto_delete },
+        };
         let limit = match argument("x-delivery-limit") {
             Some(AMQPValue::LongInt(limit)) => Some(i64::from(*limit)),
             Some(AMQPValue::LongLongInt(limit)) => Some(*limit),
@@ -90,11 +99,7 @@ impl Guess {
         };
         QueueSettings {
             origin: self.origin,
-            kind: if is_quorum {
-                Kind::Quorum
-            } else {
-                Kind::Classic { may_auto_delete: self.options.auto_delete }
-            },
+            kind,
             is_single_active: Some(argument("x-single-active-consumer") == Some(&AMQPValue::Boolean(true))),
             // A negative limit is none at all.
             delivery_limit: limit.map(|limit| u32::try_from(limit).unwrap_or(u32::MAX)),

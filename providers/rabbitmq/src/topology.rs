@@ -52,24 +52,14 @@ impl Topology {
         Self { connection, channel: None }
     }
 
-    /// Declares what the configuration lists, unless an earlier connection of the factory has. What an operator has
-    /// deleted since then stays deleted.
+    /// Declares what the configuration lists. Every connection does, because RabbitMQ may have come back empty.
     pub(crate) async fn declare_configured(&mut self, connector: &Connector) -> Outcome {
-        let Connector { endpoint, context } = connector;
-        let exchanges = endpoint.exchanges.iter().map(|it| Destination::topic(&format!("{}/", it.name)));
-        let queues = endpoint.queues.iter().map(|it| Destination::queue(&it.name));
-        let declared: Vec<_> = exchanges.chain(queues).flatten().collect();
-        if !declared.is_empty() && declared.iter().all(|it| context.options().creation.has_seen(it)) {
-            return Ok(());
-        }
+        let endpoint = &connector.endpoint;
         if let Err(error) = self.declare_all(&endpoint.exchanges, &endpoint.queues).await {
             let Some((_, text)) = reply(&error) else { return Err(connector.report(&error)) };
             return Err(rejected(format!(
                 "cannot declare the connection factory's `exchanges` and `queues`: {text}"
             )));
-        }
-        for destination in &declared {
-            context.note_existing(destination);
         }
         Ok(())
     }
@@ -109,7 +99,7 @@ impl Topology {
         Ok(())
     }
 
-    /// Creates the queue if it is missing and `may_create` agrees. An existing queue is only looked up.
+    /// Creates the queue if it is missing, and the configuration lists it or `may_create` agrees. An existing queue is only looked up.
     pub(crate) async fn ensure_queue(
         &mut self,
         connector: &Connector,
@@ -119,10 +109,12 @@ impl Topology {
         let queue = routing_key(destination);
         let _guard = lock_declaration(&queue).await;
         if !self.exists(&queue).await.map_err(|error| connector.report(&error))? {
-            may_create?;
             let created = match connector.endpoint.queues.iter().find(|it| it.name == queue.as_str()) {
                 Some(declared) => self.declare_queue(declared).await,
-                None => self.declare_quorum(&queue, consumer_arguments(destination)).await,
+                None => {
+                    may_create?;
+                    self.declare_quorum(&queue, consumer_arguments(destination)).await
+                }
             };
             // Its owner may have declared it meanwhile.
             if let Err(error) = created
@@ -166,8 +158,8 @@ impl Topology {
     }
 
     /// Needs only the read permission: a queue names its type when it refuses an argument for streams. A stream refuses the
-    /// consumer too, because it has no prefetch count.
-    async fn read_kind(&mut self, queue: ShortString) -> Result<Kind> {
+    /// consumer too, because it has no prefetch count. A text that RabbitMQ has truncated leaves the most restrictive kind.
+    pub(crate) async fn read_kind(&mut self, queue: ShortString) -> Result<Kind> {
         let mut arguments = FieldTable::default();
         arguments.insert("x-stream-offset".into(), AMQPValue::LongString("next".into()));
         let channel = self.channel().await?;
@@ -175,6 +167,7 @@ impl Topology {
             Ok(_consumer) => channel.close(REPLY_SUCCESS, "OK".into()).await?,
             Err(error) => match reply(&error) {
                 Some((_, text)) if text.ends_with("rabbit_quorum_queue") => return Ok(Kind::Quorum),
+                Some((_, text)) if text.contains("prefetch count is not set") => return Ok(Kind::Stream),
                 Some(_) => {}
                 None => return Err(error),
             },

@@ -1,4 +1,8 @@
 //! Consumes one RabbitMQ queue, and adapts the AMQP consumers to what the local consumers need.
+//!
+//! AMQP cannot resize a consumer's prefetch window, so a window that has the wrong size ends and another one follows. That
+//! would give away the turn of a single active consumer, and delete an auto-delete queue. Unless its queue is known to be
+//! neither, a listener therefore has a *fixed* window, and fetches single messages from beyond it to pass waiting retries.
 
 mod channel;
 mod reader;
@@ -11,7 +15,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use corriere_core::provider::{Cause, LagGauge, ProviderError, SubscriptionKind};
-use corriere_core::{DiscardReason, Message};
+use corriere_core::{Destination, DiscardReason, Message};
 use corriere_provider_kit::{Incoming, Receiver, Subscription, Window, invalid_destination};
 use futures_util::FutureExt;
 use lapin::Connection;
@@ -32,11 +36,13 @@ use crate::{letter, message, names};
 
 /// The factor by which a listener may hold more than its workers ask for.
 const OVERSIZE_FACTOR: usize = 4;
-/// The smallest window of a single active consumer with several workers. It cannot grow when the later ones subscribe.
-const MIN_SINGLE_ACTIVE_PREFETCH: u16 = 32;
+/// The room for waiting retries in a fixed window that nothing can be fetched beyond.
+const RETRY_ROOM: u16 = 32;
+/// The time between requests to an empty queue from beyond a fixed window. A further consumer might never be served.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The time between checks whether a window that may grow is what limits its listener. Each takes two round trips.
 const GROWTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long an exclusive consumer's window stays full before the first warning, and between further warnings.
+/// How long a fixed window stays full before the first warning, and between further warnings.
 const STALL_WARNING_DELAY: Duration = Duration::from_secs(5);
 const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const LAG_INTERVAL: Duration = Duration::from_secs(5);
@@ -60,8 +66,12 @@ pub(crate) struct RabbitReceiver {
     connector: Arc<Connector>,
     subscription: Subscription,
     kind: Kind,
-    /// Whether the queue has a single active consumer, so that a new AMQP consumer would make another process the active one.
-    keeps_turn: bool,
+    /// Whether the first AMQP consumer must stay, and with it the size of the window.
+    is_fixed: bool,
+    /// The message that has shown the queue to have no single active consumer, until the window takes it.
+    probed: Option<(Tag, Delivery)>,
+    /// The time before which a fixed window's listener does not ask the empty queue again.
+    poll_at: Option<Instant>,
     /// Whether the listener has one worker, and the queue had no other consumer when it started.
     is_only_worker: bool,
     returns: Returns,
@@ -73,7 +83,7 @@ pub(crate) struct RabbitReceiver {
     is_advancing: bool,
     /// The number of the queue's consumers in all processes, as of the latest measurement of the lag.
     queue_consumers: Arc<AtomicU32>,
-    /// The time of the next warning. Set only while an exclusive consumer wants more than its window holds.
+    /// The time of the next warning. Set only while a fixed window keeps its consumer from working.
     warn_at: Option<Instant>,
     /// Stops the task that measures the lag.
     _lag_guard: DropGuard,
@@ -92,7 +102,7 @@ impl Receiver for RabbitReceiver {
         if !self.needs_request(window) {
             let wakeup = match self.returns.intake {
                 Intake::Isolating(until) => Some(until),
-                Intake::Single | Intake::Prefetching => self.warn_at,
+                Intake::Single | Intake::Prefetching => self.warn_at.or(self.poll_at),
             };
             let delivery = tokio::select! {
                 delivery = self.reader.next() => delivery.map_err(|error| self.connector.report(&error))?,
@@ -131,8 +141,10 @@ impl Receiver for RabbitReceiver {
             self.reader.stop_waiting().await.map_err(|error| self.connector.report(&error))?;
         }
         let mut tags: Vec<_> = messages.into_iter().filter_map(|incoming| incoming.tag.tag).collect();
-        if self.keeps_consuming(window) {
-            return self.shrink(tags, window).await.map_err(|error| self.connector.report(&error));
+        if self.is_resizable(window) && window.prefetch() > 0 {
+            // The listener goes on, so the messages in transit need not return.
+            self.end_window(window).await.map_err(|error| self.connector.report(&error))?;
+            return self.reader.requeue(&tags).await.map_err(|error| self.connector.report(&error));
         }
         if !window.has_consumers() {
             tags.extend(self.collect_for_close().await?);
@@ -181,22 +193,36 @@ impl Receiver for RabbitReceiver {
 }
 
 impl RabbitReceiver {
-    pub(crate) fn new(
+    pub(crate) async fn open(
         connector: &Arc<Connector>,
         connection: &Arc<Connection>,
         queue: &ShortString,
         subscription: &Subscription,
-        settings: QueueSettings,
+        mut settings: QueueSettings,
         is_only_worker: bool,
         replies: Option<Replies>,
-    ) -> Self {
+    ) -> lapin::Result<Self> {
         let is_exclusive_queue = subscription.is_private() || subscription.destination.is_temporary();
         let is_listener = subscription.redelivery.listener.is_some();
-        let keeps_turn =
-            subscription.is_exclusive || (is_listener && settings.is_single_active == Some(true));
         let mut reader = QueueReader::new(connection, queue, is_exclusive_queue);
-        // Instead of a get, the consumer is then cancelled and replaced, which an auto-delete queue would not survive.
-        reader.is_single_active = keeps_turn && !settings.kind.may_auto_delete();
+        let mut probed = None;
+        if is_listener && settings.kind == Kind::Quorum && settings.is_single_active.is_none() {
+            let fetched = reader.get().await?;
+            settings.is_single_active = Some(reader.refuses_get);
+            if let Fetched::Message(delivery) = fetched {
+                probed = Some(*delivery);
+            }
+        }
+        let is_single_active = settings.is_single_active == Some(true);
+        reader.refuses_get = is_single_active && settings.kind == Kind::Quorum;
+        let is_ordinary = settings.is_single_active == Some(false) && !settings.kind.may_auto_delete();
+        let is_fixed = subscription.is_exclusive || (is_listener && !is_ordinary);
+        let mut subscription = subscription.clone();
+        if is_listener && is_single_active && !subscription.destination.is_topic() {
+            // The destination of its messages tells the listener that no other process may run their retries.
+            let exclusive = Destination::queue(&format!("{queue}?consumer.exclusive=true"));
+            subscription.destination = exclusive.unwrap_or(subscription.destination);
+        }
         let queue_consumers = Arc::default();
         let stopped = CancellationToken::new();
         if !is_exclusive_queue {
@@ -209,13 +235,15 @@ impl RabbitReceiver {
                 stopped.clone(),
             ));
         }
-        Self {
+        Ok(Self {
             connector: Arc::clone(connector),
-            subscription: subscription.clone(),
+            returns: Returns::new(&subscription, settings, connector.endpoint.delivery_limit, is_fixed),
+            subscription,
             kind: settings.kind,
-            keeps_turn,
+            is_fixed,
+            probed,
+            poll_at: None,
             is_only_worker,
-            returns: Returns::new(subscription, settings, connector.endpoint.delivery_limit, keeps_turn),
             replies,
             next_growth_check: Instant::now(),
             is_advancing: false,
@@ -223,44 +251,47 @@ impl RabbitReceiver {
             reader,
             warn_at: None,
             _lag_guard: stopped.drop_guard(),
-        }
+        })
     }
 
     /// Returns the prefetch count to request from RabbitMQ.
     fn prefetch(&self, window: &Window<Unacked>) -> u16 {
-        let mut wanted = u16::try_from(window.prefetch()).unwrap_or(u16::MAX);
-        if !window.is_reserved() {
+        let wanted = u16::try_from(window.prefetch()).unwrap_or(u16::MAX);
+        if !self.is_fixed || !window.is_reserved() {
             return wanted;
         }
-        if self.kind.may_auto_delete() {
-            // Even a paused listener needs a consumer, and AMQP has none that takes nothing.
-            wanted = wanted.max(1);
-        }
-        if wanted == 0 || !self.keeps_turn {
-            return wanted;
+        if wanted == 0 && !window.has_demand() && !self.kind.may_auto_delete() {
+            // A listener that has paused lets a standby work.
+            return 0;
         }
         match self.reader.prefetch() {
-            0 if self.subscription.is_exclusive || self.subscription.is_ordered => wanted,
-            0 => wanted.max(MIN_SINGLE_ACTIVE_PREFETCH),
+            0 => self.fixed_size(wanted),
             current => current,
         }
+    }
+
+    /// Returns the size of a listener's fixed window, whose first worker asks for `wanted` messages.
+    fn fixed_size(&self, wanted: u16) -> u16 {
+        let Subscription { redelivery, is_exclusive, is_ordered, .. } = &self.subscription;
+        // Each deployment costs every prefetched message a return.
+        let may_prefetch = !redelivery.has_default_prefetch || (*is_exclusive && self.returns.are_free());
+        let share = if may_prefetch { wanted.max(1) } else { 1 };
+        let workers = if *is_exclusive { 1 } else { redelivery.max_workers.try_into().unwrap_or(u16::MAX) };
+        let needs_room = self.reader.refuses_get && !is_ordered && !self.returns.has_low_limit();
+        share.saturating_mul(workers.max(1)).saturating_add(if needs_room { RETRY_ROOM } else { 0 })
     }
 
     /// Returns the size of a new window. Workers that are busy with earlier messages enlarge it when they are free.
     fn window_size(&self, window: &Window<Unacked>) -> u16 {
         let prefetch = self.prefetch(window).max(1);
-        if window.has_competing_consumers() && !self.keeps_turn {
-            room(window).min(prefetch)
-        } else {
-            prefetch
-        }
+        if window.has_competing_consumers() && !self.is_fixed { room(window).min(prefetch) } else { prefetch }
     }
 
     /// Returns whether a return would put an ordered listener's messages behind others that returned with them before.
     fn must_collect(&self) -> bool {
         self.subscription.is_ordered
             && self.kind == Kind::Quorum
-            && !self.keeps_turn
+            && !self.is_fixed
             && self.reader.may_collect(self.returns.affordable())
     }
 
@@ -276,7 +307,11 @@ impl RabbitReceiver {
 
     /// Withdraws the requests that the local consumers no longer need, or asks RabbitMQ for more.
     async fn match_demand(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
+        if let Some(delivery) = self.probed.take() {
+            self.accept(delivery, window);
+        }
         self.receive_buffered(window)?;
+        self.poll_at.take_if(|due| *due <= Instant::now());
         if let Intake::Isolating(until) = self.returns.intake
             && (until <= Instant::now() || !window.has_runnable_messages())
         {
@@ -312,7 +347,11 @@ impl RabbitReceiver {
             self.reader.add_consumer(prefetch).await?;
         }
         if self.needs_request(window) && self.request(window).await? == Supply::Empty {
-            self.reader.wait_for_message().await?;
+            if self.is_fixed {
+                self.poll_at = Some(Instant::now() + POLL_INTERVAL);
+            } else {
+                self.reader.wait_for_message().await?;
+            }
         }
         Ok(())
     }
@@ -320,46 +359,14 @@ impl RabbitReceiver {
     /// Returns whether the window belongs to a listener, and can be replaced by one of another size.
     fn is_resizable(&self, window: &Window<Unacked>) -> bool {
         let is_listener = window.is_reserved() || self.subscription.redelivery.listener.is_some();
-        is_listener && window.has_consumers() && !self.keeps_turn && self.reader.prefetch() > 0
+        is_listener && window.has_consumers() && !self.is_fixed && self.reader.prefetch() > 0
     }
 
-    /// Returns whether a window needs a successor before it ends.
-    fn keeps_consuming(&self, window: &Window<Unacked>) -> bool {
-        self.is_resizable(window) && self.prefetch(window) > 0 && self.returns.intake == Intake::Prefetching
-    }
-
-    /// Gives a listener a smaller window, and requeues `surplus`.
-    async fn shrink(&mut self, surplus: Vec<Tag>, window: &mut Window<Unacked>) -> lapin::Result<()> {
-        // A cancel would return the messages in transit.
-        self.await_transit(window, TRANSIT_TIMEOUT).await?;
-        for delivery in self.reader.replace_window(self.window_size(window)).await? {
-            self.accept(delivery, window);
-        }
-        self.reader.requeue(&surplus).await
-    }
-
-    /// Ends or shrinks the window of a listener that has paused, and prepares the growth of one that has become faster.
+    /// Ends the window of a listener that has paused, and prepares the growth of one that has become faster.
     async fn follow_listener(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
         let prefetch = self.prefetch(window);
-        if window.prefetch() == 0 && !self.reader.is_full() {
-            if !self.keeps_consuming(window) {
-                self.end_window(window).await?;
-            } else if self.reader.prefetch() > 1 {
-                self.shrink(Vec::new(), window).await?;
-            }
-            return Ok(());
-        }
-        if window.has_demand() && !window.has_runnable_messages() {
-            if self.reader.may_wait_behind_retired() {
-                self.reader.cancel_retired().await?;
-            }
-            if let Some(delivery) = self.reader.wake_successor().await? {
-                self.accept(delivery, window);
-            }
-        }
-        let has_only_retries = !window.is_empty() && !window.has_runnable_messages();
-        if has_only_retries && window.has_demand() && self.reader.has_unproven_consumers() {
-            return self.replace_window_if_starved(window).await;
+        if prefetch == 0 && !self.reader.is_full() {
+            return self.end_window(window).await;
         }
         if prefetch > self.reader.prefetch()
             && window.has_demand()
@@ -368,20 +375,6 @@ impl RabbitReceiver {
             // Only a full window grows, but one whose messages are acknowledged as they arrive never looks full.
             self.await_transit(window, GROWTH_CHECK_INTERVAL).await?;
             self.next_growth_check = Instant::now() + GROWTH_CHECK_INTERVAL;
-        }
-        Ok(())
-    }
-
-    /// Replaces a window that has room, but gets none of the waiting messages. A classic queue with a single active consumer
-    /// serves only the window's first one, and unlike a quorum queue does not say so.
-    async fn replace_window_if_starved(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
-        let deadline = Instant::now() + TRANSIT_TIMEOUT;
-        if let Some(delivery) = self.reader.next_in_transit(deadline).await? {
-            self.accept(delivery, window);
-        } else if deadline <= Instant::now() {
-            for delivery in self.reader.replace_window(self.window_size(window)).await? {
-                self.accept(delivery, window);
-            }
         }
         Ok(())
     }
@@ -414,7 +407,7 @@ impl RabbitReceiver {
         let may_reorder = !self.subscription.is_ordered || has_rivals;
         self.is_advancing
             && window.is_reserved()
-            && !self.keeps_turn
+            && !self.is_fixed
             && may_reorder
             && window.len() > OVERSIZE_FACTOR * window.prefetch()
             && window.has_spare_messages()
@@ -435,7 +428,6 @@ impl RabbitReceiver {
             // The measurement may include consumers that end now, which would then pass for another process's.
             self.queue_consumers.store(0, Ordering::Relaxed);
         }
-        let keeps_consuming = self.keeps_consuming(window);
         let is_oversized =
             usize::from(self.reader.prefetch()) > OVERSIZE_FACTOR * usize::from(self.prefetch(window));
         let may_refill = !is_oversized && self.returns.intake == Intake::Prefetching;
@@ -445,13 +437,19 @@ impl RabbitReceiver {
         if makes_room && !may_refill && self.reader.is_full() && self.is_resizable(window) {
             self.reader.retire_window();
         }
-        self.reader.settle(&tags, verdict, self.prefetch(window), keeps_consuming).await
+        let prefetch = if self.is_fixed { self.reader.prefetch() } else { self.prefetch(window) };
+        self.reader.settle(&tags, verdict, prefetch).await
     }
 
-    /// Reports an exclusive consumer that cannot receive until it settles a message. This is not an error, because
+    /// Reports a single active consumer that cannot receive until it settles a message. This is not an error, because
     /// the application may be about to commit.
     fn warn_if_stalled(&mut self, window: &Window<Unacked>) {
-        let is_stalled = self.subscription.is_exclusive && self.reader.is_full() && window.has_demand();
+        let is_working = window.is_reserved() && window.has_runnable_messages();
+        let is_stalled = self.is_fixed
+            && self.reader.refuses_get
+            && self.reader.is_full()
+            && window.has_demand()
+            && !is_working;
         if !is_stalled {
             self.warn_at = None;
             return;
@@ -462,7 +460,7 @@ impl RabbitReceiver {
             tracing::warn!(
                 destination = %self.subscription.destination,
                 unsettled = window.len(),
-                "an exclusive consumer on RabbitMQ receives nothing more until it commits or acknowledges; \
+                "a single active consumer on RabbitMQ receives nothing more until it commits or acknowledges; \
                  raise `prefetch` to cover its transactions and delayed redeliveries"
             );
         }
@@ -473,14 +471,18 @@ impl RabbitReceiver {
         if self.replies.is_some() || matches!(self.returns.intake, Intake::Isolating(_)) {
             return false;
         }
-        if self.keeps_turn
-            && self.reader.prefetch() > 0
-            && (self.subscription.is_exclusive || window.has_runnable_messages())
-        {
-            // Going beyond the window takes a new AMQP consumer. Only a window full of retries is worth the turn.
+        if !self.reader.is_full() || !window.has_demand() {
             return false;
         }
-        self.reader.is_full() && window.has_demand()
+        let size = usize::from(self.reader.prefetch());
+        if !self.is_fixed || size == 0 {
+            return true;
+        }
+        // A listener makes up only for the part of its window that waiting retries occupy.
+        let has_its_share = window.is_reserved()
+            && window.has_runnable_messages()
+            && window.len() >= size + window.failed_and_waiting().count();
+        !self.reader.refuses_get && self.poll_at.is_none() && !has_its_share
     }
 
     /// Starts an AMQP consumer or, if the prefetch window is full, fetches one message from beyond it.
@@ -495,12 +497,21 @@ impl RabbitReceiver {
             self.reader.retire_window();
         }
         if self.reader.prefetch() == 0 && prefetch > 0 {
+            if self.is_fixed && self.subscription.redelivery.has_default_prefetch {
+                tracing::info!(
+                    destination = %self.subscription.destination,
+                    prefetch,
+                    "the prefetch does not adapt, because the RabbitMQ queue may be auto-delete or have a single active \
+                     consumer; set `prefetch` to change it"
+                );
+            }
             return self.reader.add_consumer(self.window_size(window)).await.map(|()| Supply::More);
         }
         let mut supply = Supply::More;
         match self.reader.get().await? {
             Fetched::Message(delivery) => self.accept(*delivery, window),
             Fetched::Empty => supply = Supply::Empty,
+            Fetched::SingleActiveConsumer if self.is_fixed => supply = Supply::Empty,
             Fetched::SingleActiveConsumer => {
                 // Only a replacement of the full consumer can receive more. A node failure does requeue the
                 // messages of such a queue's cancelled consumers.
@@ -550,7 +561,7 @@ impl RabbitReceiver {
 
     fn accept(&mut self, (tag, delivery): (Tag, Delivery), window: &mut Window<Unacked>) {
         let count = reader::returns(&delivery);
-        self.returns.on_arrival(count);
+        self.returns.on_arrival(&self.subscription.destination, count);
         let mut incoming = self.incoming(Some(tag), delivery);
         if self.subscription.redelivery.listener.is_none() {
             // A consumer may be opened for each receive, so nothing else remembers that its message has failed.

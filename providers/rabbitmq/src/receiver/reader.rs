@@ -8,8 +8,6 @@
 //! - The *pull* channel fetches single messages with `basic.get`, for pull consumers and when the window is full
 //!   of uncommitted or delayed messages. If the queue is empty, a consumer with a prefetch count of 1 waits for
 //!   the next message. That consumer is cancelled just before its message is settled.
-//!
-//! RabbitMQ deletes an auto-delete queue with its last consumer, so a listener's next window starts before the old one ends.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -33,8 +31,6 @@ use crate::message::requeue_count;
 /// How long to wait for the messages that are in transit.
 pub(super) const TRANSIT_TIMEOUT: Duration = Duration::from_secs(5);
 const TRANSIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long a new window may get none of the waiting messages before the queue is woken.
-const SUCCESSION_TIMEOUT: Duration = Duration::from_millis(500);
 /// The most consumers that are kept only because their message waits for a retry. Each is a burden on the queue.
 const MAX_SERVED_CONSUMERS: usize = 1_000;
 /// The most consumers that collect returned messages. RabbitMQ 3 requeues those of up to 32 in order.
@@ -64,19 +60,15 @@ pub(super) struct QueueReader {
     retired: Vec<Consumer>,
     /// The last delivery tag that they have had.
     retired_until: u64,
-    /// The last delivery tag before the window was left as the only one, until [`Self::wake_successor`] has checked it.
-    succeeded_at: Option<u64>,
     pull_channel: QueueChannel,
     /// The consumer on the pull channel that waits for one message.
     waiting: Option<Consumer>,
     /// The consumers on the pull channel that have received their message, by its delivery tag.
     served: HashMap<u64, Consumer>,
-    /// Whether [`Self::get`] is not to be tried.
-    pub(super) is_single_active: bool,
+    /// Whether the queue is known to answer [`Self::get`] with [`Fetched::SingleActiveConsumer`].
+    pub(super) refuses_get: bool,
     /// How often the latest delivery had been returned. If at all, further returned messages may be in the queue.
     latest_returns: u32,
-    /// Whether a window's later consumer has had a message, which rules out a single active one.
-    serves_all_consumers: bool,
 }
 
 /// The consumers of the window channel.
@@ -98,13 +90,11 @@ impl QueueReader {
             window: Window::default(),
             retired: Vec::new(),
             retired_until: 0,
-            succeeded_at: None,
             pull_channel: QueueChannel::new(Arc::clone(connection), queue.clone(), is_exclusive),
             waiting: None,
             served: HashMap::new(),
-            is_single_active: false,
+            refuses_get: false,
             latest_returns: 0,
-            serves_all_consumers: false,
         }
     }
 
@@ -136,9 +126,8 @@ impl QueueReader {
             {
                 return Poll::Ready((true, delivery));
             }
-            for (index, consumer) in self.window.consumers.iter_mut().enumerate() {
+            for consumer in &mut self.window.consumers {
                 if let Poll::Ready(delivery) = consumer.poll_next_unpin(context) {
-                    self.serves_all_consumers |= index > 0;
                     return Poll::Ready((false, delivery));
                 }
             }
@@ -177,27 +166,6 @@ impl QueueReader {
         self.retired_until = self.window_channel.last_tag();
     }
 
-    /// Starts a window of `prefetch` messages, then cancels the old one, and returns the unread deliveries in order.
-    pub(super) async fn replace_window(&mut self, prefetch: u16) -> Result<Vec<(Tag, Delivery)>> {
-        let old = take(&mut self.window).consumers;
-        self.add_consumer(prefetch).await?;
-        self.cancel_retired().await?;
-        let mut unread = Vec::new();
-        for consumer in old {
-            let deliveries = self.window_channel.cancel(consumer).await?;
-            unread.extend(deliveries.into_iter().map(|delivery| tagged(false, delivery)));
-        }
-        self.window.start = self.window_channel.last_tag();
-        self.succeeded_at = Some(self.window.start);
-        // The queue may have served both windows in turn.
-        while let Some(delivery) = self.next().now_or_never() {
-            unread.push(delivery?);
-        }
-        unread.sort_by_key(|(tag, _)| tag.delivery_tag);
-        self.window.unacked = unread.iter().filter(|(tag, _)| tag.delivery_tag > self.window.start).count();
-        Ok(unread)
-    }
-
     /// Returns `true` if the queue may have returned messages, and they have had fewer than `affordable` returns.
     pub(super) fn may_collect(&self, affordable: u32) -> bool {
         (1..affordable).contains(&self.latest_returns)
@@ -232,38 +200,11 @@ impl QueueReader {
             + usize::from(self.waiting.is_some())
     }
 
-    /// Returns `true` if a retired consumer may be the queue's single active one, because its successor has got nothing.
-    pub(super) fn may_wait_behind_retired(&self) -> bool {
-        !self.retired.is_empty() && self.window_channel.last_tag() == self.retired_until
-    }
-
-    /// Returns `true` if the window counts on consumers that the queue may never serve.
-    pub(super) fn has_unproven_consumers(&self) -> bool {
-        self.window.consumers.len() > 1 && !self.serves_all_consumers
-    }
-
-    pub(super) async fn cancel_retired(&mut self) -> Result<()> {
+    async fn cancel_retired(&mut self) -> Result<()> {
         for consumer in take(&mut self.retired) {
             cancel_and_requeue_unread(&mut self.window_channel, consumer).await?;
-            self.succeeded_at = Some(self.window_channel.last_tag());
         }
         Ok(())
-    }
-
-    /// Makes sure that the queue serves a window whose predecessor has ended, and returns a delivery that has shown it.
-    ///
-    /// On RabbitMQ 3, a classic queue sends its next single active consumer nothing until a further consumer appears.
-    pub(super) async fn wake_successor(&mut self) -> Result<Option<(Tag, Delivery)>> {
-        if self.succeeded_at.take() != Some(self.window_channel.last_tag()) || self.waiting.is_some() {
-            return Ok(None);
-        }
-        let deadline = Instant::now() + SUCCESSION_TIMEOUT;
-        let delivery = self.next_in_transit(deadline).await?;
-        if delivery.is_none() && deadline <= Instant::now() {
-            self.wait_for_message().await?;
-            self.stop_waiting().await?;
-        }
-        Ok(delivery)
     }
 
     /// Returns `true` if both channels hold messages, whose order a close would not keep.
@@ -273,7 +214,7 @@ impl QueueReader {
 
     /// Fetches one message regardless of the prefetch window.
     pub(super) async fn get(&mut self) -> Result<Fetched> {
-        if !self.is_single_active {
+        if !self.refuses_get {
             match self.pull_channel.get().await {
                 Ok(Some(delivery)) => {
                     self.latest_returns = returns(&delivery);
@@ -284,7 +225,7 @@ impl QueueReader {
                 // RabbitMQ has closed the channel. It had no messages, because this was its first request.
                 Err(_) => self.pull_channel.close().await?,
             }
-            self.is_single_active = true;
+            self.refuses_get = true;
         }
         Ok(Fetched::SingleActiveConsumer)
     }
@@ -327,14 +268,8 @@ impl QueueReader {
     }
 
     /// Settles `tags`. If that empties a full window whose size is not `prefetch`, ends the window instead of
-    /// letting RabbitMQ refill it. If `keeps_consuming`, a window that ends gets a successor first.
-    pub(super) async fn settle(
-        &mut self,
-        tags: &[Tag],
-        verdict: Verdict,
-        prefetch: u16,
-        keeps_consuming: bool,
-    ) -> Result<()> {
+    /// letting RabbitMQ refill it.
+    pub(super) async fn settle(&mut self, tags: &[Tag], verdict: Verdict, prefetch: u16) -> Result<()> {
         let (pulled, prefetched) = split(tags);
         self.cancel_served(&pulled).await?;
         self.pull_channel.settle(pulled, verdict).await?;
@@ -351,10 +286,6 @@ impl QueueReader {
             let freed = prefetched.iter().filter(|tag| **tag > self.window.start).count();
             // The count is 0 if the window has been cancelled and not replaced.
             self.window.unacked = self.window.unacked.saturating_sub(freed);
-        }
-        if keeps_consuming && self.window.consumers.is_empty() {
-            let held = self.window_channel.unacked().saturating_sub(prefetched.len());
-            self.add_consumer(prefetch.saturating_sub(held.try_into().unwrap_or(u16::MAX)).max(1)).await?;
         }
         if prefetched.iter().any(|tag| *tag <= self.retired_until) {
             self.cancel_retired().await?;

@@ -4,9 +4,10 @@
 //! At its delivery limit, which a policy can hide, it drops the message. So a listener starts with one message, and
 //! asks for more only when it has one that is not suspected of crashing the process.
 
+use std::mem::take;
 use std::time::Duration;
 
-use corriere_core::RedeliveryPolicy;
+use corriere_core::{Destination, RedeliveryPolicy};
 use corriere_provider_kit::Subscription;
 use tokio::time::Instant;
 
@@ -18,6 +19,9 @@ const SUSPECT_RETURNS: u32 = 2;
 /// deployments have interrupted does not keep the other workers idle.
 const FIRST_ISOLATION: Duration = Duration::from_secs(2);
 const MAX_ISOLATION: Duration = Duration::from_secs(600);
+/// How long a listener takes suspects one at a time, if it has had one for each worker by then. A crash has one of the oldest
+/// messages as its cause, whereas restarts during an outage make the whole backlog suspect.
+const PROBATION: Duration = Duration::from_secs(5);
 /// The number of returns at which a message of a foreign queue is dead-lettered. By default, RabbitMQ 4 drops it after 20.
 const MAX_FOREIGN_RETURNS: u32 = 15;
 /// The further returns that are allowed behind a message that was dead-lettered, because that one explains them.
@@ -44,6 +48,12 @@ pub(super) struct Returns {
     /// The number of returns at which a message of a foreign queue is taken for their cause.
     blamed_at: u32,
     has_given_up: bool,
+    /// How many more suspects run alone at least.
+    suspects_to_isolate: u32,
+    /// The end of the [`PROBATION`], once a suspect has arrived.
+    probation_end: Option<Instant>,
+    /// Whether the warning about a delivery limit that only a policy reveals is still to be given.
+    may_warn: bool,
 }
 
 impl Returns {
@@ -52,14 +62,14 @@ impl Returns {
         subscription: &Subscription,
         mut queue: QueueSettings,
         policy_limit: Option<u32>,
-        keeps_turn: bool,
+        is_fixed: bool,
     ) -> Self {
         let is_listener = subscription.redelivery.listener.is_some();
         // Another consumer may be looking at letters, which must stay where they are.
         queue.delivery_limit =
             if is_listener { [queue.delivery_limit, policy_limit].into_iter().flatten().min() } else { None };
-        // A single active consumer would lose its turn when it began to prefetch.
-        let isolates = is_listener && queue.kind == Kind::Quorum && !keeps_turn;
+        // A fixed window could not grow after the isolation.
+        let isolates = is_listener && queue.kind == Kind::Quorum && !is_fixed;
         let blamed_at = match queue.delivery_limit {
             // The whole window returns with a crash, and needs one more delivery.
             Some(limit) if !isolates => limit.saturating_sub(1).clamp(SUSPECT_RETURNS, MAX_FOREIGN_RETURNS),
@@ -71,7 +81,20 @@ impl Returns {
             queue,
             blamed_at,
             has_given_up: false,
+            suspects_to_isolate: subscription.redelivery.max_workers,
+            probation_end: None,
+            may_warn: is_listener && policy_limit.is_none() && !queue.has_dead_letter_exchange,
         }
+    }
+
+    /// Returns whether a few deployments are known to use up the queue's delivery limit.
+    pub(super) fn has_low_limit(&self) -> bool {
+        self.queue.delivery_limit.is_some_and(|limit| limit <= MAX_FOREIGN_RETURNS)
+    }
+
+    /// Returns whether the queue has been declared without a delivery limit, and no policy is known to set one.
+    pub(super) fn are_free(&self) -> bool {
+        self.queue.origin == Origin::Provider && !self.has_low_limit()
     }
 
     /// Returns how many returns a healthy message can have without being dropped or dead-lettered.
@@ -80,12 +103,28 @@ impl Returns {
         self.queue.delivery_limit.unwrap_or(assumed).min(self.blamed_at).saturating_sub(1)
     }
 
-    /// Records the arrival of a message that has been returned `count` times.
-    pub(super) fn on_arrival(&mut self, count: u32) {
-        if self.intake == Intake::Prefetching || count < SUSPECT_RETURNS {
+    /// Records the arrival of a message from `source` that has been returned `count` times.
+    pub(super) fn on_arrival(&mut self, source: &Destination, count: u32) {
+        if count < SUSPECT_RETURNS {
             self.intake = Intake::Prefetching;
             return;
         }
+        if take(&mut self.may_warn) && !self.has_low_limit() {
+            tracing::warn!(
+                destination = %source,
+                returns = count,
+                "messages keep returning to RabbitMQ, which drops them at a policy's `delivery-limit`; if there is one, \
+                 set `rabbitmq.deliveryLimit` in the URL, or give the queue a dead-letter exchange"
+            );
+        }
+        let probation_end = *self.probation_end.get_or_insert_with(|| Instant::now() + PROBATION);
+        if self.intake == Intake::Prefetching
+            || (self.suspects_to_isolate == 0 && probation_end <= Instant::now())
+        {
+            self.intake = Intake::Prefetching;
+            return;
+        }
+        self.suspects_to_isolate = self.suspects_to_isolate.saturating_sub(1);
         let time = FIRST_ISOLATION.saturating_mul(2_u32.saturating_pow(count - SUSPECT_RETURNS));
         self.intake = Intake::Isolating(Instant::now() + time.min(MAX_ISOLATION));
     }
