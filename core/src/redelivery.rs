@@ -135,18 +135,6 @@ pub struct RedeliveryOverrides {
     /// The listener that the consumer belongs to.
     #[doc(hidden)]
     pub listener: Option<Arc<str>>,
-    /// Whether the consumer rejects what it gives up on, so that its queue's dead-letter exchange gets it.
-    #[doc(hidden)]
-    pub uses_dead_letter_exchange: bool,
-    /// Whether to refuse the consumer, as an invalid destination, if the queue may drop messages that it gives back.
-    #[doc(hidden)]
-    pub needs_free_returns: bool,
-    /// The most workers that the listener can have, for a provider that cannot enlarge a prefetch later.
-    #[doc(hidden)]
-    pub max_workers: u32,
-    /// Whether the listener leaves its prefetch size to the provider.
-    #[doc(hidden)]
-    pub has_default_prefetch: bool,
 }
 
 impl RedeliveryOverrides {
@@ -181,10 +169,6 @@ impl RedeliveryOverrides {
             scope: self.scope.max(base.scope),
             dead_letter_queue: self.dead_letter_queue.as_ref().or(base.dead_letter_queue.as_ref()).cloned(),
             listener: self.listener.as_ref().or(base.listener.as_ref()).cloned(),
-            uses_dead_letter_exchange: self.uses_dead_letter_exchange || base.uses_dead_letter_exchange,
-            needs_free_returns: self.needs_free_returns || base.needs_free_returns,
-            max_workers: self.max_workers.max(base.max_workers),
-            has_default_prefetch: self.has_default_prefetch || base.has_default_prefetch,
         }
     }
 

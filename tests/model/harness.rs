@@ -14,7 +14,7 @@ use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId, SlotUpd
 use corriere_broker::{BrokerConfig, DestinationStats};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Confirmation, Credit, Cursor, Dispatch,
-    ProviderError, SendMessage, Subscribe, SubscriptionKind,
+    ProviderError, SendMessage, Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryOverrides,
@@ -308,6 +308,7 @@ impl Harness {
             is_retroactive: false,
             redelivery: policy.map(overrides),
             cursor: Cursor::default(),
+            options: SubscriptionOptions::default(),
         };
         self.command(session.connection, Command::OpenSubscription(Box::new(subscribe)))?;
         Ok(subscription)

@@ -443,7 +443,7 @@ fn describe(message: &Message) -> String {
     lines.extend(BTreeSet::from_iter(
         raw.map(|(name, value)| format!("{name}: {:?}", value.map(String::from_utf8_lossy))),
     ));
-    if let Some(encoded) = corriere_core::message::amqp_sections(message) {
+    if let Some(encoded) = corriere_core::message::amqp_properties(message) {
         lines.push(format!("{:?}", lapin::protocol::basic::parse_properties(&encoded[..]).unwrap().1));
     }
     let text = lines.join("\n");

@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex};
 use corriere_core::id::{SessionId, SubscriptionId};
 use corriere_core::provider::{
     AcknowledgeMode, Capability, Command, Confirmation, ConnectOptions, Credit, Cursor, DeliverySink,
-    Dispatch, Event, ProviderConnection, ProviderError, Subscribe, SubscriptionKind, provider_for,
+    Dispatch, Event, ProviderConnection, ProviderError, Subscribe, SubscriptionKind, SubscriptionOptions,
+    provider_for,
 };
 use corriere_core::{ConnectionId, Destination};
 
@@ -87,6 +88,7 @@ impl Client {
             is_retroactive: false,
             redelivery: None,
             cursor: Cursor::default(),
+            options: SubscriptionOptions::default(),
         };
         self.request(Command::OpenSubscription(Box::new(subscribe))).await
     }

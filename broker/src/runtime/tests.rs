@@ -7,6 +7,7 @@ use std::task::{Context, Poll, Waker};
 
 use corriere_core::provider::{
     AcknowledgeMode, Credit, Cursor, Dispatch, Event, SendMessage, Subscribe, SubscriptionKind,
+    SubscriptionOptions,
 };
 use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
@@ -100,6 +101,7 @@ fn runtime_with_blocked_executor(
         is_retroactive: false,
         redelivery: None,
         cursor: Cursor::default(),
+        options: SubscriptionOptions::default(),
     };
     for command in [
         Command::OpenSession { session, mode: AcknowledgeMode::Auto },

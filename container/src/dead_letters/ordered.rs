@@ -153,7 +153,7 @@ impl OrderedReader {
         let options = consumer_options().with_cursor(self.cursor.clone());
         if self.owner.factory.profile().limits_returns {
             let mut harmless = options.clone();
-            harmless.redelivery.get_or_insert_default().needs_free_returns = true;
+            harmless.subscription.needs_free_returns = true;
             match session.create_consumer_with(&self.queue, &harmless).await {
                 Err(JmsError::Provider(ProviderError::InvalidDestination { .. })) => {}
                 opened => return Ok(opened?),

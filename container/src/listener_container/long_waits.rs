@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use corriere_core::attempts::Attempts;
+use corriere_core::message::must_stay_in_broker;
 use corriere_core::provider::{Capability, Cause, CauseKind};
 use corriere_core::{Clock, Delivery, Destination, Message, RedeliveryPolicy};
 use parking_lot::Mutex;
@@ -208,7 +209,7 @@ impl LongWaits {
             return false;
         }
         self.warn_about_obstacle();
-        self.is_enabled && self.obstacle.is_none()
+        self.is_enabled && self.obstacle.is_none() && !must_stay_in_broker(delivery)
     }
 
     /// Records that a request has failed. Messages wait in the process until none has for a while.

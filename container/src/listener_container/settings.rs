@@ -231,8 +231,6 @@ impl ContainerSettings {
         let mut overrides = self.redelivery();
         overrides.listener = Some(listener.into());
         overrides.dead_letter_queue = self.dead_letter_queue.clone().map(Arc::new);
-        overrides.uses_dead_letter_exchange = self.uses_dead_letter_exchange();
-        overrides.max_workers = self.concurrency.upper().try_into().unwrap_or(u32::MAX);
         overrides
     }
 

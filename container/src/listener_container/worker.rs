@@ -8,7 +8,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use corriere_core::client::pipeline_acks;
-use corriere_core::provider::{Capability, ProviderError, SubscriptionKind};
+use corriere_core::provider::{Capability, ProviderError, SubscriptionKind, SubscriptionOptions};
 use corriere_core::{AcknowledgeMode, Consumer, ConsumerOptions, Delivery, JmsError, Session, with_session};
 use futures_util::future::{Either, select};
 use tokio::sync::watch;
@@ -708,15 +708,19 @@ impl Worker {
     async fn open_consumer(&self, session: &Session) -> Result<ActiveConsumer, JmsError> {
         let destination = &self.shared.settings.destination;
         let selector = self.shared.settings.selector.clone();
-        let mut redelivery = self.shared.settings.consumer_redelivery(self.shared.listener.id);
-        redelivery.has_default_prefetch = self.prefetch().or(destination.consumer_prefetch()).is_none();
-        let options = ConsumerOptions::default()
+        let mut options = ConsumerOptions::default()
             .with_prefetch(self.prefetch())
             .with_adaptive_prefetch(true)
             .with_selector(selector)
             .with_no_local(self.shared.settings.options.no_local)
             .with_cursor(self.shared.settings.cursor.clone())
-            .with_redelivery(redelivery);
+            .with_redelivery(self.shared.settings.consumer_redelivery(self.shared.listener.id));
+        options.subscription = SubscriptionOptions {
+            uses_dead_letter_exchange: self.shared.settings.uses_dead_letter_exchange(),
+            needs_free_returns: false,
+            max_workers: self.shared.settings.concurrency.upper().try_into().unwrap_or(u32::MAX),
+            has_default_prefetch: self.prefetch().or(destination.consumer_prefetch()).is_none(),
+        };
         let consumer = match &self.shared.settings.subscription {
             SubscriptionKind::Shared(name) => {
                 session.create_shared_consumer_with(destination, name, &options).await?

@@ -117,12 +117,16 @@ pub struct Message {
     properties_are_read_only: bool,
     /// Whether the next send only puts the message back where it was.
     is_returning: bool,
+    /// See [`keep_in_broker`].
+    must_stay_in_broker: bool,
 }
 
 /// The parts of a message's encoding at its sender that the headers and properties cannot represent.
 #[derive(Clone, Debug)]
 enum Original {
     Amqp(Bytes),
+    /// The properties of AMQP 0-9-1. Unlike the sections of AMQP 1.0, they remain valid when the message is edited.
+    AmqpProperties(Bytes),
     Native(NativeRecord),
     /// A record that a send does not clear.
     KeptNative(NativeRecord),
@@ -131,7 +135,7 @@ enum Original {
 impl Original {
     fn size(&self) -> usize {
         match self {
-            Self::Amqp(sections) => sections.len(),
+            Self::Amqp(bytes) | Self::AmqpProperties(bytes) => bytes.len(),
             Self::Native(record) | Self::KeptNative(record) => record.size(),
         }
     }
@@ -150,6 +154,7 @@ impl Message {
             body_is_read_only: false,
             properties_are_read_only: false,
             is_returning: false,
+            must_stay_in_broker: false,
         }
     }
 
@@ -327,7 +332,7 @@ impl Message {
     pub fn native_record(&self) -> Option<&NativeRecord> {
         match self.original.as_deref()? {
             Original::Native(record) | Original::KeptNative(record) => Some(record),
-            Original::Amqp(_) => None,
+            Original::Amqp(_) | Original::AmqpProperties(_) => None,
         }
     }
 
@@ -565,6 +570,32 @@ pub fn amqp_sections(message: &Message) -> Option<&Bytes> {
 /// Sets the [original AMQP encoding](amqp_sections). Sending the message through a session clears it.
 pub fn set_amqp_sections(message: &mut Message, sections: Option<Bytes>) {
     message.original = sections.map(|sections| Arc::new(Original::Amqp(sections)));
+}
+
+/// Returns the encoded properties with which RabbitMQ has delivered `message`.
+#[must_use]
+pub fn amqp_properties(message: &Message) -> Option<&Bytes> {
+    if let Original::AmqpProperties(properties) = message.original.as_deref()? {
+        Some(properties)
+    } else {
+        None
+    }
+}
+
+/// Sets the [AMQP properties](amqp_properties). Sending the message through a session clears them.
+pub fn set_amqp_properties(message: &mut Message, properties: Bytes) {
+    message.original = Some(Arc::new(Original::AmqpProperties(properties)));
+}
+
+/// Marks a received message that has something which only its broker keeps, so that its retry is not moved to a data source.
+pub fn keep_in_broker(message: &mut Message) {
+    message.must_stay_in_broker = true;
+}
+
+/// Returns whether `message` has the mark of [`keep_in_broker`].
+#[must_use]
+pub fn must_stay_in_broker(message: &Message) -> bool {
+    message.must_stay_in_broker
 }
 
 impl PartialEq for Message {

@@ -352,6 +352,21 @@ pub struct Subscribe {
     pub redelivery: Option<RedeliveryOverrides>,
     /// The consumer group and its start, which have passed [`Provider::check_cursor`](super::Provider::check_cursor).
     pub cursor: Cursor,
+    /// What only some providers need to know.
+    pub options: SubscriptionOptions,
+}
+
+/// What a consumer tells the providers that it concerns. The others ignore it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SubscriptionOptions {
+    /// Whether the consumer rejects what it gives up on, so that its queue's dead-letter exchange gets it.
+    pub uses_dead_letter_exchange: bool,
+    /// Whether to refuse the consumer, as an invalid destination, if the queue may drop messages that it gives back.
+    pub needs_free_returns: bool,
+    /// The most workers that the listener can have, for a provider that cannot enlarge a prefetch later.
+    pub max_workers: u32,
+    /// Whether the listener leaves its prefetch size to the provider.
+    pub has_default_prefetch: bool,
 }
 
 impl Subscribe {

@@ -38,7 +38,7 @@ pub use ack::{Ack, AckKind, Cause, CauseKind};
 pub use capability::{Capabilities, Capability};
 pub use command::{
     AcceptorCommand, AcknowledgeMode, Command, Credit, DeadLetter, MAX_PREFETCH_BYTES, PREFETCH_REPORT_BYTES,
-    SendMessage, Subscribe,
+    SendMessage, Subscribe, SubscriptionOptions,
 };
 pub use completion::BranchRequest;
 pub use connect_options::{ConnectOptions, RemotePeer, TlsFiles};

@@ -364,7 +364,7 @@ impl<L: Link> Task<L> {
         self.window.dispatch(Instant::now());
         self.deliver();
         for arrival in take(&mut self.window.backlog.new_dead_letters) {
-            if self.config.subscription.redelivery.uses_dead_letter_exchange {
+            if self.config.subscription.options.uses_dead_letter_exchange {
                 self.reject(arrival).await?;
             } else {
                 self.publish_dead_letter(arrival);

@@ -1,6 +1,6 @@
 //! The description of what a receiver consumes.
 
-use corriere_core::provider::{Cursor, LagGauge, SubscriptionKind};
+use corriere_core::provider::{Cursor, LagGauge, SubscriptionKind, SubscriptionOptions};
 use corriere_core::{Destination, RedeliveryOverrides, Selector};
 
 use crate::health::Health;
@@ -31,6 +31,8 @@ pub struct Subscription {
     /// The consumer group and its start, if they have passed [`Driver::check_cursor`](crate::Driver::check_cursor). A
     /// [private](Self::is_private) subscription has no group.
     pub cursor: Cursor,
+    /// The options of the first consumer.
+    pub options: SubscriptionOptions,
     /// The dead-letter queue that the first consumer has named. The kit addresses the letters.
     pub dead_letter_queue: Option<Destination>,
     /// The first consumer's redelivery settings, which the kit applies.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use corriere_core::message::{amqp_sections, set_amqp_sections};
+use corriere_core::message::{amqp_properties, set_amqp_properties};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, Properties, Value, dead_letter};
 use lapin::BasicProperties;
@@ -118,12 +118,12 @@ pub(crate) fn describe_death(message: &mut Message, properties: &BasicProperties
 pub(crate) fn attach_properties(message: &mut Message, properties: &BasicProperties) {
     // Whatever has been parsed can be encoded.
     let Ok(encoded) = gen_properties(properties)(Vec::<u8>::new().into()) else { return };
-    set_amqp_sections(message, Some(encoded.write.into()));
+    set_amqp_properties(message, encoded.write.into());
 }
 
 /// Returns the [attached](attach_properties) properties of a dead letter.
 pub(crate) fn attached_properties(letter: &Message) -> Option<BasicProperties> {
-    Some(parse_properties(&amqp_sections(letter)?[..]).ok()?.1)
+    Some(parse_properties(&amqp_properties(letter)?[..]).ok()?.1)
 }
 
 #[cfg(test)]

@@ -88,27 +88,27 @@ impl RabbitLink {
         topology: &mut Topology,
         subscription: &Subscription,
     ) -> Result<QueueSettings, ProviderError> {
-        let Subscription { destination, redelivery, .. } = subscription;
+        let Subscription { destination, redelivery, options, .. } = subscription;
         let Connector { endpoint, context } = &*self.connector;
         let report = |error| self.connector.report(&error);
-        let may_create = if redelivery.uses_dead_letter_exchange {
+        let may_create = if options.uses_dead_letter_exchange {
             let reason = "it does not exist on RabbitMQ, and `use_dead_letter_exchange` needs a queue that was declared \
                           with such an exchange";
             Err(invalid_destination(destination, reason))
-        } else if redelivery.needs_free_returns {
+        } else if options.needs_free_returns {
             Err(rejected(format!("`{destination}` has been deleted")))
         } else {
             context.check_creation(destination)
         };
         topology.ensure_queue(&self.connector, destination, may_create).await?;
         let known = self.known_queues.lock().get(destination).copied();
-        let is_plain_consumer = redelivery.listener.is_none() && !redelivery.needs_free_returns;
+        let is_plain_consumer = redelivery.listener.is_none() && !options.needs_free_returns;
         let mut settings = match known {
             Some(settings) if is_plain_consumer => settings,
             _ => topology.read_settings(destination).await.map_err(report)?,
         };
         self.known_queues.lock().insert(destination.clone(), settings);
-        if redelivery.needs_free_returns && settings.origin == Origin::Foreign {
+        if options.needs_free_returns && settings.origin == Origin::Foreign {
             return Err(invalid_destination(destination, "it can have a delivery limit"));
         }
         if subscription.is_exclusive && settings.kind != Kind::Stream {
@@ -165,9 +165,8 @@ impl RabbitLink {
 
     /// Warns if a listener's failed messages would be stuck, because their dead-letter queue may not be created.
     async fn check_dead_letter_queue(&self, topology: &mut Topology, subscription: &Subscription) {
-        let Subscription { destination, redelivery, dead_letter_queue, .. } = subscription;
-        if redelivery.listener.is_none() || redelivery.uses_dead_letter_exchange || destination.is_temporary()
-        {
+        let Subscription { destination, redelivery, options, dead_letter_queue, .. } = subscription;
+        if redelivery.listener.is_none() || options.uses_dead_letter_exchange || destination.is_temporary() {
             return;
         }
         let Some(queue) = dead_letter_queue.clone().or_else(|| destination.default_dead_letter_queue().ok())

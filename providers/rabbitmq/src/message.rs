@@ -1,6 +1,8 @@
 //! Converts between JMS messages and AMQP 0-9-1 messages.
 
-use corriere_core::message::{MapBody, ObjectBody, RECEIVED_EXCHANGE, RECEIVED_ROUTING_KEY, StreamBody};
+use corriere_core::message::{
+    MapBody, ObjectBody, RECEIVED_EXCHANGE, RECEIVED_ROUTING_KEY, StreamBody, keep_in_broker,
+};
 use corriere_core::provider::ProviderError;
 use corriere_core::{
     Body, ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, Properties, Timestamp,
@@ -176,6 +178,10 @@ pub(crate) fn decode(destination: Destination, properties: &BasicProperties, bod
     headers.correlation_id = text(properties.correlation_id()).map(Into::into);
     headers.message_type = text(properties.kind()).map(Into::into);
     headers.reply_to = text(properties.reply_to()).and_then(names::parse_reply_address);
+    // Only RabbitMQ knows since when the time to live of a native publisher has been running.
+    if properties.expiration().is_some() && headers.expiration.is_none() {
+        keep_in_broker(&mut message);
+    }
     message
 }
 

@@ -9,7 +9,7 @@ use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, Cursor, DeliverySink,
     Dispatch, Event, ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, SubscriptionKind,
-    provider_for,
+    SubscriptionOptions, provider_for,
 };
 use corriere_core::{
     Clock, ConnectionId, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
@@ -164,6 +164,7 @@ pub(crate) fn subscription_request(prefetch: u32) -> Subscribe {
         is_retroactive: false,
         redelivery: None,
         cursor: Cursor::default(),
+        options: SubscriptionOptions::default(),
     }
 }
 

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Effects, Input, Machine, RequestId};
-use corriere_core::provider::{AcknowledgeMode, Command, Credit, Cursor, Subscribe, SubscriptionKind};
+use corriere_core::provider::{
+    AcknowledgeMode, Command, Credit, Cursor, Subscribe, SubscriptionKind, SubscriptionOptions,
+};
 use corriere_core::{ConnectionId, Priority, SessionId, SubscriptionId, Timestamp};
 use corriere_store::{
     DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, StoreError, StoredId,
@@ -76,6 +78,7 @@ impl Fixture {
             is_retroactive: false,
             redelivery: None,
             cursor: Cursor::default(),
+            options: SubscriptionOptions::default(),
         })))
     }
 

@@ -12,7 +12,7 @@ use corriere_core::id::Xid;
 use corriere_core::message::FORWARDED_FROM;
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Credit, Cursor, Dispatch, SendMessage,
-    Subscribe, SubscriptionKind,
+    Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryPolicy,
@@ -202,6 +202,7 @@ impl Harness {
             is_retroactive: false,
             redelivery: Some(policy.clone().into()),
             cursor: Cursor::default(),
+            options: SubscriptionOptions::default(),
         };
         self.submit(connection, request_id, Command::OpenSubscription(Box::new(subscribe)))
     }

@@ -17,6 +17,7 @@ use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId, StepLimits};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, Command, Credit, Cursor, SendMessage, Subscribe, SubscriptionKind,
+    SubscriptionOptions,
 };
 use corriere_core::{
     ConnectionId, Destination, ProducerId, RedeliveryPolicy, SessionId, SubscriptionId, TransactionId, Xid,
@@ -216,6 +217,7 @@ impl History {
             is_retroactive: false,
             redelivery: None,
             cursor: Cursor::default(),
+            options: SubscriptionOptions::default(),
         };
         self.submit(connection, Command::OpenSubscription(Box::new(subscribe)), Change::default());
         self.run_until_idle();

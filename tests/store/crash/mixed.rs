@@ -20,7 +20,7 @@ use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy};
 use corriere_core::message::{DUPLICATE_ID, RETAIN};
 use corriere_core::provider::{
     AcceptorCommand, Ack, AckKind, AcknowledgeMode, Command, Credit, Cursor, MailboxCommand, MailboxFilter,
-    OpenMailbox, ProviderError, RemotePeer, SendMessage, Subscribe, SubscriptionKind,
+    OpenMailbox, ProviderError, RemotePeer, SendMessage, Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::quota::{Ledger, Quotas, Resource};
 use corriere_core::{
@@ -312,6 +312,7 @@ impl History {
             is_retroactive: false,
             redelivery: None,
             cursor: Cursor::default(),
+            options: SubscriptionOptions::default(),
         };
         self.call(connection, Command::OpenSubscription(Box::new(subscribe)));
     }

@@ -8,7 +8,7 @@ use corriere_core::id::{ConnectionId, ProducerId, SessionId, SubscriptionId, Tra
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, Cursor, DeliverySink,
     Dispatch, Event, Provider as _, ProviderConnection, ProviderError, SendMessage, Subscribe,
-    SubscriptionKind,
+    SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{Destination, Message, MessageId, Selector};
 use tokio::sync::Notify;
@@ -112,6 +112,7 @@ impl Client {
             is_retroactive: false,
             redelivery: None,
             cursor: Cursor::default(),
+            options: SubscriptionOptions::default(),
         };
         self.submit(Command::OpenSubscription(Box::new(subscribe))).await?;
         Ok(subscription)

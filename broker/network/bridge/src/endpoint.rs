@@ -6,6 +6,7 @@ use std::time::Duration;
 use corriere_core::provider::{
     Ack, AckKind, Capability, Command, ConnectOptions, Credit, Cursor, DeliverySink, Dispatch, Event,
     ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, SubscriptionKind,
+    SubscriptionOptions,
 };
 use corriere_core::{
     AcknowledgeMode, ConnectionId, Destination, DestinationKind, JmsError, Message, MessageId, ProducerId,
@@ -170,6 +171,7 @@ impl Endpoint {
             // A failed link is not the message's fault, so it must never cause a dead letter.
             redelivery: Some(RedeliveryOverrides::default().with_maximum_redeliveries(None)),
             cursor: Cursor::default(),
+            options: SubscriptionOptions::default(),
         }))))
     }
 

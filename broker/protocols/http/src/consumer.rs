@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use corriere_core::provider::{
     Ack, AckKind, Cause, Command, ConnectOptions, Credit, Cursor, Dispatch, Event, Provider, ProviderError,
-    Receipt, Subscribe, SubscriptionKind,
+    Receipt, Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{Destination, RedeliveryOverrides, Selector, SubscriptionId};
 use corriere_net::{Client, Inbound, Upstream, inbound_channel, shutdown_requested};
@@ -77,6 +77,7 @@ impl Consumer {
             redelivery: Some(RedeliveryOverrides::default().with_non_blocking(true)),
             destination,
             cursor: Cursor::default(),
+            options: SubscriptionOptions::default(),
         };
         upstream.submit(Command::OpenSubscription(Box::new(subscribe))).await?;
         Ok(Self {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use corriere_core::provider::{
     Ack, AckKind, Command, Confirmation, Credit, Cursor, Dispatch, Event, Receipt, SendMessage, Subscribe,
-    SubscriptionKind,
+    SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::xml::Element;
 use corriere_core::{Body, DeliveryMode, Destination, DiscardReason, Message, SubscriptionId, Value};
@@ -243,6 +243,7 @@ impl Session {
             is_retroactive: false,
             redelivery: None,
             cursor: Cursor::default(),
+            options: SubscriptionOptions::default(),
         }));
         if let Err(error) = self.login.upstream.submit(command).await {
             return Rejection::from_provider(error).map(Some);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use corriere_core::advisory::is_advisory_topic;
 use corriere_core::provider::{
     Ack, AckKind, Credit, Cursor, MailboxCommand, MailboxFilter, OpenMailbox, ProviderError, Subscribe,
-    SubscriptionKind,
+    SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{Destination, DestinationKind, SessionId, SubscriptionId};
 use corriere_store::{StoreOperation, SubscriptionName};
@@ -389,5 +389,6 @@ fn subscription(
         is_retroactive: false,
         redelivery: None,
         cursor: Cursor::default(),
+        options: SubscriptionOptions::default(),
     }
 }

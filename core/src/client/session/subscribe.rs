@@ -16,6 +16,7 @@ use crate::error::JmsError;
 use crate::id::SubscriptionId;
 use crate::provider::{
     Capability, Command, Confirmation, Cursor, ProviderError, Subscribe, SubscriptionKind,
+    SubscriptionOptions,
 };
 use crate::redelivery::RedeliveryOverrides;
 use crate::selector::Selector;
@@ -60,6 +61,9 @@ pub struct ConsumerOptions {
     pub redelivery: Option<RedeliveryOverrides>,
     /// The Kafka consumer group or the NATS consumer, and where a new one starts. Default: as the URL says.
     pub cursor: Cursor,
+    /// What a listener tells its provider.
+    #[doc(hidden)]
+    pub subscription: SubscriptionOptions,
 }
 
 impl ConsumerOptions {
@@ -284,6 +288,7 @@ impl Session {
                 (own, base) => own.as_ref().or(base).cloned(),
             },
             cursor: options.cursor.clone(),
+            options: options.subscription,
         };
         let opened = inner.connection.submit(Command::OpenSubscription(Box::new(subscribe)));
         opened.await.map_err(|error| JmsError::from_provider(operation, error))?;

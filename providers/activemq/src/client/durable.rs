@@ -97,7 +97,9 @@ impl State {
 mod tests {
     use corriere_core::Destination;
     use corriere_core::id::{SessionId, SubscriptionId};
-    use corriere_core::provider::{Command, Credit, Cursor, Subscribe, SubscriptionKind};
+    use corriere_core::provider::{
+        Command, Credit, Cursor, Subscribe, SubscriptionKind, SubscriptionOptions,
+    };
 
     use super::*;
     use crate::client::mock_broker::MockBroker;
@@ -120,6 +122,7 @@ mod tests {
             is_retroactive: false,
             redelivery: None,
             cursor: Cursor::default(),
+            options: SubscriptionOptions::default(),
         }))
     }
 

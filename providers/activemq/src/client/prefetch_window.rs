@@ -111,7 +111,9 @@ impl State {
 #[cfg(test)]
 mod tests {
     use corriere_core::id::SessionId;
-    use corriere_core::provider::{Command, Credit, Cursor, Subscribe, SubscriptionKind};
+    use corriere_core::provider::{
+        Command, Credit, Cursor, Subscribe, SubscriptionKind, SubscriptionOptions,
+    };
 
     use super::*;
     use crate::client::mock_broker::{Client, MockBroker, MockPeer};
@@ -145,6 +147,7 @@ mod tests {
             is_retroactive: false,
             redelivery: None,
             cursor: Cursor::default(),
+            options: SubscriptionOptions::default(),
         })));
         let Structure::ConsumerInfo(info) = peer.next().await else { panic!("expected ConsumerInfo") };
         let extensions = ConsumerExtensions::from_structure(info.additional_predicate.as_ref()).unwrap();

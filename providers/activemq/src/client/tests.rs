@@ -6,6 +6,7 @@ use std::time::Duration;
 use corriere_core::id::{SessionId, SubscriptionId};
 use corriere_core::provider::{
     Ack, AckKind, Command, Credit, Cursor, Event, ProviderError, SendMessage, Subscribe, SubscriptionKind,
+    SubscriptionOptions,
 };
 use corriere_core::{
     AcknowledgeMode, ConnectionFactory, Destination, Message as CoreMessage, MessageId as CoreMessageId,
@@ -155,6 +156,7 @@ async fn consume(client: &Client, peer: &mut MockPeer, credit: Credit) {
         is_retroactive: false,
         redelivery: None,
         cursor: Cursor::default(),
+        options: SubscriptionOptions::default(),
     };
     let opened = client.connection.submit(Command::OpenSubscription(Box::new(subscribe)));
     let info = peer.next().await;
@@ -464,6 +466,7 @@ async fn opening_a_consumer_fails_immediately_if_the_broker_rejects_it() {
         is_retroactive: false,
         redelivery: None,
         cursor: Cursor::default(),
+        options: SubscriptionOptions::default(),
     };
     let opened = client.connection.submit(Command::OpenSubscription(Box::new(subscribe)));
     let Structure::ConsumerInfo(info) = peer.next().await else { panic!("expected ConsumerInfo") };

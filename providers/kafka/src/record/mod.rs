@@ -6,7 +6,7 @@ use std::panic::catch_unwind;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use corriere_core::message::{GROUP_ID, group_of_key};
+use corriere_core::message::{GROUP_ID, group_of_key, keep_in_broker};
 use corriere_core::{Body, Destination, Message, MessageId, NativeRecord, Timestamp, Value};
 use corriere_provider_kit::{Incoming, plain};
 use rdkafka::Message as _;
@@ -192,6 +192,9 @@ impl Decoder {
         let mut message = self.plain.decode(&self.destination, &raw, payload.unwrap_or_default());
         complete(&mut message, &native, payload.is_none());
         message.set_native_record(native);
+        if !is_complete {
+            keep_in_broker(&mut message);
+        }
 
         let is_ambiguous = matches!(message.body(), Body::Empty | Body::Map(_) | Body::Stream(_));
         let payload = payload.filter(|_| is_ambiguous).map(Bytes::copy_from_slice);

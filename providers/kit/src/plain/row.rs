@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use std::fmt::{self, Write};
 
 use bytes::Bytes;
-use corriere_core::message::{amqp_sections, set_amqp_sections};
+use corriere_core::message::{amqp_properties, amqp_sections, set_amqp_properties, set_amqp_sections};
 use corriere_core::{Message, MessageId, Value};
 use percent_encoding::percent_encode;
 use serde::de::{MapAccess, Visitor};
@@ -18,6 +18,7 @@ use super::{
 };
 
 const AMQP_SECTIONS: &str = "jms-amqp-sections";
+const AMQP_PROPERTIES: &str = "jms-amqp-properties";
 
 /// The two columns of a message.
 #[derive(Clone, Debug)]
@@ -37,6 +38,9 @@ impl Stored {
         writer.write_text(BODY_TYPE, body_type(message.body()));
         if let Some(sections) = amqp_sections(message) {
             writer.write(AMQP_SECTIONS, format_value(&Value::Bytes(sections.clone())));
+        }
+        if let Some(properties) = amqp_properties(message) {
+            writer.write(AMQP_PROPERTIES, format_value(&Value::Bytes(properties.clone())));
         }
         for (index, (name, text)) in writer.headers.iter_mut().enumerate() {
             if name == DESTINATION
@@ -74,6 +78,9 @@ impl Stored {
         let mut message = decode_at(destination, &headers, &self.body);
         if let Some(Value::Bytes(sections)) = message.properties_mut_unchecked().remove(AMQP_SECTIONS) {
             set_amqp_sections(&mut message, Some(sections));
+        }
+        if let Some(Value::Bytes(properties)) = message.properties_mut_unchecked().remove(AMQP_PROPERTIES) {
+            set_amqp_properties(&mut message, properties);
         }
         if message.headers().message_id.is_none()
             && let Some(id) = foreign_id(&message)

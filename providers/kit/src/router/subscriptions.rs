@@ -145,6 +145,7 @@ impl<L: Link> Subscriptions<L> {
             no_local: subscribe.no_local,
             lag: LagGauge::register(&subscribe.destination, &subscribe.kind),
             cursor: subscribe.cursor.clone(),
+            options: subscribe.options,
             dead_letter_queue: subscribe.dead_letter_queue().cloned(),
             redelivery: subscribe.redelivery.clone().unwrap_or_default(),
             health: Health::new(&self.context, &subscribe.destination, L::Receiver::CONFIRMS_HEALTH),

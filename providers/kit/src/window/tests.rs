@@ -1,6 +1,8 @@
 use std::time::Duration;
 
-use corriere_core::provider::{Ack, AckKind, CauseKind, Command, Credit, Cursor, SubscriptionKind};
+use corriere_core::provider::{
+    Ack, AckKind, CauseKind, Command, Credit, Cursor, SubscriptionKind, SubscriptionOptions,
+};
 use corriere_core::{Destination, SessionId};
 use tokio::time::Instant;
 
@@ -24,6 +26,7 @@ fn window(is_exclusive: bool) -> Window<&'static str> {
         is_retroactive: false,
         redelivery: None,
         cursor: Cursor::default(),
+        options: SubscriptionOptions::default(),
     };
     let mut window = Window::new("Test", &ConnectionId::unique(), &subscribe(1));
     for id in [1, 2] {

@@ -272,11 +272,11 @@ impl RabbitReceiver {
 
     /// Returns the size of a listener's fixed window, whose first worker asks for `wanted` messages.
     fn fixed_size(&self, wanted: u16) -> u16 {
-        let Subscription { redelivery, is_exclusive, is_ordered, .. } = &self.subscription;
+        let Subscription { options, is_exclusive, is_ordered, .. } = &self.subscription;
         // Each deployment costs every prefetched message a return.
-        let may_prefetch = !redelivery.has_default_prefetch || (*is_exclusive && self.returns.are_free());
+        let may_prefetch = !options.has_default_prefetch || (*is_exclusive && self.returns.are_free());
         let share = if may_prefetch { wanted.max(1) } else { 1 };
-        let workers = if *is_exclusive { 1 } else { redelivery.max_workers.try_into().unwrap_or(u16::MAX) };
+        let workers = if *is_exclusive { 1 } else { options.max_workers.try_into().unwrap_or(u16::MAX) };
         let needs_room = self.reader.refuses_get && !is_ordered && !self.returns.has_low_limit();
         share.saturating_mul(workers.max(1)).saturating_add(if needs_room { RETRY_ROOM } else { 0 })
     }
@@ -497,7 +497,7 @@ impl RabbitReceiver {
             self.reader.retire_window();
         }
         if self.reader.prefetch() == 0 && prefetch > 0 {
-            if self.is_fixed && self.subscription.redelivery.has_default_prefetch {
+            if self.is_fixed && self.subscription.options.has_default_prefetch {
                 tracing::info!(
                     destination = %self.subscription.destination,
                     prefetch,

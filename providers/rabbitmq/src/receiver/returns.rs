@@ -81,7 +81,7 @@ impl Returns {
             queue,
             blamed_at,
             has_given_up: false,
-            suspects_to_isolate: subscription.redelivery.max_workers,
+            suspects_to_isolate: subscription.options.max_workers,
             probation_end: None,
             may_warn: is_listener && policy_limit.is_none() && !queue.has_dead_letter_exchange,
         }

@@ -8,7 +8,7 @@ use corriere_broker::machine::{
 };
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit, Cursor, Dispatch, SendMessage,
-    Subscribe, SubscriptionKind,
+    Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{
     ConnectionId, Destination, DestinationKind, Message, ProducerId, RedeliveryPolicy, SessionId,
@@ -276,6 +276,7 @@ pub(crate) fn subscribe(
         is_retroactive: false,
         redelivery: None,
         cursor: Cursor::default(),
+        options: SubscriptionOptions::default(),
     }
 }
 

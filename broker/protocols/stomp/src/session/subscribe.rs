@@ -2,7 +2,7 @@
 
 use corriere_core::destination::MAXIMUM_PREFETCH;
 use corriere_core::nearest::{did_you_mean, nearest};
-use corriere_core::provider::{Command, Credit, Cursor, Subscribe, SubscriptionKind};
+use corriere_core::provider::{Command, Credit, Cursor, Subscribe, SubscriptionKind, SubscriptionOptions};
 use corriere_core::{Destination, Selector, SubscriptionId};
 use corriere_net::Upstream;
 use corriere_net::mapping::{MappingError, excerpt};
@@ -110,6 +110,7 @@ pub(super) fn translate(
         redelivery: None,
         destination,
         cursor: Cursor::default(),
+        options: SubscriptionOptions::default(),
     };
     Ok((state, Command::OpenSubscription(Box::new(subscribe))))
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use corriere_core::provider::{Command, Credit, Cursor, Subscribe};
+use corriere_core::provider::{Command, Credit, Cursor, Subscribe, SubscriptionOptions};
 use corriere_core::{Destination, DestinationKind, ProducerId, SubscriptionId};
 use corriere_net::Upstream;
 use fe2o3_amqp_types::definitions::{ReceiverSettleMode, Role};
@@ -125,6 +125,7 @@ impl Connection {
                 redelivery: None,
                 destination,
                 cursor: Cursor::default(),
+                options: SubscriptionOptions::default(),
             }))
         };
         self.upstream.submit(command).await?;

@@ -7,6 +7,7 @@ use corriere_activemq::extensions::ConsumerExtensions;
 use corriere_activemq::structures::{self as wire, JavaException};
 use corriere_core::provider::{
     AcceptorCommand, Cause, Command, Credit, Cursor, ProviderError, Subscribe, SubscriptionKind,
+    SubscriptionOptions,
 };
 use corriere_core::{Destination, RedeliveryOverrides, Selector, SessionId, SubscriptionId};
 use tokio::time::Instant;
@@ -175,6 +176,7 @@ impl Connection {
             is_retroactive: info.retroactive,
             redelivery: Some(extensions.redelivery),
             cursor: Cursor::default(),
+            options: SubscriptionOptions::default(),
         })
     }
 
