@@ -78,8 +78,8 @@ pub(crate) struct Cluster {
     pub(crate) tokens: Option<Arc<Tokens>>,
     /// The client for requests until there is a producer. It needs no permission of its own.
     ///
-    /// Queries for offsets always use it. When a leader changes, such a query frees metadata that a sending client of
-    /// librdkafka reads without a lock.
+    /// Queries for offsets use it, and never a client that sends or fetches. When a leader changes, such a query frees
+    /// metadata that librdkafka reads without a lock while it handles the answer to a send or a fetch.
     observer: Arc<Producer>,
     /// Each is created by its first record, because Kafka refuses an idempotent producer to a user who only reads.
     producers: Mutex<HashMap<Lane, Arc<Producer>>>,
@@ -215,19 +215,35 @@ impl Cluster {
 
     /// Returns the offset after the last readable record of each partition, or `None` if its leader does not answer.
     pub(crate) async fn log_ends(self: &Arc<Self>, topic: &str, partitions: &[i32]) -> Vec<Option<i64>> {
-        let deadline = std::time::Instant::now() + REQUEST_TIMEOUT;
-        // This also tells the observer the current leaders.
-        if !matches!(count_partitions(Arc::clone(&self.observer), topic).await, Ok(Some(_))) {
-            return vec![None; partitions.len()];
+        if partitions.is_empty() {
+            return Vec::new();
         }
-        let (observer, topic, ids) = (Arc::clone(&self.observer), topic.to_owned(), partitions.to_vec());
-        let fetch = move |partition: i32| -> Option<i64> {
-            let remaining = deadline.checked_duration_since(std::time::Instant::now())?;
-            let (_, end) = observer.client().fetch_watermarks(&topic, partition, remaining).ok()?;
-            Some(end)
-        };
-        let ends = blocking::start(move || Vec::from_iter(ids.into_iter().map(fetch)));
-        ends.await.unwrap_or_else(|_| vec![None; partitions.len()])
+        // This also tells the observer the current leaders.
+        let leaders =
+            find_leaders(Arc::clone(&self.observer), topic).await.ok().flatten().unwrap_or_default();
+        let mut by_leader: HashMap<i32, Vec<i32>> = HashMap::new();
+        for partition in partitions {
+            if let Some(&leader) = leaders.get(partition)
+                && leader >= 0
+            {
+                by_leader.entry(leader).or_default().push(*partition);
+            }
+        }
+        // Each leader has its own thread, so that a silent one does not hide the others' answers.
+        let queries = Vec::from_iter(by_leader.into_values().map(|ids| {
+            let observer = Arc::clone(&self.observer);
+            let topic = topic.to_owned();
+            let fetch = move |partition: i32| {
+                let (_, end) = observer.client().fetch_watermarks(&topic, partition, REQUEST_TIMEOUT).ok()?;
+                Some((partition, end))
+            };
+            blocking::start(move || Vec::from_iter(ids.into_iter().map_while(fetch)))
+        }));
+        let mut ends = HashMap::new();
+        for query in queries {
+            ends.extend(query.await.unwrap_or_default());
+        }
+        partitions.iter().map(|partition| ends.get(partition).copied()).collect()
     }
 
     /// Returns the offsets that each partition still has. A missing topic has no partitions.
@@ -469,12 +485,17 @@ impl Cluster {
 
 /// Returns the number of partitions, or `None` if the node that answers does not know the topic.
 async fn count_partitions(requester: Arc<Producer>, topic: &str) -> KafkaResult<Option<i32>> {
+    Ok(find_leaders(requester, topic).await?.map(|leaders| leaders.len() as i32))
+}
+
+/// Returns the leader of each partition, which is negative if there is none, or `None` for an unknown topic.
+async fn find_leaders(requester: Arc<Producer>, topic: &str) -> KafkaResult<Option<HashMap<i32, i32>>> {
     let topic = topic.to_owned();
     blocking::run(move || {
         let metadata = requester.client().fetch_metadata(Some(&topic), REQUEST_TIMEOUT)?;
         let Some(entry) = metadata.topics().first() else { return Ok(None) };
         match entry.error().map(Code::from) {
-            None => Ok(Some(entry.partitions().len() as i32)),
+            None => Ok(Some(entry.partitions().iter().map(|it| (it.id(), it.leader())).collect())),
             Some(Code::UnknownTopicOrPartition) => Ok(None),
             Some(code) => Err(KafkaError::MetadataFetch(code)),
         }

@@ -79,6 +79,9 @@ impl Client {
     }
 
     /// Returns the position in each partition that `start` stands for now.
+    ///
+    /// This client must not have fetched yet. If a leader changes, a query for offsets frees metadata that librdkafka reads
+    /// without a lock while it handles the answer to a fetch.
     pub(super) async fn find_start(&self, partitions: &[i32], start: StartPosition) -> KafkaResult<Commit> {
         let ends = self.find_offsets(partitions, Offset::End).await?;
         let found = match start {
@@ -96,18 +99,14 @@ impl Client {
         Ok(commit)
     }
 
+    /// Returns the first offset of each partition at or after `time`, which can also be the beginning or the end.
     async fn find_offsets(&self, partitions: &[i32], time: Offset) -> KafkaResult<Vec<Option<i64>>> {
-        let (client, partitions) = (self.clone(), partitions.to_vec());
-        blocking::run(move || client.offsets_at(&partitions, time)).await
-    }
-
-    /// Returns the first offset of each partition at or after `time`, which can also be the beginning or the end. This
-    /// method blocks.
-    pub(super) fn offsets_at(&self, partitions: &[i32], time: Offset) -> KafkaResult<Vec<Option<i64>>> {
         if partitions.is_empty() {
             return Ok(Vec::new());
         }
-        let response = self.consumer.offsets_for_times(self.list(partitions, time), REQUEST_TIMEOUT)?;
+        let consumer = Arc::clone(&self.consumer);
+        let request = self.list(partitions, time);
+        let response = blocking::run(move || consumer.offsets_for_times(request, REQUEST_TIMEOUT)).await?;
         self.read(&response, partitions, |offset, _| offset)
     }
 

@@ -1,5 +1,6 @@
 //! Proves every few seconds that the receiver can work, or tells the kit why it cannot.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::ProviderError;
@@ -38,7 +39,7 @@ impl KafkaReceiver {
     ) -> Result<(), ProviderError> {
         let result = match self.survey.as_mut().map(oneshot::Receiver::try_recv) {
             None if now >= self.next_survey => {
-                self.survey = Some(self.reader.start_survey(self.partition_ids()));
+                self.survey = Some(self.reader.start_survey(Arc::clone(&self.cluster), self.partition_ids()));
                 return Ok(());
             }
             None | Some(Err(TryRecvError::Empty)) => return Ok(()),
@@ -105,8 +106,10 @@ impl KafkaReceiver {
             .first()
             .map(|id| format!("partition {id} of topic `{}` has no leader", self.topic));
 
-        let obstacle = if let Some(error) = &survey.leader_error {
-            Some(Obstacle::Doubt(format!("Kafka does not answer its consumer: {error}")))
+        let obstacle = if let Some(id) = survey.unanswered {
+            Some(Obstacle::Doubt(format!(
+                "Kafka does not answer its consumer: the leader of partition {id} is silent"
+            )))
         } else if let Membership::Joining(since) = self.membership {
             let reason = format!("the {object} has not assigned its partitions yet");
             Some(if since.elapsed() < patience { Obstacle::Wait(reason) } else { Obstacle::Doubt(reason) })

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::client::{Client, Events};
 use crate::blocking::{self, Detached};
-use crate::cluster::REQUEST_TIMEOUT;
+use crate::cluster::{Cluster, REQUEST_TIMEOUT};
 use crate::error;
 use crate::oauth::Tokens;
 
@@ -25,8 +25,8 @@ pub(super) struct Survey {
     pub(super) leaderless: Vec<i32>,
     /// The offset after the last readable record of each other one.
     pub(super) ends: Vec<(i32, i64)>,
-    /// Why there are no `ends`, although some node has answered.
-    pub(super) leader_error: Option<KafkaError>,
+    /// A partition whose leader has not told its end.
+    pub(super) unanswered: Option<i32>,
     /// Why the group's coordinator has not answered. It is asked only if there are no partitions.
     pub(super) coordinator_error: Option<KafkaError>,
 }
@@ -83,8 +83,34 @@ impl Reader {
         self.0.read(&self.0.consumer.position()?, partitions, |offset, _| offset)
     }
 
-    /// Asks the leaders of `partitions` for their ends, over the connections that the fetches use.
-    pub(super) fn start_survey(&self, partitions: Vec<i32>) -> oneshot::Receiver<KafkaResult<Survey>> {
+    /// Asks for the topic's leaders, and for the ends of `partitions`.
+    pub(super) fn start_survey(
+        &self,
+        cluster: Arc<Cluster>,
+        partitions: Vec<i32>,
+    ) -> oneshot::Receiver<KafkaResult<Survey>> {
+        let (sender, result) = oneshot::channel();
+        let topic = Arc::clone(&self.0.topic);
+        let metadata = self.ask_for_metadata(partitions);
+        tokio::spawn(async move {
+            let survey = async {
+                let (mut survey, led) = metadata.await.unwrap_or(Err(KafkaError::Canceled))?;
+                // The reader must not ask for offsets itself, because that can crash a client that fetches.
+                for (&id, end) in led.iter().zip(cluster.log_ends(&topic, &led).await) {
+                    match end {
+                        Some(end) => survey.ends.push((id, end)),
+                        None => survey.unanswered = Some(id),
+                    }
+                }
+                Ok(survey)
+            };
+            _ = sender.send(survey.await);
+        });
+        result
+    }
+
+    /// Returns a survey without ends, and those of `partitions` that have a leader.
+    fn ask_for_metadata(&self, partitions: Vec<i32>) -> oneshot::Receiver<KafkaResult<(Survey, Vec<i32>)>> {
         let client = self.0.clone();
         blocking::start(move || {
             let metadata = client.consumer.fetch_metadata(Some(&client.topic), REQUEST_TIMEOUT)?;
@@ -103,19 +129,15 @@ impl Reader {
             let has_leader =
                 |id: &i32| topic.partitions().iter().any(|it| it.id() == *id && it.leader() >= 0);
             let (led, leaderless): (Vec<_>, Vec<_>) = partitions.into_iter().partition(has_leader);
-            let (ends, leader_error) = match client.offsets_at(&led, Offset::End) {
-                Ok(ends) => (ends, None),
-                Err(error) => (Vec::new(), Some(error)),
-            };
-            let ends = led.into_iter().zip(ends).filter_map(|(id, end)| Some((id, end?))).collect();
-            Ok(Survey {
+            let survey = Survey {
                 node_count: metadata.brokers().len(),
                 partition_count: topic.partitions().len() as i32,
                 leaderless,
-                ends,
-                leader_error,
+                ends: Vec::new(),
+                unanswered: None,
                 coordinator_error,
-            })
+            };
+            Ok((survey, led))
         })
     }
 }
