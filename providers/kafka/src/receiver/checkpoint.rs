@@ -58,6 +58,9 @@ pub(super) struct Checkpoint {
     pub(super) suspect_end: i64,
     /// The offset below which an earlier owner may have delivered a record.
     pub(super) delivered_end: i64,
+    /// The latest timestamp of any record that an owner has fetched. A later record is not one of the `settled` ones, even
+    /// if it has the offset of one.
+    pub(super) latest_timestamp: u64,
 }
 
 impl Checkpoint {
@@ -204,6 +207,7 @@ mod tests {
             crashes: 3,
             suspect_end: FAR,
             delivered_end: FAR,
+            latest_timestamp: u64::MAX,
         }
     }
 

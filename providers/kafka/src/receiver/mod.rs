@@ -219,7 +219,7 @@ impl KafkaReceiver {
                 if !window.has_demand() {
                     break;
                 }
-                match self.partitions[self.cursor].feed(window) {
+                match self.partitions[self.cursor].feed(&self.reader, window) {
                     Ok(true) => has_advanced = true,
                     Ok(false) => break,
                     Err(error) => self.tolerate(&error)?,

@@ -5,20 +5,25 @@ use std::mem::{replace, take};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use corriere_core::{Clock, Destination, Timestamp};
+use corriere_core::{Clock, Destination, NativeRecord, Timestamp};
 use corriere_provider_kit::{Incoming, Subscription, Window};
-use rdkafka::error::{KafkaError, KafkaResult};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 
 use super::bookmarks;
 use super::checkpoint::{Checkpoint, Retry};
 use super::followers::Followers;
 use super::ledger::{Admission, Ledger};
+use super::reader::Reader;
 use super::records::Records;
 use super::turn::Turn;
 use crate::record::Tag;
 
 /// The longest delay that is taken from a commit, which keeps its end from overflowing.
 const MAX_DELAY: Duration = Duration::from_hours(365 * 24);
+/// The number of finished offsets from which a seek is cheaper than fetching them.
+const MIN_SEEK_OFFSETS: i64 = 1_000;
+/// The offsets at the end of a finished range that are fetched anyway, to see whether they still hold the same records.
+const VERIFIED_OFFSETS: i64 = 100;
 
 pub(super) struct Partition {
     pub(super) id: i32,
@@ -52,6 +57,8 @@ struct Progress {
     has_starved: bool,
     /// An end that the fetches have reached, even if its last offsets have no records.
     reached: i64,
+    /// The end that the last survey has found.
+    log_end: i64,
     /// Whether the last survey has found records that had not arrived.
     was_behind: bool,
     /// The watermark at the last survey, and whether the one before had found the same.
@@ -84,7 +91,7 @@ impl Partition {
     }
 
     /// Pushes, skips or sets aside the next record. Returns `false` if there is none, or if it has to wait.
-    pub(super) fn feed(&mut self, window: &mut Window<Tag>) -> KafkaResult<bool> {
+    pub(super) fn feed(&mut self, reader: &Reader, window: &mut Window<Tag>) -> KafkaResult<bool> {
         if self.is_revoked {
             return Ok(false);
         }
@@ -128,6 +135,15 @@ impl Partition {
             self.ledger.advance(offset + 1);
             return Ok(true);
         }
+        let timestamp = incoming.message.native_record().and_then(NativeRecord::timestamp);
+        // A bookmark is settled by its writer, who never fetches it.
+        if !is_bookmark && self.ledger.detect_replacement(offset, timestamp.map_or(0, |time| time.0)) {
+            let destination = &self.destination;
+            tracing::warn!(%destination, partition = self.id, offset, "finished records have been replaced; delivering the new ones");
+            // A seek may have passed others.
+            self.seek(reader, self.ledger.next_offset())?;
+            return Ok(true);
+        }
         match self.ledger.offer(offset) {
             Admission::Deliver { retry, is_redelivered } => {
                 self.needs_bookmark |= self.has_bookmarks && !is_bookmark;
@@ -136,7 +152,7 @@ impl Partition {
                 incoming.is_redelivered = is_redelivered;
                 self.pass_on(incoming, window);
             }
-            Admission::Skip => {}
+            Admission::Skip => self.pass_settled_range(reader)?,
             Admission::Wait => self.waiting = Some(incoming),
             Admission::Isolate => {
                 if self.turn.try_begin(Instant::now()) {
@@ -146,6 +162,26 @@ impl Partition {
             }
         }
         Ok(self.waiting.is_none())
+    }
+
+    /// Seeks to the last records of a long range that an earlier owner has finished.
+    fn pass_settled_range(&mut self, reader: &Reader) -> KafkaResult<()> {
+        let Some(end) = self.ledger.settled_end() else { return Ok(()) };
+        // Kafka would answer an offset beyond the log's end by starting again at its beginning.
+        let target = end.min(self.progress.log_end) - VERIFIED_OFFSETS;
+        if target - self.ledger.next_offset() < MIN_SEEK_OFFSETS {
+            return Ok(());
+        }
+        self.seek(reader, target)
+    }
+
+    fn seek(&mut self, reader: &Reader, offset: i64) -> KafkaResult<()> {
+        self.has_fetched = false;
+        self.records.discard_after(|| reader.seek(self.id, offset)).map_err(|error| {
+            tracing::warn!(%error, destination = %self.destination, partition = self.id, offset, "cannot seek");
+            // Continuing could lose records.
+            KafkaError::MessageConsumptionFatal(Code::Inconsistent)
+        })
     }
 
     fn pass_on(&mut self, incoming: Incoming<Tag>, window: &mut Window<Tag>) {
@@ -175,6 +211,7 @@ impl Partition {
         // The leader may have been down at the takeover.
         self.ledger.on_log_end(end);
         let progress = &mut self.progress;
+        progress.log_end = end;
         let (has_news, has_starved) = (take(&mut progress.has_news), take(&mut progress.has_starved));
         if has_news && progress.is_at_end {
             progress.reached = end;

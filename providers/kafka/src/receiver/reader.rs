@@ -4,6 +4,7 @@
 //! a rebalance, and the answer has to wait for the handlers of the partitions that move.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use rdkafka::consumer::Consumer;
 use rdkafka::consumer::base_consumer::PartitionQueue;
@@ -72,6 +73,11 @@ impl Reader {
     pub(super) fn start(&self, starts: &[(i32, i64)]) -> KafkaResult<()> {
         let start = |&(partition, offset)| (String::from(&*self.0.topic), partition, Offset::Offset(offset));
         self.0.consumer.incremental_assign(&starts.iter().map(start).collect())
+    }
+
+    /// Continues a started partition at `offset`. librdkafka discards what it has fetched so far.
+    pub(super) fn seek(&self, partition: i32, offset: i64) -> KafkaResult<()> {
+        self.0.consumer.seek(&self.0.topic, partition, Offset::Offset(offset), Duration::ZERO)
     }
 
     pub(super) fn stop(&self, partitions: &[i32]) -> KafkaResult<()> {

@@ -81,6 +81,16 @@ impl Records {
         !self.batch.is_empty() || self.source.try_lock().is_none_or(|source| !source.next_batch.is_empty())
     }
 
+    /// Calls `seek`, and discards the records that were taken from librdkafka before then.
+    pub(super) fn discard_after(&mut self, seek: impl FnOnce() -> KafkaResult<()>) -> KafkaResult<()> {
+        // The lock keeps the helper from mixing records of both positions.
+        let mut source = self.source.lock();
+        seek()?;
+        source.next_batch.clear();
+        self.batch.clear();
+        Ok(())
+    }
+
     fn spawn_helper(&self) {
         let (source, wake) = (Arc::clone(&self.source), Arc::clone(&self.wake));
         tokio::task::spawn_blocking(move || {

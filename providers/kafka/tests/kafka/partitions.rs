@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use corriere::prelude::*;
 use parking_lot::Mutex;
+use rdkafka::admin::{AdminClient, AdminOptions};
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
-use rdkafka::{Offset, TopicPartitionList};
+use rdkafka::{Message as _, Offset, TopicPartitionList};
 use tokio::sync::Semaphore;
 
 use crate::support::{
-    TIMEOUT, connect, create_topics, native_client, next_text, or_timeout, problem, queue, send, start, url,
-    wait_until,
+    TIMEOUT, connect, create_topics, native_client, native_reader, next_text, or_timeout, problem, queue,
+    send, start, url, wait_until,
 };
 
 const KEYS: u32 = 10;
@@ -81,6 +82,78 @@ async fn failing_record_holds_back_only_its_key_and_the_offset_also_across_a_res
     wait_for_commit("held", 100).await;
     or_timeout(app.stop()).await;
     assert_key_order(HANDLED.lock().clone(), 100);
+}
+
+/// Leaves the group of `topic` with a first record that waits for a retry, and `count - 1` finished ones behind it.
+async fn finish_all_but_the_first(topic: &str, count: u32) {
+    create_topics(&[topic], 1).await;
+    fill(topic, 0, (0..count).map(|number| (number.min(1).to_string(), number)));
+    let handler = async |number: u32| if number == 0 { Err(anyhow::anyhow!("stuck")) } else { Ok(()) };
+    let url =
+        url("&jms.redeliveryPolicy.maximumRedeliveries=-1&jms.redeliveryPolicy.initialRedeliveryDelay=500");
+    let app = start(&url, ListenerDef::new("stuck", handler).queue(topic)).await;
+    let listener = app.listener_registry().get("stuck").unwrap();
+    wait_until("the others are handled", || listener.status().handled == u64::from(count) - 1).await;
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn restart_with_fewer_redeliveries_passes_a_stuck_record_and_repeats_nothing() {
+    static RUNS: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+    finish_all_but_the_first("stuck", 10_000).await;
+    let handler = async |number: u32| {
+        anyhow::ensure!(number != 0, "stuck");
+        RUNS.lock().push(number);
+        Ok(())
+    };
+    fill("stuck", 0, (10_000..10_010).map(|number| ("1".to_owned(), number)));
+    let listener =
+        ListenerDef::new("stuck", handler).queue("stuck").set("redelivery.maximum_redeliveries", "0");
+    let app = start(&url(""), listener).await;
+    wait_for_commit("stuck", 10_010).await;
+    or_timeout(app.stop()).await;
+    assert!(RUNS.lock().iter().copied().eq(10_000..10_010));
+    let letters = native_reader("DLQ.stuck");
+    assert_eq!(or_timeout(letters.recv()).await.unwrap().payload(), Some(&b"0"[..]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn new_records_at_finished_offsets_are_delivered_after_a_topic_is_restored() {
+    const KEPT: u32 = 5_000;
+    const NEW: u32 = 6_000;
+    static RUNS: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+    finish_all_but_the_first("restored", 10_000).await;
+    let group: BaseConsumer = native_client("corriere.queue.restored").create().unwrap();
+    let request = TopicPartitionList::from_iter([("restored".to_owned(), 0, Offset::Invalid)]);
+    let committed = group.committed_offsets(request, TIMEOUT).unwrap();
+
+    // The topic has its first records again, with old timestamps, and the group has its last commit.
+    let admin: AdminClient<_> = native_client("admin").create().unwrap();
+    admin.delete_topics(&["restored"], &AdminOptions::new()).await.unwrap().remove(0).unwrap();
+    create_topics(&["restored"], 1).await;
+    wait_until("the topic is empty", || group.fetch_watermarks("restored", 0, TIMEOUT) == Ok((0, 0))).await;
+    let producer: BaseProducer =
+        native_client("restored").set("enable.idempotence", "true").create().unwrap();
+    let an_hour_ago = corriere_core::Clock::system().now().as_millis() - 3_600_000;
+    for number in 0..KEPT {
+        let payload = number.to_string();
+        producer.send(BaseRecord::to("restored").key("1").payload(&payload).timestamp(an_hour_ago)).unwrap();
+    }
+    producer.flush(TIMEOUT).unwrap();
+    fill("restored", 0, (KEPT..KEPT + NEW).map(|number| ("1".to_owned(), number)));
+    let mut commit = TopicPartitionList::new();
+    let mut entry = commit.add_partition("restored", 0);
+    entry.set_offset(Offset::Offset(0)).unwrap();
+    entry.set_metadata(committed.elements()[0].metadata());
+    wait_until("the commit is stored", || group.commit(&commit, CommitMode::Sync).is_ok()).await;
+
+    let listener = ListenerDef::new("restored", async |number: u32| RUNS.lock().push(number));
+    let app = start(&url(""), listener.queue("restored")).await;
+    wait_for_commit("restored", (KEPT + NEW).into()).await;
+    or_timeout(app.stop()).await;
+    assert!(RUNS.lock().iter().copied().filter(|number| *number >= KEPT).eq(KEPT..KEPT + NEW));
 }
 
 /// Each consumer leaves records behind that librdkafka has already handed out.

@@ -54,6 +54,10 @@ pub(super) struct Ledger {
     reserved_bits: usize,
     /// The ranges that earlier owners have settled, in ascending order.
     settled_ahead: VecDeque<Range<i64>>,
+    /// The latest timestamp that a record in those ranges can have.
+    latest_settled_timestamp: u64,
+    /// The latest timestamp that this or an earlier owner has fetched.
+    latest_timestamp: u64,
     retries: BTreeMap<i64, Retry>,
     /// The number of unsettled records that are not running, as far as [`Self::set_held`] knows.
     held: usize,
@@ -71,6 +75,8 @@ impl Ledger {
         let mut ledger = Self {
             next: previous.offset,
             settled_ahead: previous.settled.into(),
+            latest_settled_timestamp: previous.latest_timestamp,
+            latest_timestamp: previous.latest_timestamp,
             retries: previous.retries.into_iter().collect(),
             crashes: previous.crashes,
             suspect_end: previous.suspect_end,
@@ -119,6 +125,25 @@ impl Ledger {
         while self.settled_ahead.front().is_some_and(|range| range.end <= self.next) {
             self.settled_ahead.pop_front();
         }
+    }
+
+    /// Takes the timestamp of a record before it is offered. Returns `true` if an earlier owner has settled another record
+    /// at its offset, as happens when a topic is restored or truncated. What those owners knew is then forgotten.
+    pub(super) fn detect_replacement(&mut self, offset: i64, timestamp: u64) -> bool {
+        self.latest_timestamp = self.latest_timestamp.max(timestamp);
+        let is_replaced = timestamp > self.latest_settled_timestamp
+            && self.settled_ahead.iter().any(|range| range.contains(&offset));
+        if is_replaced {
+            self.settled_ahead.clear();
+            self.retries.retain(|offset, _| *offset < self.next);
+        }
+        is_replaced
+    }
+
+    /// Returns the end of the range that an earlier owner has settled, if the next offset is in one.
+    pub(super) fn settled_end(&self) -> Option<i64> {
+        let range = self.settled_ahead.front()?;
+        range.contains(&self.next).then_some(range.end)
     }
 
     pub(super) fn offer(&mut self, offset: i64) -> Admission {
@@ -247,6 +272,7 @@ impl Ledger {
             crashes: self.unexplained_crashes(),
             suspect_end: self.suspect_end,
             delivered_end: self.delivered_end,
+            latest_timestamp: self.latest_timestamp,
         };
         for range in gaps.chain(ahead) {
             checkpoint.settle(range);
