@@ -110,6 +110,10 @@ pub(crate) fn permanent(error: &KafkaError, operation: Operation<'_>) -> Option<
         Code::MessageSizeTooLarge | Code::MessageBatchTooLarge => {
             rejected(format!("{operation}: the record exceeds the topic's `max.message.bytes`"))
         }
+        Code::InconsistentGroupProtocol => rejected(format!(
+            "{operation}: the group's other members use another `partition.assignment.strategy`; set \
+             `kafka.partition.assignment.strategy` in the URL to theirs, such as `range`, or use another group"
+        )),
         code => rejected(format!("{operation}: {code}")),
     })
 }
