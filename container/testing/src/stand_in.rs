@@ -15,7 +15,7 @@ use super::run::Run;
 
 /// The names that [`TestApp::provider`](crate::TestApp::provider) accepts, each with a URL of its provider.
 const PROVIDERS: [(&str, &str); 5] = [
-    ("kafka", "kafka://localhost:9092?kafka.group.id=test"),
+    ("kafka", "kafka://localhost:9092?kafka.group.id=test.{destination}"),
     ("nats", "nats://localhost:4222"),
     ("rabbitmq", "rabbitmq://localhost:5672"),
     ("postgres", "postgres://localhost/test"),

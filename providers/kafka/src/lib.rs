@@ -62,11 +62,11 @@ impl Driver for KafkaDriver {
         if let Some(group) = &cursor.group {
             return names::check_group(group);
         }
-        if destination.kind() == DestinationKind::Queue && self.0.queue_group.is_none() {
+        if destination.kind() == DestinationKind::Queue && self.0.queue_group(destination.name()).is_none() {
             // With a default, two services would divide the records between them without noticing.
             return Err(format!(
                 "`{destination}` needs a Kafka consumer group, which only the instances of this service share; add \
-                 `kafka.group.id=SERVICE` to the options of the URL, or set `consumer_group`"
+                 `kafka.group.id=SERVICE.{{destination}}` to the options of the URL, or set `consumer_group`"
             ));
         }
         Ok(())

@@ -21,6 +21,7 @@ pub(crate) const TLS_SCHEME: &str = "kafka+ssl";
 pub(crate) const DEFAULT_MAX_RECORD_BYTES: usize = 1_000_000;
 /// librdkafka's default for `max.poll.interval.ms`.
 const DEFAULT_POLL_INTERVAL_MILLIS: u64 = 300_000;
+const DESTINATION_PLACEHOLDER: &str = "{destination}";
 
 /// The properties that a URL can override.
 const DEFAULTS: &[(&str, &str)] = &[
@@ -76,8 +77,9 @@ pub(crate) struct Settings {
     pub(crate) partitions: Option<i32>,
     /// The start of new queues and durable subscriptions. Default: earliest for queues, latest for subscriptions.
     pub(crate) start: Option<StartPosition>,
-    /// The consumer group of all queues. Without it, a listener must name its own, and other consumers have one for each queue.
-    pub(crate) queue_group: Option<String>,
+    /// The consumer group of a queue, which can contain `{destination}`. Without it, a listener must name its own, and other
+    /// consumers have one for each queue.
+    queue_group: Option<String>,
     /// The size limit of a sent record.
     pub(crate) max_record_bytes: usize,
 }
@@ -154,6 +156,9 @@ impl Settings {
             "partitions" => self.partitions = Some(parse_positive(value)?),
             "start" => self.start = Some(parse_start(value)?),
             "group.id" if value.is_empty() => return Err("expected a name".to_owned()),
+            "group.id" if value.replace(DESTINATION_PLACEHOLDER, "").contains(['{', '}']) => {
+                return Err(format!("the only placeholder is `{DESTINATION_PLACEHOLDER}`"));
+            }
             "group.id" => self.queue_group = Some(value.to_owned()),
             "message.max.bytes" => self.max_record_bytes = parse_positive(value)? as usize,
             _ if Endpoint::has_option(name) => self.token_endpoint.set(name, value)?,
@@ -165,6 +170,11 @@ impl Settings {
             },
         }
         Ok(())
+    }
+
+    /// Returns the consumer group that the URL names for `topic`.
+    pub(crate) fn queue_group(&self, topic: &str) -> Option<String> {
+        Some(self.queue_group.as_ref()?.replace(DESTINATION_PLACEHOLDER, topic))
     }
 
     fn uses_tokens(&self) -> bool {
@@ -298,6 +308,7 @@ mod tests {
             ("//k?kafka.ssl.key.pasword=secret", "No such configuration property"),
             ("//k?kafka.enable.auto.commit=true", "requires `false`"),
             ("//k?kafka.auto.offset.reset=latest", "use `kafka.start`"),
+            ("//k?kafka.group.id=shop.{listener}", "the only placeholder is `{destination}`"),
             ("//k?kafka.start=yesterday", "`kafka.start` in broker URL `kafka://k`: expected `earliest`"),
         ] {
             let error = Settings::parse(SCHEME, address).unwrap_err().to_string();

@@ -145,7 +145,7 @@ async fn tutorial_works_on_nats() {
 #[tokio::test]
 #[ignore = "needs Java and Kafka; run `cargo xtask interop`"]
 async fn tutorial_works_on_kafka() {
-    follow_the_tutorial("Kafka", Some(&Kafka::shared().url_for("shop"))).await;
+    follow_the_tutorial("Kafka", Some(&Kafka::shared().url_for("shop.{destination}"))).await;
 }
 
 #[tokio::test]

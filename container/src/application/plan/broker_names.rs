@@ -1,11 +1,11 @@
 //! Resolves the names that a listener has at its broker: its consumer group and its dead-letter queue.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use corriere_core::provider::StartPosition;
 use corriere_core::{Destination, Timestamp, dead_letter};
 
-use super::{PlannedListener, Planner, in_definition};
+use super::{ConfigNotice, PlannedListener, Planner, in_definition};
 use crate::config::{ConfigError, ListenerConfig, Setting};
 use crate::listener::ListenerDef;
 use crate::listener_container::ContainerSettings;
@@ -80,6 +80,33 @@ impl Planner<'_> {
                 format!("in conflict with listener `{first}`, which also has the consumer group `{group}`"),
                 expected.to_owned(),
             ));
+        }
+    }
+
+    /// Warns of the queues' listeners that share a group on a broker whose queues are logs.
+    pub(super) fn note_shared_groups(&mut self, listeners: &[PlannedListener]) {
+        let mut groups: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
+        for PlannedListener { listener, settings, .. } in listeners {
+            let ContainerSettings { factory, destination, subscription, cursor, .. } = settings;
+            if !destination.is_topic()
+                && let Ok(provider) = factory.provider()
+                && let Some(group) =
+                    provider.consumer_group(destination, subscription, factory.client_id(), cursor)
+            {
+                let queues = groups.entry((factory.url(), group)).or_default();
+                queues.entry(destination.name().to_owned()).or_default().push(listener.id);
+            }
+        }
+        for ((_, group), queues) in groups {
+            if queues.len() > 1 {
+                let destinations = queues.keys().cloned().collect();
+                self.notices.push(ConfigNotice::SharedConsumerGroup { group, destinations });
+            }
+            for (topic, listeners) in queues {
+                if listeners.len() > 1 {
+                    self.notices.push(ConfigNotice::DividedTopic { topic, listeners });
+                }
+            }
         }
     }
 

@@ -88,6 +88,7 @@ impl Plan {
         let (dependents, listeners) = planner.listeners_with_extensions();
         planner.check_client_ids(&listeners);
         planner.check_consumer_groups(&listeners);
+        planner.note_shared_groups(&listeners);
         let Planner { factories, beans, problems, notices, .. } = planner;
         let beans = beans.wire(&dependents, problems).unwrap_or_default();
         Self { factories, beans, listeners, notices, omitted_beans: Vec::new() }

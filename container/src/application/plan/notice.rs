@@ -38,6 +38,22 @@ pub enum ConfigNotice {
         /// The listener id.
         listener: &'static str,
     },
+    /// Listeners of several destinations have the same Kafka consumer group, so they rebalance together.
+    #[non_exhaustive]
+    SharedConsumerGroup {
+        /// The name of the group.
+        group: String,
+        /// The names of the destinations.
+        destinations: Vec<String>,
+    },
+    /// Several listeners read one Kafka topic as a queue, in the same consumer group, so each gets a part of it.
+    #[non_exhaustive]
+    DividedTopic {
+        /// The name of the topic.
+        topic: String,
+        /// The listener ids.
+        listeners: Vec<&'static str>,
+    },
     /// The application has sagas but no data source, so it stores them in a SQLite file.
     #[non_exhaustive]
     DefaultSagaDatabase {
@@ -67,6 +83,8 @@ impl ConfigNotice {
             Self::InMemoryBroker
             | Self::DatabaseUrlWithoutFeature
             | Self::DatabaseUrlBesideBroker
+            | Self::SharedConsumerGroup { .. }
+            | Self::DividedTopic { .. }
             | Self::InboxWithoutDurableSubscription { .. } => tracing::warn!("{self}"),
         }
     }
@@ -92,6 +110,19 @@ impl fmt::Display for ConfigNotice {
                 f,
                 "listener `{listener}` has an `Inbox` but no durable subscription, so it misses what is published while \
                  it is down; set `shared` and `subscription = \"NAME\"`"
+            ),
+            Self::SharedConsumerGroup { group, destinations } => write!(
+                f,
+                "`{}` share the consumer group `{group}`, so one slow handler stops all their listeners during a \
+                 rebalance; set `kafka.group.id` or `consumer_group` to `{group}.{{destination}}`, but note that a group \
+                 with a new name replays its topic, unless you copy the offsets or set `start_position`",
+                destinations.join("`, `")
+            ),
+            Self::DividedTopic { topic, listeners } => write!(
+                f,
+                "the listeners `{}` divide the records of `{topic}` between them, because they have the same consumer \
+                 group; if each needs every record, give each its own `consumer_group`",
+                listeners.join("`, `")
             ),
             Self::DatabaseUrlWithoutFeature => write!(
                 f,

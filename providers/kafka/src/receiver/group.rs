@@ -21,9 +21,11 @@ pub(super) fn group_of(
         Some(group.to_owned())
     } else if destination.is_topic() {
         names::subscription_group(kind, client_id)
+    } else if destination.is_temporary() {
+        Some(names::queue_group(&names::topic(destination)))
     } else {
-        let configured = settings.queue_group.clone().filter(|_| !destination.is_temporary());
-        Some(configured.unwrap_or_else(|| names::queue_group(&names::topic(destination))))
+        let topic = destination.name();
+        Some(settings.queue_group(topic).unwrap_or_else(|| names::queue_group(topic)))
     }
 }
 
@@ -36,5 +38,5 @@ pub(crate) fn letter_group(
     cursor: &Cursor,
 ) -> String {
     let group = group_of(settings, destination, kind, client_id, cursor);
-    group.or_else(|| settings.queue_group.clone()).unwrap_or_else(|| PRIVATE_GROUP.to_owned())
+    group.or_else(|| settings.queue_group(destination.name())).unwrap_or_else(|| PRIVATE_GROUP.to_owned())
 }

@@ -123,7 +123,8 @@ impl KafkaReceiver {
         let group = group_of(settings, destination, &subscription.kind, client_id, &subscription.cursor);
         let (mut properties, wake) = (cluster.properties.clone(), Arc::new(Notify::new()));
         // A reader needs some name. This one is the most likely to be permitted, and nothing depends on that.
-        properties.set("group.id", group.as_deref().or(settings.queue_group.as_deref()).unwrap_or(&topic));
+        let name = group.clone().or_else(|| settings.queue_group(&topic));
+        properties.set("group.id", name.as_deref().unwrap_or(&topic));
         let invalid = |error: KafkaError| error::rejected(error.to_string());
         let tokens = || cluster.tokens.clone();
         let reader = Reader::create(properties.clone(), tokens(), Arc::clone(&topic), Arc::clone(&wake));

@@ -258,8 +258,24 @@ async fn queue_without_a_group_fails_startup() {
     };
     let listener = || ListenerDef::new("billing", async |_: u32| {});
     let error = check("kafka://127.0.0.1:1", listener().queue("orders")).unwrap_err().to_string();
-    assert!(error.contains("`kafka.group.id=SERVICE`"), "{error}");
+    assert!(error.contains("`kafka.group.id=SERVICE.{destination}`"), "{error}");
     check("kafka://127.0.0.1:1", listener().topic("orders")).unwrap();
     check("kafka://127.0.0.1:1", listener().queue("orders").set("consumer_group", "billing")).unwrap();
     check("kafka://127.0.0.1:1?kafka.group.id=billing", listener().queue("orders")).unwrap();
+}
+
+#[tokio::test]
+async fn startup_warns_of_listeners_that_share_a_group() {
+    let notices = |group: &str, queues: [&str; 2]| {
+        let listener = |id, queue| ListenerDef::new(id, async |_: u32| {}).queue(queue);
+        let builder = Application::without_config()
+            .set("connection_factories.main.url", format!("kafka://127.0.0.1:1?kafka.group.id={group}"))
+            .listeners([listener("first", queues[0]), listener("second", queues[1])]);
+        String::from_iter(builder.check().unwrap().notices.iter().map(ToString::to_string))
+    };
+    assert_eq!(notices("shop.{destination}", ["jobs", "payments"]), "");
+    let shared = notices("shop", ["jobs", "payments"]);
+    assert!(shared.contains("`jobs`, `payments` share the consumer group `shop`"), "{shared}");
+    let divided = notices("shop.{destination}", ["jobs", "jobs"]);
+    assert!(divided.contains("`first`, `second` divide the records of `jobs`"), "{divided}");
 }
