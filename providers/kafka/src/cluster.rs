@@ -37,7 +37,7 @@ const MAX_FAILED_PROBES: u32 = 3;
 /// The topic that a probe asks for if it knows no other, because a request without one lists all topics. It does not have
 /// to exist, and the user needs no permission for it.
 const PROBE_TOPIC: &str = "corriere.probe";
-/// How long the result of declaring a topic stands, even if sends to it fail. Each declaration holds up the connection's
+/// How long the result of declaring a topic stands, even if sends to it fail. Each declaration holds up the topic's
 /// other sends, and a thousand dead letters can be waiting for one topic.
 const DECLARATION_LIFETIME: Duration = Duration::from_secs(5);
 const MAX_KNOWN_TOPICS: usize = 10_000;

@@ -36,7 +36,7 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("metadata.recovery.strategy", "none"),
     // New partitions are noticed after this time.
     ("topic.metadata.refresh.interval.ms", "30000"),
-    // A record for a deleted topic fails after this time. Later confirmations wait for it.
+    // A record for a deleted topic fails after this time.
     ("topic.metadata.propagation.max.ms", "5000"),
     // Java's partitioner, so that all clients put a key into the same partition.
     ("partitioner", "murmur2_random"),

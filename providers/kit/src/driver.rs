@@ -163,7 +163,8 @@ pub trait Link: Send + Sync + 'static {
     }
 
     /// Creates the destinations as far as [`Context::check_creation`] allows, and starts to send the records. Returns as
-    /// soon as the next batch cannot overtake them. The kit drops this future or the [`Confirm`] one second after [`Batch::deadline`].
+    /// soon as the next batch cannot overtake them. Until then, the kit passes only batches for other destinations. It
+    /// drops this future or the [`Confirm`] one second after [`Batch::deadline`].
     ///
     /// # Errors
     /// Returns [`ProviderError::ResourceExhausted`], here or from the [`Confirm`], if waiting may help. Such an error

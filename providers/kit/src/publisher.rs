@@ -1,15 +1,14 @@
-//! Publishes batches in order and waits for their confirms. Any number of batches can await confirms at once.
+//! Publishes the batches of each destination in order, and waits for their confirms. Any number of batches can await
+//! confirms at once, and a blocked destination delays no other.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::future::ready;
 use std::mem::take;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, ProducerId};
-use futures_util::future::{Fuse, FusedFuture};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
@@ -62,10 +61,22 @@ struct Ready<R> {
 
 /// The sender of a batch, who waits for its result.
 struct Waiter {
-    /// The destination of the first message.
-    destination: Destination,
+    /// The destinations of the messages, and the sources of the acks. There is at least one.
+    destinations: Vec<Destination>,
     serial_producer: Option<ProducerId>,
     on_result: Callback,
+}
+
+impl Waiter {
+    /// Returns the destination that an error names.
+    fn destination(&self) -> &Destination {
+        &self.destinations[0]
+    }
+
+    /// Returns the names of the destinations. A queue and a topic with one name can be the same log.
+    fn names(&self) -> impl Iterator<Item = &str> {
+        self.destinations.iter().map(Destination::name)
+    }
 }
 
 /// A handle to the publishing task. The task ends when the handle is dropped and no confirm is outstanding.
@@ -87,13 +98,15 @@ impl<R: Send + 'static> Publisher<R> {
         is_transaction: bool,
         on_result: impl FnOnce(Result<(), ProviderError>) + Send + Sync + 'static,
     ) {
-        let (destination, serial_producer) = match (messages.first(), acks.first()) {
-            (Some(first), _) => (first.destination.clone(), first.serial_producer),
-            (None, Some(ack)) => (ack.source.clone(), None),
-            (None, None) => return on_result(Ok(())),
-        };
+        let targets = messages.iter().map(|message| &message.destination);
+        let mut destinations = Vec::from_iter(targets.chain(acks.iter().map(|ack| &ack.source)).cloned());
+        destinations.dedup();
+        if destinations.is_empty() {
+            return on_result(Ok(()));
+        }
+        let serial_producer = messages.first().and_then(|first| first.serial_producer);
         let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT).clamp(MIN_TIMEOUT, MAX_TIMEOUT);
-        let waiter = Waiter { destination, serial_producer, on_result: Box::new(on_result) };
+        let waiter = Waiter { destinations, serial_producer, on_result: Box::new(on_result) };
         let records = messages.into_iter().map(|message| message.record).collect();
         let _ = self.0.send(Job { records, acks, timeout, is_transaction, waiter });
     }
@@ -104,9 +117,52 @@ struct Queue<R> {
     ready: VecDeque<Ready<R>>,
     /// The serial producers that have an unconfirmed batch, each with the batches behind it.
     held: HashMap<ProducerId, VecDeque<Job<R>>>,
+    /// The names of the destinations for which the link is still starting a batch, for example to create a topic.
+    starting: HashSet<String>,
+    /// The batches that must not overtake one of those, or each other.
+    deferred: Vec<Ready<R>>,
+    /// The names of their destinations.
+    deferred_names: HashSet<String>,
 }
 
 impl<R> Queue<R> {
+    fn new() -> Self {
+        Self {
+            ready: VecDeque::new(),
+            held: HashMap::new(),
+            starting: HashSet::new(),
+            deferred: Vec::new(),
+            deferred_names: HashSet::new(),
+        }
+    }
+
+    /// Returns the next batch that shares no destination with an earlier one that has yet to start.
+    fn pop(&mut self) -> Option<Ready<R>> {
+        while let Some(next) = self.ready.pop_front() {
+            if !next
+                .waiter
+                .names()
+                .any(|name| self.starting.contains(name) || self.deferred_names.contains(name))
+            {
+                return Some(next);
+            }
+            self.deferred_names.extend(next.waiter.names().map(str::to_owned));
+            self.deferred.push(next);
+        }
+        None
+    }
+
+    /// Lets the batches continue that have waited for the start of `waiter`'s.
+    fn on_started(&mut self, waiter: &Waiter) {
+        for name in waiter.names() {
+            self.starting.remove(name);
+        }
+        self.deferred_names.clear();
+        while let Some(next) = self.deferred.pop() {
+            self.ready.push_front(next);
+        }
+    }
+
     fn push(&mut self, job: Job<R>) {
         if let Some(producer) = job.waiter.serial_producer {
             if let Some(held) = self.held.get_mut(&producer) {
@@ -125,15 +181,16 @@ impl<R> Queue<R> {
     /// Reports the result of a batch, and lets its producer continue.
     fn complete(&mut self, waiter: Waiter, result: Result<(), ProviderError>) {
         let is_blocked = result.as_ref().is_err_and(ProviderError::is_full);
+        let destination = waiter.destination().clone();
         (waiter.on_result)(result);
         let Some(producer) = waiter.serial_producer else { return };
         let mut held = self.held.remove(&producer).unwrap_or_default();
         if is_blocked {
             // These would overtake the sender's retry, or time out one after the other.
             for job in take(&mut held) {
-                if job.waiter.destination == waiter.destination {
+                if *job.waiter.destination() == destination {
                     let reason = "the producer's previous message was not accepted".to_owned();
-                    (job.waiter.on_result)(Err(exhausted(&waiter.destination, reason)));
+                    (job.waiter.on_result)(Err(exhausted(&destination, reason)));
                 } else {
                     held.push_back(job);
                 }
@@ -151,19 +208,26 @@ async fn run<L: Link>(
     link: Arc<L>,
     mut jobs: mpsc::UnboundedReceiver<Job<L::Record>>,
 ) {
-    let mut queue = Queue { ready: VecDeque::new(), held: HashMap::new() };
-    let mut starting = pin!(Fuse::terminated());
-    // A blocked destination must not hold back the results of the others.
+    let mut queue = Queue::new();
+    let mut starting = FuturesUnordered::new();
     let mut in_flight = FuturesUnordered::new();
     loop {
-        if starting.is_terminated()
-            && let Some(next) = queue.ready.pop_front()
-        {
-            starting.set(start(context.broker, &*link, next).fuse());
+        while let Some(next) = queue.pop() {
+            let destinations = next.waiter.destinations.clone();
+            let mut attempt = Box::pin(start(context.broker, &*link, next));
+            if let Some(started) = attempt.as_mut().now_or_never() {
+                in_flight.push(wait::<L>(&context, started));
+            } else {
+                queue.starting.extend(destinations.iter().map(|it| it.name().to_owned()));
+                starting.push(attempt);
+            }
         }
         tokio::select! {
             biased;
-            started = &mut starting, if !starting.is_terminated() => in_flight.push(wait::<L>(&context, started)),
+            Some(started) = starting.next() => {
+                queue.on_started(&started.waiter);
+                in_flight.push(wait::<L>(&context, started));
+            }
             // Starting the waiting batches back to back lets the link put them into one request.
             Some(job) = jobs.recv() => queue.push(job),
             Some((waiter, result)) = in_flight.next() => queue.complete(waiter, result),
@@ -188,7 +252,7 @@ async fn start<L: Link>(
     let confirm: Confirm = match timeout_at(deadline, publish(link, batch, acks)).await {
         Ok(Ok(confirm)) => confirm,
         Ok(Err(error)) => Box::pin(ready(Err(error))),
-        Err(_) => Box::pin(ready(Err(timed_out(broker, &waiter.destination)))),
+        Err(_) => Box::pin(ready(Err(timed_out(broker, waiter.destination())))),
     };
     Started { confirm, deadline, waiter }
 }
@@ -213,7 +277,7 @@ async fn wait<L: Link>(context: &Context, started: Started) -> (Waiter, Result<(
         Ok(result) => result,
         // A timeout would claim that the transaction has been rolled back.
         Err(_) if L::HAS_ATOMIC_COMMITS => confirm.await,
-        Err(_) => Err(timed_out(context.broker, &waiter.destination)),
+        Err(_) => Err(timed_out(context.broker, waiter.destination())),
     };
     if let Err(error) = &result {
         context.observe(error);
@@ -241,10 +305,10 @@ mod tests {
 
     #[test]
     fn serial_producer_waits_for_its_batch_and_sends_nothing_more_to_a_blocked_destination() {
-        let mut queue = Queue { ready: VecDeque::new(), held: HashMap::new() };
+        let mut queue = Queue::new();
         for (producer, text) in [(1, "a1"), (1, "a2"), (1, "b1"), (2, "a3")] {
             let waiter = Waiter {
-                destination: Destination::queue(&text[..1]).unwrap(),
+                destinations: vec![Destination::queue(&text[..1]).unwrap()],
                 serial_producer: Some(ProducerId(producer)),
                 on_result: Box::new(|result| assert!(result.unwrap_err().is_full())),
             };
@@ -252,8 +316,34 @@ mod tests {
             queue.push(Job { records, acks, timeout: MIN_TIMEOUT, is_transaction: false, waiter });
         }
         let first = queue.ready.pop_front().unwrap().waiter;
-        let error = timed_out("Test", &first.destination);
+        let error = timed_out("Test", first.destination());
         queue.complete(first, Err(error));
         assert_eq!(Vec::from_iter(queue.ready.iter().map(|next| next.batch.records[0])), ["a3", "b1"]);
+    }
+
+    #[test]
+    fn batch_waits_only_for_earlier_ones_that_share_a_destination() {
+        let waiter = |names: &str| Waiter {
+            destinations: names.split(' ').map(|name| Destination::queue(name).unwrap()).collect(),
+            serial_producer: None,
+            on_result: Box::new(drop),
+        };
+        let mut queue = Queue::new();
+        queue.starting.insert("a".to_owned());
+        for names in ["a b", "b", "c", "a"] {
+            let waiter = waiter(names);
+            queue.push(Job {
+                records: vec![names],
+                acks: Vec::new(),
+                timeout: MIN_TIMEOUT,
+                is_transaction: false,
+                waiter,
+            });
+        }
+        let pop_all =
+            |queue: &mut Queue<_>| Vec::from_iter(std::iter::from_fn(|| Some(queue.pop()?.batch.records[0])));
+        assert_eq!(pop_all(&mut queue), ["c"]);
+        queue.on_started(&waiter("a"));
+        assert_eq!(pop_all(&mut queue), ["a b", "b", "a"]);
     }
 }

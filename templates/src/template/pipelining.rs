@@ -68,7 +68,7 @@ impl<D> SendBuilder<'_, D> {
 
     /// Submits a copy of `message` without waiting for the broker's confirmation. Await the returned
     /// `SendCompletion` to get the same result and guarantees as from [`SendBuilder::send`]. Successive
-    /// asynchronous sends reach the broker in order.
+    /// asynchronous sends to one destination reach the broker in order.
     ///
     /// This method waits in two cases:
     ///

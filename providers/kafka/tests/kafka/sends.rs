@@ -28,3 +28,24 @@ async fn rejected_first_send_is_not_confirmed_by_the_success_of_the_second() {
     let confirmed = i64::from(first.is_ok()) + i64::from(second.is_ok());
     assert!((1..=stored).contains(&confirmed), "{stored} stored after {first:?} and {second:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocked_topics_do_not_delay_the_sends_to_another() {
+    let cluster = MockCluster::new(2).unwrap();
+    for (topic, leader) in [("leaderless", 2), ("undeclared", 1), ("free", 1)] {
+        cluster.create_topic(topic, 1, 2).unwrap();
+        cluster.partition_leader(topic, 0, Some(leader)).unwrap();
+    }
+    let session = connect(&format!("kafka://{}", cluster.bootstrap_servers())).await.unwrap();
+    send(&session, "leaderless", "0").await.unwrap();
+    // One send waits for its confirmation, and the other for its topic's metadata.
+    cluster.broker_down(2).unwrap();
+    cluster.topic_error("undeclared", RDKafkaRespErr::RD_KAFKA_RESP_ERR_LEADER_NOT_AVAILABLE).unwrap();
+
+    tokio::select! {
+        biased;
+        result = send(&session, "leaderless", "1") => panic!("the send without a leader ended first: {result:?}"),
+        result = send(&session, "undeclared", "1") => panic!("the send without metadata ended first: {result:?}"),
+        result = send(&session, "free", "1") => result.unwrap(),
+    }
+}

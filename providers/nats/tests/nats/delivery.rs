@@ -337,3 +337,26 @@ async fn handler_is_told_that_its_message_has_moved_on_while_its_process_stood_s
     thaw.send(()).unwrap();
     process.await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn stream_that_does_not_confirm_does_not_delay_the_sends_to_another() {
+    let nats = Nats::start(1, "");
+    let mute =
+        async_nats::jetstream::stream::Config { name: "mute".to_owned(), no_ack: true, ..Default::default() };
+    native(&nats).await.create_stream(mute).await.unwrap();
+    let app = start(&nats.url(), []).await;
+    let template = app.template().unwrap();
+    template.convert_and_send_to("free", &0).await.unwrap();
+
+    let mut stream = native(&nats).await.get_stream("mute").await.unwrap();
+    let later_send = async {
+        wait_until(async || stream.info().await.unwrap().state.messages > 0).await;
+        template.convert_and_send_to("free", &1).await
+    };
+    tokio::select! {
+        biased;
+        result = template.convert_and_send_to("mute", &1) => panic!("the unconfirmed send ended first: {result:?}"),
+        result = later_send => assert!(result.is_ok(), "{result:?}"),
+    }
+}
