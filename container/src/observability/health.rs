@@ -160,8 +160,8 @@ impl Health {
     ///
     /// In addition to the conditions of [`Health::liveness`], the status is [`HealthStatus::Down`] during
     /// startup and shutdown, while a listener cannot subscribe, and while a broker or a database is
-    /// unavailable. The check opens and closes one connection per connection factory, and waits at most
-    /// `management.health_timeout` (default: 2 s). Cancel safe.
+    /// unavailable. If a connection factory has no working connection, the check opens and closes one, and waits at
+    /// most `management.health_timeout` (default: 2 s). Cancel safe.
     pub async fn readiness(&self) -> HealthReport {
         let mut connections = Vec::new();
         if let Phase::Running(components) = self.phase() {
@@ -244,7 +244,7 @@ async fn check_connection(
 ) -> (String, ComponentHealth) {
     // A client id is exclusive, so the check must not compete with the application's connection for it.
     let factory = factory.clone().without_client_id();
-    let health = match tokio::time::timeout(timeout, connect_to_any_broker(&factory)).await {
+    let health = match tokio::time::timeout(timeout, reach_any_broker(&factory)).await {
         // Consumers must go on, because they can end the alarm.
         Ok(Ok(())) => match factory.provider().ok().and_then(|provider| provider.alarm()) {
             Some(alarm) => ComponentHealth::new(HealthStatus::Degraded, alarm),
@@ -259,9 +259,13 @@ async fn check_connection(
     (format!("connection_factories.{name}"), health)
 }
 
-/// Succeeds if any of the factory's brokers accepts a connection, and otherwise returns all the errors. The
-/// attempts run concurrently, so that one unresponsive host cannot use up the whole health check timeout.
-async fn connect_to_any_broker(factory: &ConnectionFactory) -> Result<(), String> {
+/// Succeeds if the factory is connected or any of its brokers accepts a connection, and otherwise returns all the errors.
+/// The attempts run concurrently, so that one unresponsive host cannot use up the whole health check timeout.
+async fn reach_any_broker(factory: &ConnectionFactory) -> Result<(), String> {
+    // A connection watches its broker itself. A new one could pick a silent address while the application works.
+    if factory.is_connected() {
+        return Ok(());
+    }
     let mut brokers = factory.broker_factories().into_iter();
     let (mut attempts, mut errors) = (FuturesUnordered::new(), Vec::new());
     loop {

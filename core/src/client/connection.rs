@@ -285,6 +285,10 @@ impl ConnectionInner {
         }
     }
 
+    pub(super) fn is_working(&self) -> bool {
+        self.check_open("").is_ok() && !self.sink.is_interrupted() && self.provider.is_responsive()
+    }
+
     pub(super) fn supports(&self, capability: Capability) -> bool {
         self.provider.capabilities().has(capability)
     }
@@ -399,14 +403,14 @@ impl ConnectionFactory {
         let provider = self.provider()?;
         let runtime = self.runtime();
         if runtime.id() == Handle::current().id() {
-            return self.create_connection_to(&*provider).await;
+            return self.create_connection_to(&*provider).await.inspect(|it| self.track(&it.inner));
         }
         let factory = self.clone();
         // Unlike a `JoinHandle`, a set cancels the attempt when the caller gives up.
         let mut attempt = JoinSet::new();
         attempt.spawn_on(async move { factory.create_connection_to(&*provider).await }, &runtime);
         match attempt.join_next().await {
-            Some(Ok(result)) => result,
+            Some(Ok(result)) => result.inspect(|it| self.track(&it.inner)),
             Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             _ => Err(JmsError::IllegalState {
                 operation: "create_connection",

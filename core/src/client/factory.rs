@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
+use super::connection::ConnectionInner;
 use super::delay_store::DelayStore;
 use super::exception_listener::ExceptionListener;
 use super::url::FactoryUrl;
@@ -52,6 +53,8 @@ pub struct ConnectionFactory {
     profile: Arc<OnceLock<Profile>>,
     /// The capabilities of the latest connection. Only a connection tells which broker a `tcp:` URL leads to.
     capabilities: Arc<Mutex<Option<Capabilities>>>,
+    /// The connections to the broker that this factory and its clones have opened.
+    connections: Arc<Mutex<Vec<Weak<ConnectionInner>>>>,
 }
 
 /// Ack batching settings for `jms.optimizeAcknowledge`.
@@ -92,6 +95,7 @@ impl ConnectionFactory {
             delay_stores: Arc::default(),
             profile: Arc::default(),
             capabilities: Arc::default(),
+            connections: Arc::default(),
         })
     }
 
@@ -151,7 +155,7 @@ impl ConnectionFactory {
         url.options.user = Some(user.into());
         url.options.password = Some(Password(password.into()));
         url.options.password_source = None;
-        Self { url: Arc::new(url), ..self }
+        Self { url: Arc::new(url), connections: Arc::default(), ..self }
     }
 
     /// Returns a factory that calls `source` for the password of every connection attempt, including the
@@ -182,7 +186,7 @@ impl ConnectionFactory {
     {
         let mut url = FactoryUrl::clone(&self.url);
         url.options.password_source = Some(PasswordSource::new(source));
-        Self { url: Arc::new(url), ..self }
+        Self { url: Arc::new(url), connections: Arc::default(), ..self }
     }
 
     /// Sets the callback for failures that cannot be returned to a caller: the broker rejected an asynchronous
@@ -205,6 +209,19 @@ impl ConnectionFactory {
     /// Prefers an open store. A stopped one reports an outage, which is better than advice to configure one.
     pub(super) fn delay_store(&self) -> Option<Arc<dyn DelayStore>> {
         self.delay_stores.lock().iter().filter_map(Weak::upgrade).min_by_key(|store| !store.is_open())
+    }
+
+    /// Returns `true` if a connection of this factory or of a clone is open, and its broker answers. Does no I/O.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        let connections = self.connections.lock().clone();
+        connections.iter().filter_map(Weak::upgrade).any(|connection| connection.is_working())
+    }
+
+    pub(super) fn track(&self, connection: &Arc<ConnectionInner>) {
+        let mut connections = self.connections.lock();
+        connections.retain(|connection| connection.strong_count() > 0);
+        connections.push(Arc::downgrade(connection));
     }
 
     /// Returns the client id for new connections, if any.
@@ -255,7 +272,7 @@ impl ConnectionFactory {
             ignored: self.url.ignored.clone(),
             options: self.url.options.clone(),
         };
-        Self { url: Arc::new(url), ..self.clone() }
+        Self { url: Arc::new(url), connections: Arc::default(), ..self.clone() }
     }
 
     /// Returns a factory that behaves as if its URL had `jms.sendAcksAsync=false`.

@@ -172,6 +172,12 @@ pub trait ProviderConnection: Debug + Send + Sync {
     /// Returns the features that the connected broker supports. They are fixed for the connection's lifetime.
     fn capabilities(&self) -> Capabilities;
 
+    /// Returns `false` while the connection stays open although its broker does not answer. Does no I/O. A provider that
+    /// ends such a connection need not override this method.
+    fn is_responsive(&self) -> bool {
+        true
+    }
+
     /// Submits a command. Commands take effect in submission order.
     ///
     /// This method never waits for the network, the disk or flow control.

@@ -91,6 +91,10 @@ impl<D: Driver> ProviderConnection for Connection<D> {
         self.capabilities
     }
 
+    fn is_responsive(&self) -> bool {
+        self.link.upgrade().is_some_and(|link| link.is_responsive())
+    }
+
     fn submit(&self, command: Command) -> Receipt {
         if let Command::Send(send) = command {
             return self.send(send).unwrap_or_else(|error| Receipt::ready(Err(error)));

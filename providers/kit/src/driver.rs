@@ -236,6 +236,12 @@ pub trait Link: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns `false` while the broker does not answer, if the link waits out outages instead of calling [`Context::fail`].
+    /// The readiness check asks this. Must not do I/O.
+    fn is_responsive(&self) -> bool {
+        true
+    }
+
     /// Deletes the remaining temporary destinations, and disconnects. All receivers have been closed, and all
     /// batches have completed.
     async fn close(&self) {}

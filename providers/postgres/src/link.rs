@@ -88,6 +88,10 @@ impl Link for PostgresLink {
         (!tag.claim.is_deleted()).then(|| Record::Ack(Arc::clone(&tag.claim)))
     }
 
+    fn is_responsive(&self) -> bool {
+        !self.instance.is_lease_in_doubt()
+    }
+
     async fn publish(&self, batch: Batch<Record>) -> Result<Confirm, ProviderError> {
         self.writer.submit(batch)
     }

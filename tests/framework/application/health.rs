@@ -1,5 +1,8 @@
 //! Tests health checks and `Application::run_with`.
 
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use corriere::core::ConnectionFactory;
 use corriere::listener::ListenerDef;
 use corriere::observability::HealthStatus::{self, Degraded, Down, Up};
 use corriere::observability::{Health, HealthReport};
@@ -68,6 +71,24 @@ async fn broker_outage_fails_readiness_but_not_liveness() {
     wait_for(&app.health(), Degraded, Down).await;
     proxy.set_target(&broker.listen_urls()[0]);
     wait_for(&app.health(), Up, Up).await;
+}
+
+#[tokio::test]
+async fn readiness_check_opens_no_connection_while_the_application_has_one() {
+    static LOGINS: AtomicU32 = AtomicU32::new(0);
+    let (_broker, proxy) = remote_broker("health-connected").await;
+    let factory = ConnectionFactory::from_url(&proxy.url()).unwrap().with_credentials("shop", "secret");
+    let factory = factory.with_password_source(async || {
+        LOGINS.fetch_add(1, Ordering::Relaxed);
+        Ok::<_, String>("secret".to_owned())
+    });
+    let builder = application("").connection_factory("default", factory).listeners([idle_listener()]);
+    let app = builder.start().await.unwrap();
+    wait_for(&app.health(), Up, Up).await;
+    let logins = LOGINS.load(Ordering::Relaxed);
+    assert_ne!(logins, 0);
+    assert_eq!(app.health().readiness().await.status, Up);
+    assert_eq!(LOGINS.load(Ordering::Relaxed), logins);
 }
 
 #[tokio::test]

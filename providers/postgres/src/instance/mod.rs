@@ -98,6 +98,10 @@ impl Instance {
         self.witness.lock().own()
     }
 
+    pub(crate) fn is_lease_in_doubt(&self) -> bool {
+        self.last_renewal().is_in_doubt(Instant::now())
+    }
+
     fn clients(&self) -> Vec<Arc<Client>> {
         self.clients.lock().all.clone()
     }
