@@ -58,6 +58,7 @@ async fn enum_stands_for_a_union_of_referenced_records() {
     enum Event {
         Opened { id: u32 },
         Closed { id: u32 },
+        Ping,
     }
     let registry = StandIn::start();
     let references = ["Opened", "Closed"].map(|name| {
@@ -66,14 +67,50 @@ async fn enum_stands_for_a_union_of_referenced_records() {
     });
     let id = registry
         .state()
-        .add("events", json!({ "schema": r#"["Opened", "Closed"]"#, "references": references }));
+        .add("events", json!({ "schema": r#"["Opened", "Closed", { "type": "record", "name": "Ping", "fields": [] }]"#, "references": references }));
     let app = builder(&registry.url, "write.Event.subject = 'events'").start().await.unwrap();
 
-    app.template().unwrap().convert_and_send_to("events", &Event::Closed { id: 3 }).await.unwrap();
-    let message = take(&app, "events").await;
-    assert_eq!(bytes_of(&message), bytes_of(&framed(id, &[2, 6])));
-    send(&app, "events", &message).await;
-    assert_eq!(take_value::<Event>(&app, "events").await, Event::Closed { id: 3 });
+    for (event, payload) in [(Event::Closed { id: 3 }, &[2, 6][..]), (Event::Ping, &[4])] {
+        app.template().unwrap().convert_and_send_to("events", &event).await.unwrap();
+        let message = take(&app, "events").await;
+        assert_eq!(bytes_of(&message), bytes_of(&framed(id, payload)));
+        send(&app, "events", &message).await;
+        assert_eq!(take_value::<Event>(&app, "events").await, event);
+    }
+}
+
+#[tokio::test]
+async fn default_of_the_wrong_type_matters_only_to_a_send_that_needs_it() {
+    let registry = StandIn::start();
+    let state = json!({ "type": "enum", "name": "State", "symbols": ["New"], "default": "Gone" });
+    let fields = json!([
+        { "name": "count", "type": ["null", "int"], "default": "null" },
+        { "name": "id", "type": ["null", { "type": "string", "logicalType": "uuid" }], "default": "" },
+        { "name": "state", "type": state, "default": "New" },
+    ]);
+    let id = registry.add("lax", &json!({ "type": "record", "name": "Lax", "fields": fields }));
+    let app = builder(&registry.url, "write.Lax.subject = 'lax'").start().await.unwrap();
+    let template = app.template().unwrap();
+
+    send(&app, "lax", &framed(id, &[2, 14, 0, 0])).await;
+    assert_eq!(take_value::<Value>(&app, "lax").await, json!({ "count": 7, "id": null, "state": "New" }));
+    template.convert_and_send_to("lax", &json!({ "count": 7, "id": null })).await.unwrap();
+    assert_eq!(bytes_of(&take(&app, "lax").await), bytes_of(&framed(id, &[2, 14, 0, 0])));
+    let error = template.convert_and_send_to("lax", &json!({ "id": null })).await.unwrap_err().to_string();
+    assert!(error.contains("`count` does not fit the Avro schema: its default is invalid"), "{error}");
+}
+
+#[tokio::test]
+async fn top_level_bytes_have_no_length() {
+    let registry = StandIn::start();
+    let id = registry.add("blobs", &json!("bytes"));
+    let app = builder(&registry.url, "write.Blob.subject = 'blobs'").start().await.unwrap();
+
+    app.template().unwrap().convert_and_send_to("blobs", &json!([9, 8, 7])).await.unwrap();
+    let message = take(&app, "blobs").await;
+    assert_eq!(bytes_of(&message), bytes_of(&framed(id, &[9, 8, 7])));
+    send(&app, "blobs", &message).await;
+    assert_eq!(take_value::<Value>(&app, "blobs").await, json!([9, 8, 7]));
 }
 
 #[tokio::test]

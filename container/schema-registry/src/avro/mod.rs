@@ -13,9 +13,12 @@ use std::collections::HashMap;
 use apache_avro::Schema;
 use apache_avro::schema::{Name, ResolvedSchema};
 use corriere_core::panic::catch_panic_sync;
+use serde_json::Value as Json;
 
 /// The limit on a decimal's size and scale. Converting between its bytes and its digits takes quadratic time.
 const MAX_DECIMAL_DIGITS: usize = 1000;
+/// The attribute in which a field's default passes the parser unchecked.
+const DEFAULT_ATTRIBUTE: &str = "corriere.default";
 
 pub(crate) struct AvroSchema {
     root: Schema,
@@ -33,7 +36,8 @@ impl AvroSchema {
     }
 
     fn try_parse(text: &str, referenced: &[String]) -> Result<Self, apache_avro::Error> {
-        let (root, referenced) = Schema::parse_str_with_list(text, referenced)?;
+        let referenced = referenced.iter().map(|text| with_unchecked_defaults(text));
+        let (root, referenced) = Schema::parse_str_with_list(&with_unchecked_defaults(text), referenced)?;
         let mut parsed = Self { root, referenced, definitions: HashMap::new() };
         let resolved = ResolvedSchema::new_with_schemata(parsed.parts())?;
         let named = resolved.get_names().values();
@@ -41,6 +45,11 @@ impl AvroSchema {
             named.filter_map(|schema| Some((schema.name()?.clone(), (*schema).clone()))).collect();
         parsed.definitions = definitions;
         Ok(parsed)
+    }
+
+    /// Returns `true` if the payload is the value itself. Confluent's serializers omit the length of top-level `bytes`.
+    fn is_raw(&self) -> bool {
+        matches!(self.root, Schema::Bytes)
     }
 
     fn parts(&self) -> Vec<&Schema> {
@@ -51,5 +60,31 @@ impl AvroSchema {
     fn definition<'a>(&'a self, schema: &'a Schema) -> Result<&'a Schema, String> {
         let Schema::Ref { name } = schema else { return Ok(schema) };
         self.definitions.get(name).ok_or_else(|| format!("the schema does not define `{name}`"))
+    }
+}
+
+/// Hides the defaults of a schema from the parser, which rejects one of the wrong type. Registries accept such schemas, and
+/// a default matters only when a sent value lacks its field.
+fn with_unchecked_defaults(text: &str) -> String {
+    // The parser explains what is wrong with the text.
+    let Ok(mut schema) = serde_json::from_str(text) else { return text.to_owned() };
+    hide_defaults(&mut schema);
+    schema.to_string()
+}
+
+fn hide_defaults(schema: &mut Json) {
+    match schema {
+        Json::Array(parts) => parts.iter_mut().for_each(hide_defaults),
+        Json::Object(attributes) => {
+            if let Some(default) = attributes.remove("default") {
+                attributes.insert(DEFAULT_ATTRIBUTE.to_owned(), default);
+            }
+            for key in ["type", "fields", "items", "values"] {
+                if let Some(part) = attributes.get_mut(key) {
+                    hide_defaults(part);
+                }
+            }
+        }
+        _ => {}
     }
 }

@@ -93,6 +93,9 @@ impl<'a> Input<'a> {
     }
 
     fn bytes(&mut self) -> Result<&'a [u8], Error> {
+        if self.schemas.is_raw() {
+            return self.fixed(self.rest.len());
+        }
         let size = usize::try_from(self.long()?).map_err(|_| Error::custom("a length is negative"))?;
         self.fixed(size)
     }
@@ -195,6 +198,23 @@ impl<'de> Deserializer<'de> for Datum<'_, '_> {
         if matches!(self.schema, Schema::Null) { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
+    /// A type without data skips the fields of a record, as any type skips those that it lacks.
+    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if !matches!(self.schema, Schema::Record(_)) {
+            return self.deserialize_any(visitor);
+        }
+        self.deserialize_any(IgnoredAny)?;
+        visitor.visit_unit()
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _name: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.deserialize_unit(visitor)
+    }
+
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         self,
         _name: &'static str,
@@ -247,7 +267,7 @@ impl<'de> Deserializer<'de> for Datum<'_, '_> {
     }
 
     forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 char str unit unit_struct seq tuple tuple_struct map struct identifier
+        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 char str seq tuple tuple_struct map struct identifier
     }
 }
 

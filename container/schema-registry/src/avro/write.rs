@@ -8,7 +8,7 @@ use apache_avro::writer::datum::GenericDatumWriter;
 use apache_avro::{BigDecimal, Decimal, Schema};
 use serde_json::{Map, Value as Json};
 
-use super::{AvroSchema, MAX_DECIMAL_DIGITS};
+use super::{AvroSchema, DEFAULT_ATTRIBUTE, MAX_DECIMAL_DIGITS};
 
 /// Why a value does not fit its schema. It never quotes the value.
 struct Mismatch {
@@ -36,7 +36,11 @@ impl AvroSchema {
             let subject = if path.is_empty() { "it".to_owned() } else { format!("`{path}`") };
             format!("{subject} does not fit the Avro schema: {reason}")
         })?;
-        self.encode(&value, body).map_err(|error| error.to_string())
+        match value {
+            Value::Bytes(bytes) if self.is_raw() => body.extend(bytes),
+            value => self.encode(&value, body).map_err(|error| error.to_string())?,
+        }
+        Ok(())
     }
 
     fn encode(&self, value: &Value, body: &mut Vec<u8>) -> Result<(), apache_avro::Error> {
@@ -49,6 +53,11 @@ impl AvroSchema {
         match (self.definition(schema).map_err(Mismatch::new)?, json) {
             (Schema::Union(union), _) => self.convert_union(json, union),
             (Schema::Record(record), Json::Object(fields)) => self.convert_record(fields, record),
+            // A variant without data is only its name, and a struct without data is null.
+            (Schema::Record(record), Json::String(variant)) if variant == record.name.name() => {
+                self.convert_record(&Map::new(), record)
+            }
+            (Schema::Record(record), Json::Null) if record.fields.is_empty() => Ok(Value::Record(Vec::new())),
             (Schema::Array(array), Json::Array(items)) => {
                 let mut values = Vec::with_capacity(items.len());
                 for (index, item) in items.iter().enumerate() {
@@ -120,8 +129,8 @@ impl AvroSchema {
     }
 
     fn default_of(&self, field: &RecordField) -> Result<Value, Mismatch> {
-        let default =
-            field.default.clone().ok_or_else(|| Mismatch::new("it is missing, and has no default"))?;
+        let default = field.custom_attributes.get(DEFAULT_ATTRIBUTE).cloned();
+        let default = default.ok_or_else(|| Mismatch::new("it is missing, and has no default"))?;
         let value = Value::try_from(default)
             .and_then(|value| value.resolve_with_names(&field.schema, &self.definitions));
         value.map_err(|error| Mismatch::new(format!("its default is invalid: {error}")))
