@@ -85,6 +85,20 @@ const GUARDED: &[Guarded] = &[
     },
 ];
 
+/// The options of Artemis's own client, and what takes their place.
+const ARTEMIS: &[(&str, &str)] = &[
+    (
+        "ha reconnectAttempts initialConnectAttempts failoverAttempts retryInterval retryIntervalMultiplier \
+         maxRetryInterval",
+        "no option of Artemis's own client; to reconnect, write `failover:(tcp://HOST:PORT,tcp://HOST:PORT)`",
+    ),
+    (
+        "sslEnabled trustStorePath keyStorePath",
+        "no option of Artemis's own client; for TLS, write `ssl://HOST:PORT?tls.ca=FILE`",
+    ),
+    ("consumerWindowSize", "no option of Artemis's own client; set the listener's `prefetch`"),
+];
+
 /// A URL without the options that only Java has.
 #[derive(Debug)]
 pub(super) struct Translation {
@@ -97,6 +111,11 @@ impl Translation {
     /// Drops nothing from the URLs of other brokers. `url` must have no credentials before a host.
     pub(super) fn of(url: &str) -> Result<Self, UrlError> {
         let (address, query) = split_options(url);
+        if address.starts_with("(tcp://") {
+            let url = address.split('?').next().unwrap_or_default().to_owned();
+            let reason = "expected `failover:(tcp://HOST:PORT,tcp://HOST:PORT)`, without the options of Artemis's own client";
+            return Err(UrlError::Failover { url, reason });
+        }
         let (address, broker_queries) = without_broker_options(address);
         let mut translation = Self { url: address, ignored: Vec::new() };
         for query in broker_queries {
@@ -125,6 +144,11 @@ impl Translation {
             let option = option.strip_prefix("amp;").unwrap_or(option);
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
             let bare = TRANSPORT_PREFIXES.iter().fold(name, |name, prefix| name.trim_start_matches(prefix));
+            if let Some((option, expected)) = artemis_option(name) {
+                // Artemis also separates options with semicolons, and the next one could be a password.
+                let value = value.split(';').next().unwrap_or_default().to_owned();
+                return Err(UrlOptionError::Value { url: self.url.clone(), option, value, expected });
+            }
             if value.contains('=') || value.contains("://") {
                 // A wrong separator has made another option or broker a part of this value, which must not vanish with it.
                 kept.push(option);
@@ -158,6 +182,11 @@ fn without_broker_options(address: &str) -> (String, Vec<&str>) {
         queries.push(query.trim());
     }
     (format!("{}{}{}", &address[..list.start], brokers.join(","), &address[list.end..]), queries)
+}
+
+/// Returns the name and the advice for an option of Artemis's own client.
+fn artemis_option(name: &str) -> Option<(&'static str, &'static str)> {
+    ARTEMIS.iter().find_map(|(names, advice)| Some((names.split(' ').find(|known| *known == name)?, *advice)))
 }
 
 fn is_tuning(option: &str) -> bool {
