@@ -1,4 +1,4 @@
-//! What an application does differently because its broker is ActiveMQ.
+//! What an application does differently because its broker is ActiveMQ or Artemis.
 
 use std::collections::HashSet;
 use std::sync::Mutex;
@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use corriere::prelude::*;
 use corriere::sql::sqlx::AnyPool;
-use corriere_core::Schedule;
+use corriere_core::message::DUPLICATE_ID;
+use corriere_core::{AcknowledgeMode, ConnectionFactory, Message, Schedule, SendOptions};
+use corriere_tests::artemis::Artemis;
+use corriere_tests::client_helpers::queue;
 use corriere_tests::fault_proxy::FaultProxy;
 
 use crate::peer::{Peer, or_timeout, wait_until};
@@ -103,5 +106,40 @@ async fn row_from_before_the_first_connection_is_not_published_without_its_dupli
     })
     .await;
     assert_eq!(peer.drain(&q, 1).await[0].text, "2");
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and Artemis; run `cargo xtask release-check versions`"]
+async fn artemis_is_recognised_and_what_it_lacks_is_refused() {
+    let server = Artemis::start();
+    let connection = ConnectionFactory::from_url(server.url()).unwrap().create_connection().await.unwrap();
+    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+    let exclusive = "queue://q?consumer.exclusive=true".parse().unwrap();
+    let error = session.create_consumer(&exclusive).await.unwrap_err().to_string();
+    assert!(error.contains("`consumer.exclusive`"), "{error}");
+
+    let listener = ListenerDef::new("transacted", async |delivery: Delivery| {
+        let mut output = Message::from_text("1");
+        output.set_property(DUPLICATE_ID, "a").unwrap();
+        let sent = delivery.session().send(&queue("out"), &output, &SendOptions::default()).await;
+        sent.map(drop).map_err(|error| ListenerError::redeliver(error.to_string()))
+    });
+    let listener = listener.queue("q").set("ack", "transacted").set("redelivery.maximum_redeliveries", "0");
+    let builder = Application::without_config().url(format!("failover:({})", server.url()));
+    let app = or_timeout(builder.listeners([listener]).start()).await.unwrap();
+    app.template().unwrap().to("q").duplicate_id("b").convert_and_send(&0).await.unwrap();
+    let summary = or_timeout(async {
+        loop {
+            let summary = app.dead_letters().summary("transacted").await.unwrap();
+            if summary.count > 0 {
+                return summary;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await;
+    assert_eq!(summary.queues, [queue("DLQ")]);
+    assert!(summary.groups[0].cause.contains("cannot have a `duplicate_id`"), "{summary:?}");
     or_timeout(app.stop()).await;
 }

@@ -78,14 +78,14 @@ async fn postgres_conforms() {
 #[ignore = "needs Java and Artemis; run `cargo xtask release-check versions`"]
 async fn artemis_conforms() {
     const LAUNCHER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/providers/artemis/Artemis.java");
-    let jars = std::env::var("CORRIERE_ARTEMIS")
-        .expect("CORRIERE_ARTEMIS must name the directory of Artemis's jars");
+    // The suite needs a dead-letter queue for each queue, which the stock configuration lacks.
+    let jars = format!("{}/lib/*", corriere_tests::artemis::home().display());
     let url = format!("tcp://127.0.0.1:{}", free_port());
     let mut java = Command::new("java");
-    java.args(["-cp", &format!("{jars}/*"), LAUNCHER, &url]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    java.args(["-cp", &jars, LAUNCHER, &url]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut server = CloseStdinOnDrop(java.spawn().unwrap());
     let mut lines = BufReader::new(server.0.stdout.take().unwrap()).lines();
     assert!(lines.any(|line| line.unwrap().starts_with("url ")), "Artemis failed to start");
-    let url = format!("{url}?jms.schedulerSupport=true&jms.duplicateDetection=true");
+    let url = format!("{url}?jms.schedulerSupport=true");
     Suite::new(&url, &features("Artemis")).dead_letter_prefix("DLQ::DLQ.").run().await.assert_passed();
 }

@@ -4,7 +4,7 @@ use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::{DeliveryMode, Destination, JmsError, Message, SendOptions};
 
 use crate::peer::{
-    DeliverySummary, Peer, first, first_deliveries, nth, or_timeout, receive_summaries, send_text, text,
+    DeliverySummary, Kind, Peer, first, first_deliveries, nth, or_timeout, receive_summaries, send_text, text,
 };
 
 over_each_peer! {
@@ -14,7 +14,7 @@ over_each_peer! {
     commit_acknowledges_messages_received_by_a_closed_consumer,
     consecutive_transactions_are_independent,
     commit_fails_and_rolls_back_if_a_send_was_cancelled,
-    commit_after_sending_to_a_deleted_temporary_queue_fails_only_on_activemq,
+    send_to_a_deleted_temporary_queue_does_not_fail_the_commit,
     messages_are_dead_lettered_after_repeated_rollbacks,
     redelivery_limit_is_per_message,
     transaction_spans_multiple_destinations,
@@ -127,7 +127,7 @@ async fn commit_fails_and_rolls_back_if_a_send_was_cancelled(peer: &Peer) {
     or_timeout(session.commit()).await.unwrap();
 }
 
-async fn commit_after_sending_to_a_deleted_temporary_queue_fails_only_on_activemq(peer: &Peer) {
+async fn send_to_a_deleted_temporary_queue_does_not_fail_the_commit(peer: &Peer) {
     let (q, out) = (peer.queue("q"), peer.queue("out"));
     peer.send_numbered(&q, 1).await;
     let owner = peer.session(Auto).await;
@@ -138,19 +138,10 @@ async fn commit_after_sending_to_a_deleted_temporary_queue_fails_only_on_activem
     receive_summaries(&consumer, 1).await;
     send_text(&session, &out, "m1").await;
     let sent = or_timeout(session.send(&deleted, &Message::from_text("m2"), &SendOptions::default())).await;
-    // A remote transacted send is asynchronous, so it appears to succeed.
-    assert_eq!(sent.is_err(), peer.is_embedded());
-    let committed = or_timeout(session.commit()).await;
-    if peer.is_corriere() || peer.uses_kit() {
-        committed.unwrap();
-        assert_eq!(peer.drain(&out, 1).await, first_deliveries(1..=1), "the rest of the transaction commits");
-        return;
-    }
-    let error = committed.unwrap_err();
-    assert!(matches!(error, JmsError::TransactionRolledBack { .. }), "{error}");
-    assert_eq!(receive_summaries(&consumer, 1).await, [nth("m1", 2)]);
+    // On the other brokers, a transacted send is asynchronous, so it appears to succeed.
+    assert_eq!(sent.is_err(), peer.is_embedded() || peer.kind == Kind::ActiveMq);
     or_timeout(session.commit()).await.unwrap();
-    assert_eq!(peer.drain(&out, 0).await, []);
+    assert_eq!(peer.drain(&out, 1).await, first_deliveries(1..=1), "the rest of the transaction commits");
 }
 
 /// Consumes `count` dead letters and returns their texts. Asserts that each one was dead-lettered because of

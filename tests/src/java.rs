@@ -8,7 +8,7 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::OnceLock;
@@ -95,7 +95,7 @@ pub fn wait(child: &mut Child, timeout: Duration) -> Option<ExitStatus> {
 #[derive(Debug)]
 pub struct ActiveMq {
     /// The broker process. This handle keeps its stdin open, because the process exits when stdin closes.
-    _process: KillOnDrop,
+    process: KillOnDrop,
     url: String,
 }
 
@@ -129,13 +129,18 @@ impl ActiveMq {
         });
         let url =
             url.unwrap_or_else(|| panic!("ActiveMQ failed to start, see the output above; {INSTALL_HINT}"));
-        Self { _process: KillOnDrop(process), url }
+        Self { process: KillOnDrop(process), url }
     }
 
     /// Returns the broker URL.
     #[must_use]
     pub fn url(&self) -> &str {
         &self.url
+    }
+
+    /// Starts what the Retry of ActiveMQ's console does, for all letters in the queue `name`.
+    pub fn retry_dead_letters(&mut self, name: &str) {
+        writeln!(self.process.0.stdin.as_mut().unwrap(), "{name}").unwrap();
     }
 
     /// Kills the broker to simulate a crash.

@@ -3,6 +3,7 @@
 #[cfg(feature = "extended")]
 pub mod admin_client;
 pub mod application_helpers;
+pub mod artemis;
 pub mod broker_helpers;
 #[cfg(feature = "extended")]
 pub mod certificates;

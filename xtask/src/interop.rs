@@ -100,7 +100,6 @@ const KAFKA_POM: &str = "providers/kafka/tests/java/pom.xml";
 const CLIENTS_POM: &str = "tests/interop/java/activemq6/pom.xml";
 const SPRING_AMQP_POM: &str = "tests/providers/spring_amqp/pom.xml";
 const EXAMPLE_POM: &str = "examples/clients/java/pom.xml";
-const ARTEMIS_POM: &str = "tests/providers/artemis/pom.xml";
 const BENCH_POM: &str = "benches/peers/activemq/pom.xml";
 const COPY_JARS_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies";
 
@@ -110,7 +109,11 @@ const CONFLUENT_REQUIREMENTS: &str = "tests/framework/schema_registry/requiremen
 const APICURIO_VERSION: &str = "2.3.1.Final";
 const COPY_ARTIFACT_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy";
 
-const ARTEMIS_TEST: &str = "artemis_conforms";
+/// A release that Maven Central has as a distribution.
+const ARTEMIS_VERSION: &str = "2.40.0";
+pub(crate) const ARTEMIS_VARIABLE: &str = "CORRIERE_ARTEMIS";
+/// A part of the name of each test that needs Artemis.
+const ARTEMIS_TESTS: &str = "artemis";
 const SHORT_SERVICE_TESTS: &str = "service_suite::short::";
 /// The seeds and the further deployments of the service suite, which only `release-check` has time for.
 pub(crate) const LONG_SERVICE_TESTS: &str = "service_suite::long::";
@@ -128,7 +131,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     // The chaos tests and the mixed soak are short here. `cargo xtask soak` runs them for longer.
     for tier in Tier::ALL {
         let mut ignored = tier.cargo_test(workspace).args(["--", "--ignored"]);
-        for name in SLOW_TESTS.iter().chain([&ARTEMIS_TEST, &LONG_SERVICE_TESTS, &SHORT_SERVICE_TESTS]) {
+        for name in SLOW_TESTS.iter().chain([&ARTEMIS_TESTS, &LONG_SERVICE_TESTS, &SHORT_SERVICE_TESTS]) {
             ignored = ignored.args(["--skip", name]);
         }
         let ignored = skip_missing_orders(workspace, ignored);
@@ -172,14 +175,30 @@ pub(crate) fn install_slow_peers(workspace: &Workspace) -> Result<()> {
     maven(shell, EXAMPLE_POM).arg("package").run().with_context(|| format!("cannot build {EXAMPLE_POM}"))
 }
 
-/// Runs the conformance suite on Artemis.
+/// Runs the providers' tests that need Artemis.
 pub(crate) fn run_on_artemis(workspace: &Workspace) -> Result<()> {
+    let tests = workspace.cargo_test().args(["--test=providers", "--", "--ignored", ARTEMIS_TESTS]);
+    run_tests(tests.env(ARTEMIS_VARIABLE, install_artemis(workspace)?))
+}
+
+/// Unpacks Artemis into the target directory, unless it is there, and returns its directory.
+pub(crate) fn install_artemis(workspace: &Workspace) -> Result<PathBuf> {
     let shell = &workspace.shell;
+    let directory = workspace.metadata.target_directory.join("artemis");
+    let name = format!("apache-artemis-{ARTEMIS_VERSION}");
+    let home = directory.join(&name).into_std_path_buf();
+    if home.exists() {
+        return Ok(home);
+    }
     install_maven(shell)?;
-    let jars = workspace.metadata.target_directory.join("artemis");
-    copy_jars(shell, ARTEMIS_POM, jars.as_std_path())?;
-    let suite = workspace.cargo_test().args(["--test=providers", "--", "--ignored", ARTEMIS_TEST]);
-    run_tests(suite.env("CORRIERE_ARTEMIS", jars))
+    cmd!(shell, "mvn --batch-mode --quiet {COPY_ARTIFACT_GOAL} -DoutputDirectory={directory}")
+        .arg(format!("-Dartifact=org.apache.activemq:apache-artemis:{ARTEMIS_VERSION}:tar.gz:bin"))
+        .run()
+        .context("cannot download Artemis")?;
+    let archive = directory.join(format!("{name}-bin.tar.gz"));
+    cmd!(shell, "tar --extract --file {archive} --directory {directory}").run()?;
+    shell.remove_path(archive)?;
+    Ok(home)
 }
 
 /// Repeats the RabbitMQ provider's tests on RabbitMQ 4.

@@ -103,6 +103,7 @@ fn run_service_suite(workspace: &Workspace, options: &Options) -> Result<()> {
         .args(["--test=stress", "--", "--ignored", "--nocapture", "--test-threads=1"])
         .arg(interop::LONG_SERVICE_TESTS)
         .env(interop::RABBITMQ4_VARIABLE, interop::find_or_install_rabbitmq4(workspace)?)
+        .env(interop::ARTEMIS_VARIABLE, interop::install_artemis(workspace)?)
         .envs([(SEED_VAR, first_seed.to_string()), ("CORRIERE_SEEDS", seeds.to_string())]);
     if workspace.shell.var_os(PGBOUNCER_VAR).is_none() {
         eprintln!("warning: skipping PgBouncer, because {PGBOUNCER_VAR} does not name version 1.21 or later");

@@ -145,7 +145,7 @@ impl Scan {
     async fn begin(connection: &Connection, owner: &Owner) -> Result<Self> {
         Ok(Self {
             session: connection.create_session(AcknowledgeMode::Individual).await?,
-            queues: owner.queues.iter().rev().cloned().collect(),
+            queues: owner.queues_on(connection).into_iter().rev().collect(),
             browser: None,
             position: 0,
             has_access: false,

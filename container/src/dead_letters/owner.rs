@@ -2,7 +2,7 @@
 
 use corriere_core::dead_letter::{self, Subscriber};
 use corriere_core::{
-    Clock, ConnectionFactory, Destination, JmsError, Message, RedeliveryPolicy, Selector, Value,
+    Clock, Connection, ConnectionFactory, Destination, JmsError, Message, RedeliveryPolicy, Selector, Value,
 };
 
 use super::model::DeadLetter;
@@ -21,6 +21,8 @@ pub(super) struct Owner {
     pub(super) log_group: Option<String>,
     /// The queues that can have the letters. Those of a wildcard are wildcards too.
     pub(super) queues: Vec<Destination>,
+    /// Whether the listener has set `dead_letter_queue`.
+    has_named_queue: bool,
     /// Whether those queues are said to have nobody else's letters.
     pub(super) owns_queues: bool,
     /// Whether the configuration says so, and not only their names.
@@ -66,12 +68,21 @@ impl Owner {
             subscriber: settings.subscriber(),
             log_group,
             queues,
+            has_named_queue: settings.dead_letter_queue.is_some(),
             owns_queues: settings.options.owns_dead_letter_queue.unwrap_or(is_named_after_source),
             claims_queues: settings.options.owns_dead_letter_queue == Some(true),
             is_successor,
             policy: settings.effective_redelivery().0,
             clock: settings.clock.clone(),
         })
+    }
+
+    /// Returns the queues that can have the letters on the broker of `connection`.
+    pub(super) fn queues_on(&self, connection: &Connection) -> Vec<Destination> {
+        match connection.dead_letter_queue() {
+            Some(queue) if !self.has_named_queue => vec![queue],
+            _ => self.queues.clone(),
+        }
     }
 
     /// Returns a name that also differs between services whose listeners have the same id.

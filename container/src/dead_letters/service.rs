@@ -108,19 +108,18 @@ impl Service {
         Ok(Some(Box::new(Ordered { owner, connection, shared_queues: Arc::clone(&self.shared_queues) })))
     }
 
+    fn open_connection(&self, factory: &ConnectionFactory) -> Option<Connection> {
+        find_open(&mut self.connections.lock(), factory)
+    }
+
     async fn connection(&self, factory: &ConnectionFactory) -> Result<Connection> {
-        let find = |connections: &mut Vec<Connection>| {
-            connections.retain(Connection::is_open);
-            connections.iter().find(|connection| connection.factory().is_same(factory)).cloned()
-        };
-        let open = find(&mut self.connections.lock());
-        if let Some(connection) = open {
+        if let Some(connection) = self.open_connection(factory) {
             return Ok(connection);
         }
         let opened = factory.create_connection().await?;
         let mut connections = self.connections.lock();
         // Another request may have connected meanwhile.
-        Ok(find(&mut connections).unwrap_or_else(|| {
+        Ok(find_open(&mut connections, factory).unwrap_or_else(|| {
             connections.push(opened.clone());
             opened
         }))
@@ -148,8 +147,10 @@ impl Service {
             Access::Full if is_complete => None,
             Access::Full => Some(PARTIAL.to_owned()),
         };
-        let (queues, is_complete) =
-            (owner.queues.clone(), is_complete && (advice.is_none() || !is_collected));
+        let is_complete = is_complete && (advice.is_none() || !is_collected);
+        let connection = self.open_connection(&owner.factory);
+        let queues =
+            connection.map_or_else(|| owner.queues.clone(), |connection| owner.queues_on(&connection));
         let summary = Summary { access, queues, is_collected, count, is_complete, groups, advice };
         let age = (started_at.elapsed() * SUMMARY_AGE_FACTOR).clamp(MIN_SUMMARY_AGE, MAX_SUMMARY_AGE);
         self.summaries.lock().insert(owner.id, (summary.clone(), Instant::now() + age));
@@ -165,4 +166,9 @@ impl Service {
     pub(super) fn forget_summary(&self, listener: &str) {
         self.summaries.lock().remove(listener);
     }
+}
+
+fn find_open(connections: &mut Vec<Connection>, factory: &ConnectionFactory) -> Option<Connection> {
+    connections.retain(Connection::is_open);
+    connections.iter().find(|connection| connection.factory().is_same(factory)).cloned()
 }

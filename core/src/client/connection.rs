@@ -136,6 +136,12 @@ impl Connection {
         self.inner.provider.capabilities()
     }
 
+    /// Returns the broker's default dead-letter queue, if only the handshake has revealed it, as it does on Artemis.
+    #[must_use]
+    pub fn dead_letter_queue(&self) -> Option<crate::Destination> {
+        self.inner.provider.dead_letter_queue()
+    }
+
     /// Returns `true` unless the connection has been closed or lost.
     #[must_use]
     pub fn is_open(&self) -> bool {

@@ -104,10 +104,11 @@ impl Provider for FailoverProvider {
         let (link, inbox) = connector.connect().await?;
         // An XA branch can outlive its link, so only its transaction manager can decide how to continue.
         let capabilities = link.connection.capabilities().without(Capability::DistributedTransactions);
+        let dead_letter_queue = link.connection.dead_letter_queue();
         let state = Arc::new(Mutex::new(State::new(link, &self.0)));
         let supervisor = Supervisor { connector, state: Arc::clone(&state), sink };
         let task = tokio::spawn(supervisor.run(inbox)).abort_handle();
-        Ok(Arc::new(FailoverConnection { capabilities, state, task }))
+        Ok(Arc::new(FailoverConnection { capabilities, dead_letter_queue, state, task }))
     }
 }
 
@@ -116,6 +117,7 @@ struct FailoverConnection {
     /// The capabilities of the first broker that the client connected to, except that XA is disabled. The
     /// other brokers are assumed to have the same capabilities.
     capabilities: Capabilities,
+    dead_letter_queue: Option<Destination>,
     state: Arc<Mutex<State>>,
     task: AbortHandle,
 }
@@ -123,6 +125,10 @@ struct FailoverConnection {
 impl ProviderConnection for FailoverConnection {
     fn capabilities(&self) -> Capabilities {
         self.capabilities
+    }
+
+    fn dead_letter_queue(&self) -> Option<Destination> {
+        self.dead_letter_queue.clone()
     }
 
     fn submit(&self, command: Command) -> Receipt {

@@ -178,6 +178,12 @@ pub trait ProviderConnection: Debug + Send + Sync {
         true
     }
 
+    /// Returns the queue that takes the place of [`Provider::dead_letter_queues`], if the handshake has shown that this
+    /// broker has another default.
+    fn dead_letter_queue(&self) -> Option<Destination> {
+        None
+    }
+
     /// Submits a command. Commands take effect in submission order.
     ///
     /// This method never waits for the network, the disk or flow control.

@@ -1,8 +1,9 @@
-//! The differences between a Corriere peer, ActiveMQ-CPP and a standard OpenWire peer.
+//! The differences between a Corriere peer, Artemis, ActiveMQ-CPP and a standard OpenWire peer.
 
 use corriere_core::Value;
 
 use crate::codec::primitive::{Primitive, PrimitiveMap};
+use crate::codec::structures::BrokerInfo;
 use crate::extensions;
 
 /// The variant of OpenWire that a connection speaks. Each method names one capability of the [`extensions`], or
@@ -10,6 +11,7 @@ use crate::extensions;
 #[derive(Clone, Copy, Debug)]
 pub struct Dialect {
     is_corriere: bool,
+    is_artemis: bool,
     is_cpp: bool,
     reports_first_rollback: bool,
 }
@@ -19,9 +21,31 @@ impl Dialect {
     pub fn of(properties: &PrimitiveMap) -> Self {
         Self {
             is_corriere: extensions::is_supported_by(properties),
+            is_artemis: false,
             is_cpp: properties.get("PlatformDetails") == Some(&Primitive::from("C++")),
             reports_first_rollback: activemq_version(properties).is_some_and(|version| version >= [5, 17, 3]),
         }
+    }
+
+    /// Completes the dialect of a broker with its `BrokerInfo`, because Artemis advertises the same wire format
+    /// properties as ActiveMQ Classic. Only Artemis has a UUID as its id together with a URL that holds a Java socket
+    /// address, such as `tcp:///10.0.0.1:61616`.
+    pub(crate) fn with_broker(self, info: &BrokerInfo) -> Self {
+        let id = info.broker_id.as_ref().map_or("", |id| &id.value);
+        let has_uuid = id.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
+        let address = info.broker_url.as_deref().and_then(|url| url.strip_prefix("tcp://"));
+        let has_socket_address = address.is_some_and(|address| address.contains('/'));
+        Self { is_artemis: has_uuid && has_socket_address && !self.is_corriere, ..self }
+    }
+
+    /// Returns whether the broker is Artemis.
+    pub(crate) fn is_artemis(self) -> bool {
+        self.is_artemis
+    }
+
+    /// Returns whether a broker is ActiveMQ Classic, or at least cannot be told from it.
+    pub(crate) fn is_classic(self) -> bool {
+        !self.is_corriere && !self.is_artemis
     }
 
     /// Returns whether the client encodes strings and chars as C++ holds them, and not as Java does.

@@ -8,13 +8,18 @@ mod support;
 
 use std::panic::AssertUnwindSafe;
 
+use corriere::dead_letters::Selection;
+use corriere_activemq::backlog::Source;
+use corriere_tests::artemis::Artemis;
+use corriere_tests::client_helpers::{or_timeout, wait_until};
 use corriere_tests::databases::Database;
+use corriere_tests::java::ActiveMq;
 use corriere_tests::kafka::Kafka;
 use corriere_tests::nats::Nats;
 use futures_util::FutureExt;
 use futures_util::future::{LocalBoxFuture, join_all};
 
-use self::support::Setup;
+use self::support::{Handler, Setup, outage, tally, wait_for_count};
 use crate::peer::{Peer, shared_postgres};
 
 /// Runs `scenarios` side by side, each to its end even if another fails.
@@ -73,6 +78,37 @@ async fn dead_letters_on_activemq() {
     let peer = Peer::activemq();
     with_browser(|| Setup::remote(peer.url())).await;
     Box::pin(scenarios::actions_reach_beyond_what_a_summary_counts(Setup::remote(peer.url()), 450)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn activemq_gets_no_queue_from_a_summary_and_can_retry_a_letter_that_failed_again() {
+    let mut broker = ActiveMq::start();
+    let setup = Setup::remote(broker.url());
+    let handler = Handler::failing(outage);
+    let app = setup.start([handler.listener("orders").queue(&setup.name)]).await;
+    let letters = app.dead_letters();
+    wait_for_count(&letters, "orders", 0).await;
+    let options = app.listener_registry().all()[0].settings().factory.connect_options();
+    let survey = Source::new(broker.url(), options).unwrap().survey().await.unwrap().unwrap();
+    assert_eq!(survey.queues, [setup.name.as_str().into()]);
+
+    setup.send(&app, &setup.name, 0..3).await;
+    wait_for_count(&letters, "orders", 3).await;
+    assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [0, 3, 0]);
+    handler.repair();
+    broker.retry_dead_letters(&format!("DLQ.{}", setup.name));
+    wait_until("ActiveMQ has retried the letters", || handler.handled().len() == 3).await;
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and Artemis; run `cargo xtask release-check versions`"]
+async fn dead_letters_on_artemis() {
+    let server = Artemis::start();
+    // The scenarios share one dead-letter queue, in which Artemis gives each group to one consumer at a time.
+    with_browser(|| Setup::remote(server.url()).without_groups()).await;
+    Box::pin(scenarios::letters_are_listed_edited_and_discarded(Setup::remote(server.url()))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

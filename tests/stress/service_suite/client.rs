@@ -37,6 +37,12 @@ impl Client {
         };
         let mut listeners =
             vec![collect("dead_letters", Record::DeadLetter).queue(scenario.dead_letter_queue())];
+        if scenario.shares_dead_letter_queue {
+            let selector = format!("_AMQ_ORIG_ADDRESS = '{}'", scenario.name);
+            listeners.push(
+                collect("shared_dead_letters", Record::DeadLetter).queue("DLQ").set("selector", selector),
+            );
+        }
         if scenario.handler.has_output() {
             listeners.push(collect("outputs", Record::Output).queue(scenario.output_queue()));
         }

@@ -93,6 +93,7 @@ fn broker_name(broker: Broker) -> &'static str {
         Broker::Corriere => "Corriere",
         Broker::Postgres => "PostgreSQL",
         Broker::ActiveMq => "ActiveMQ",
+        Broker::Artemis => "Artemis",
         Broker::RabbitMq => "RabbitMQ",
         Broker::Nats => "NATS",
         Broker::Kafka => "Kafka",

@@ -10,6 +10,7 @@ pub(crate) enum Broker {
     Corriere,
     Postgres,
     ActiveMq,
+    Artemis,
     RabbitMq,
     Nats,
     Kafka,
@@ -31,6 +32,9 @@ pub(crate) struct Scenario {
     /// Whether CI leaves it out.
     pub(super) is_long: bool,
     pub(super) source: Source,
+    /// Whether the broker puts the letters of all queues into Artemis's `DLQ`.
+    #[serde(skip)]
+    pub(super) shares_dead_letter_queue: bool,
     pub(super) handler: Handler,
     /// The batches of [`Handler::Batch`], if they are not the default ones.
     pub(super) batch: Option<Batch>,

@@ -103,6 +103,11 @@ impl Suite<'_> {
         if broker == Broker::ActiveMq && scenario.source == Source::Topic {
             scenario.source = Source::VirtualTopic;
         }
+        if broker == Broker::Artemis {
+            // Its stock configuration gives OpenWire clients neither shared subscriptions nor virtual topics.
+            scenario.source = Source::Queue;
+            scenario.shares_dead_letter_queue = true;
+        }
         let url = self.deployment.prepare(&scenario);
         let mut factory = format!("connection_factories.default.url = '{url}'\n");
         if broker == Broker::Kafka {

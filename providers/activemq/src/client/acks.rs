@@ -208,10 +208,14 @@ impl State {
     }
 
     fn java_throwable(&self, id: SubscriptionId, text: &str) -> Throwable {
-        let notes = self
-            .subscriptions
-            .get(&id)
-            .and_then(|it| Some(poison_notes::write(it.listener()?, &it.subscriber)));
+        let notes = self.subscriptions.get(&id).and_then(|subscription| {
+            // Artemis hides its own `_AMQ_ORIG_ADDRESS` from OpenWire clients.
+            let origin = match subscription.destination.to_core() {
+                Ok(origin) if self.peer.dialect.is_artemis() => Some(origin.to_string()),
+                _ => None,
+            };
+            Some(poison_notes::write(subscription.listener()?, &subscription.subscriber, origin.as_deref()))
+        });
         let message = Some(format!("{}{}", extensions::truncate(text), notes.unwrap_or_default()).into());
         Throwable { class: POISON_CAUSE_CLASS.into(), message, ..Throwable::default() }
     }

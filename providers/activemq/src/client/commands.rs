@@ -6,7 +6,7 @@ use std::sync::Arc;
 use corriere_core::dead_letter::Subscriber;
 use corriere_core::id::{ProducerId, SessionId, SubscriptionId, TransactionId};
 use corriere_core::provider::{
-    Command, Confirmation, Credit, ProviderError, Receipt, Subscribe, SubscriptionKind,
+    Capability, Command, Confirmation, Credit, ProviderError, Receipt, Subscribe, SubscriptionKind,
 };
 use corriere_core::{Destination, RedeliveryPolicy};
 
@@ -160,6 +160,9 @@ impl State {
     }
 
     fn open_subscription(&mut self, subscribe: Subscribe) -> Result<Receipt, ProviderError> {
+        if subscribe.is_exclusive && !self.peer.capabilities.has(Capability::ExclusiveConsumers) {
+            return Err(ProviderError::Unsupported(Capability::ExclusiveConsumers));
+        }
         let client_id = match subscribe.kind.name() {
             Some(_) if subscribe.kind.is_shared() => Some(self.shared_client_id()?),
             Some(name) => Some(self.client_id_for(name)?),
@@ -265,10 +268,19 @@ impl State {
             });
         }
         let consumer_id = self.consumer_id(session, subscription);
+        let mut requested = wire_destination.clone();
+        // ActiveMQ creates a missing queue for a browser, unless the name is a list. The comma makes it a list of one.
+        if info.browser
+            && self.peer.dialect.is_classic()
+            && destination.is_physical()
+            && !destination.is_temporary()
+        {
+            requested.physical_name = format!("{},", requested.physical_name).into();
+        }
         let info = ConsumerInfo {
             response_required: true,
             consumer_id: consumer_id.clone(),
-            destination: Some(wire_destination.clone()),
+            destination: Some(requested),
             ..info
         };
         let has_window = info.prefetch_size > 0 && !info.browser;
@@ -361,11 +373,17 @@ impl State {
         let info = RemoveInfo { response_required: true, ..info };
         let receipt = self.request(info, RequestContext::Other, PendingAction::Closed);
         self.is_closing = true;
-        // The broker responds once it has accepted all sends, but `ShutdownInfo` makes it disconnect at once.
-        if !self.has_unconfirmed_send {
+        if !self.shuts_down_after_response() {
             self.shut_down();
         }
         receipt
+    }
+
+    /// Returns whether a closing connection must wait for the broker's response before it calls [`Self::shut_down`].
+    pub(super) fn shuts_down_after_response(&self) -> bool {
+        // A broker responds once it has accepted all sends, but `ShutdownInfo` makes it disconnect at once. When the socket
+        // closes, Artemis also discards the acknowledgements and other commands that it has not yet executed.
+        self.has_unconfirmed_send || self.peer.dialect.is_artemis()
     }
 
     /// Sends `ShutdownInfo` and closes the outgoing queue, so that no further commands can be sent.

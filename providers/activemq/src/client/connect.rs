@@ -17,7 +17,9 @@ use super::io_task::Link;
 use super::state::{Peer, capabilities};
 use crate::codec::Structure;
 use crate::codec::negotiation::WireFormatOptions;
-use crate::codec::structures::{BrokerSubscriptionInfo, ConnectionId, ConnectionInfo, WireFormatInfo};
+use crate::codec::structures::{
+    BrokerInfo, BrokerSubscriptionInfo, ConnectionId, ConnectionInfo, WireFormatInfo,
+};
 use crate::dialect::Dialect;
 use crate::extensions;
 use crate::link::{CommandReader, CommandWriter, LinkError, handshake};
@@ -38,16 +40,18 @@ pub(super) async fn connect(
     let client_id = options.client_id.clone();
     let close_timeout = options.close_timeout.unwrap_or(DEFAULT_CLOSE_TIMEOUT);
     let dialect = Dialect::of(&link.negotiated.properties);
-    let mut capabilities = capabilities(dialect).union(options.declared);
-    if !dialect.overlaps_commits() {
-        capabilities = capabilities.union(Capabilities::of(&[Capability::CommitsAcrossConnections]));
-    }
+    let declared = options.declared;
     // Recent versions of ActiveMQ answer only if the request precedes the login.
     let lists_at_login = options.wants_subscription_list && !dialect.has_subscription_queries();
     if lists_at_login {
         link.writer.put(&subscription_request().into()).map_err(|error| address.unreachable(error))?;
     }
     let welcome = send_connection_info(address, &mut link, connection.clone(), options).await?;
+    let dialect = welcome.broker.map_or(dialect, |info| dialect.with_broker(&info));
+    let mut capabilities = capabilities(dialect).union(declared);
+    if !dialect.overlaps_commits() {
+        capabilities = capabilities.union(Capabilities::of(&[Capability::CommitsAcrossConnections]));
+    }
     if let Some(urls) = welcome.brokers {
         sink.notify(Event::BrokersListed { urls });
     }
@@ -95,6 +99,7 @@ pub(super) async fn open_link(
 /// What a broker sends before it responds to `ConnectionInfo`.
 #[derive(Default)]
 struct Welcome {
+    broker: Option<Box<BrokerInfo>>,
     brokers: Option<Arc<str>>,
     subscriptions: Vec<BrokerSubscriptionInfo>,
 }
@@ -140,7 +145,7 @@ async fn send_connection_info(
                 }
                 Structure::ConnectionControl(control) => welcome.brokers = control.connected_brokers,
                 Structure::BrokerSubscriptionInfo(part) => welcome.subscriptions.push(*part),
-                // Ignore `BrokerInfo` and other unsolicited commands.
+                Structure::BrokerInfo(info) => welcome.broker = Some(info),
                 _ => {}
             }
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::Destination;
 use corriere_core::provider::{
     Capabilities, Command, DeliverySink, ProviderConnection, Receipt, SendMessage,
 };
@@ -16,6 +17,9 @@ use crate::link::Outbox;
 
 /// The id of the first request on a connection, which is always `ConnectionInfo`.
 pub(super) const FIRST_COMMAND_ID: i32 = 1;
+
+/// The dead-letter queue in the configuration that `artemis create` writes.
+const ARTEMIS_DLQ: &str = "DLQ";
 
 /// A connection to a remote broker.
 #[derive(Debug)]
@@ -61,6 +65,14 @@ impl TcpConnection {
 impl ProviderConnection for TcpConnection {
     fn capabilities(&self) -> Capabilities {
         self.capabilities
+    }
+
+    fn dead_letter_queue(&self) -> Option<Destination> {
+        if self.shared.state().peer.dialect.is_artemis() {
+            Destination::queue(ARTEMIS_DLQ).ok()
+        } else {
+            None
+        }
     }
 
     fn submit(&self, command: Command) -> Receipt {

@@ -57,8 +57,12 @@ impl State {
             message_id: letter.headers().message_id.clone(),
             destination: letter.headers().destination.clone(),
         };
-        let envelope =
-            Envelope { response_required: true, producer_id: Some(producer), ..Envelope::default() };
+        let envelope = Envelope {
+            response_required: true,
+            producer_id: Some(producer),
+            original_destination: self.origin_of_letter(&letter),
+            ..Envelope::default()
+        };
         self.request(Outgoing::Send(Arc::new(letter), Box::new(envelope)), context, action)
     }
 

@@ -19,6 +19,9 @@ const COLLECTING_PREFETCH: i32 = 30_000;
 impl State {
     /// Makes ActiveMQ assign the returned messages to `leaving`, which must be removed next.
     pub(super) fn collect_returned(&mut self, leaving: &Subscription) {
+        if !self.peer.dialect.is_classic() {
+            return;
+        }
         // What the worker holds does not decide, because a message can be on its way to it.
         let has_order = (leaving.is_listener() && self.has_seen_groups) || leaving.orders_ungrouped();
         if !has_order || !leaving.has_window || leaving.destination.kind != DestinationKind::Queue {

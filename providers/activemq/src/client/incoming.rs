@@ -98,10 +98,10 @@ impl State {
         }
         let failures = u32::try_from(dispatch.redelivery_counter).unwrap_or(0);
         let mut converted = message.to_core(ConversionLimits::default());
-        if let (Some(original), Ok(converted)) = (&message.original_destination, &mut converted)
+        if let Ok(converted) = &mut converted
             && !self.peer.dialect.has_failure_details()
         {
-            poison_notes::read(converted, original);
+            poison_notes::read(converted, message.original_destination.as_ref());
         }
         match converted {
             Ok(converted) if !subscription.is_browser() && subscription.is_exhausted(failures) => {

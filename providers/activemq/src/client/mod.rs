@@ -29,10 +29,11 @@
 //! consumer closes, ActiveMQ increments the delivery count only once.
 //!
 //! ActiveMQ deviates from the provider SPI in a few ways:
-//! - Browsing a queue that does not exist creates the queue.
 //! - A browser returns at most 400 messages by default.
 //! - If the connection drops, prefetched messages are treated as delivered.
 //! - A POISON ack discards a topic message.
+//!
+//! On Artemis, browsing a queue that does not exist creates the queue.
 //!
 //! With both ActiveMQ and Corriere, the broker controls the send timeout.
 

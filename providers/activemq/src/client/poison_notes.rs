@@ -1,6 +1,6 @@
-//! Lets the dead letters that ActiveMQ makes itself name their listener.
+//! Lets the dead letters that ActiveMQ and Artemis make themselves name their listener.
 //!
-//! ActiveMQ copies only the text of a poison ack to the letter. The client therefore ends that text with one line for each
+//! Both copy only the text of a poison ack to the letter. The client therefore ends that text with one line for each
 //! property that the letter should have, and turns the lines into properties when it receives the letter.
 
 use corriere_core::dead_letter::{
@@ -15,22 +15,26 @@ const SEPARATOR: &str = "\n-- ";
 /// What ActiveMQ puts before the text.
 const CLASS_PREFIX: &str = "java.lang.Throwable: ";
 
-/// Returns the end of the text with which `listener` gives up on a message.
-pub(super) fn write(listener: &str, subscriber: &Subscriber) -> String {
+/// Returns the end of the text with which `listener` gives up on a message. `origin` is for a broker that does not tell
+/// its clients where a letter comes from.
+pub(super) fn write(listener: &str, subscriber: &Subscriber, origin: Option<&str>) -> String {
     let time = Clock::system().now().0.to_string();
     // The time comes first, so that a reader knows where the cause ends.
     let notes = [(TIME, &*time), (LISTENER, listener)].into_iter().chain(subscriber.properties());
+    let notes = notes.chain(origin.map(|origin| (ORIGINAL_DESTINATION, origin)));
     notes.flat_map(|(name, value)| [SEPARATOR, name, "=", value]).collect()
 }
 
-/// Completes `message` if it is a dead letter that ActiveMQ has moved from `original`.
-pub(super) fn read(message: &mut Message, original: &WireDestination) {
-    let (Some(Value::String(text)), Ok(original)) =
-        (message.properties().get(CAUSE).cloned(), original.to_core())
-    else {
-        return;
+/// Completes `message` if it is a dead letter that the broker has made. `original` is its origin according to the broker.
+pub(super) fn read(message: &mut Message, original: Option<&WireDestination>) {
+    let Some(Value::String(text)) = message.properties().get(CAUSE).cloned() else { return };
+    let noted = text.rsplit_once(&format!("{SEPARATOR}{ORIGINAL_DESTINATION}="));
+    let original = match (noted, original) {
+        (Some((_, origin)), _) => origin.parse().ok(),
+        (None, original) => original.and_then(|original| original.to_core().ok()),
     };
-    // ActiveMQ's own retry leaves the cause on the message.
+    let Some(original) = original else { return };
+    // The broker's own retry leaves the cause on the message.
     if message.headers().destination.as_ref() == Some(&original) {
         return;
     }

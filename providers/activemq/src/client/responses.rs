@@ -84,7 +84,8 @@ impl State {
             }
             PendingAction::WatchStarted => Confirmation::Done,
             PendingAction::Closed => {
-                if std::mem::take(&mut self.has_unconfirmed_send) {
+                if self.shuts_down_after_response() {
+                    self.has_unconfirmed_send = false;
                     self.shut_down();
                 }
                 Confirmation::Done

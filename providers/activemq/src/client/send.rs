@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::Schedule;
 use corriere_core::id::resend_id;
-use corriere_core::provider::{Confirmation, ProviderError, Receipt, SendMessage};
+use corriere_core::provider::{Capabilities, Capability, Confirmation, ProviderError, Receipt, SendMessage};
+use corriere_core::{Destination, Schedule};
 
 use super::commands::done;
 use super::error::RequestContext;
@@ -31,6 +31,15 @@ impl State {
         if let Some(missing) = self.peer.capabilities.missing_for(&message) {
             return Err(ProviderError::Unsupported(missing));
         }
+        if transaction.is_some() && self.peer.dialect.is_artemis() && asks_for_duplicate_detection(&message) {
+            return Err(ProviderError::Remote {
+                exception: ProviderError::CLIENT_SIDE.to_owned(),
+                reason:
+                    "a transacted send cannot have a `duplicate_id` on Artemis, which rolls back the whole \
+                         transaction if the id repeats; send the message outside the transaction"
+                        .to_owned(),
+            });
+        }
         let producer_id = match self.producers.get(&producer) {
             Some(producer) => producer.id.clone(),
             None => return Err(not_found(format_args!("producer {producer}"))),
@@ -38,10 +47,14 @@ impl State {
         let headers = message.headers();
         let transaction_id = transaction.as_ref().map(|id| self.transaction_id(id)).transpose()?;
         transaction.iter().try_for_each(|id| self.check_transaction(id))?;
+        let is_temporary = headers.destination.as_ref().is_some_and(Destination::is_temporary);
         let must_not_block = transaction.is_some() && timeout == Some(Duration::ZERO);
         let (ends_window, response_required) = if must_not_block {
             // Other brokers may commit a transaction even though they rejected one of its asynchronous sends.
             (false, !self.peer.dialect.has_droppable_sends())
+        } else if transaction.is_some() && is_temporary && self.peer.dialect.is_classic() {
+            // The destination's owner may have gone. ActiveMQ fails the commit if it rejects an asynchronous send.
+            (false, true)
         } else if transaction.is_some() {
             self.async_send_bytes = self.async_send_bytes.saturating_add(message.size());
             let ends_window = self.async_send_bytes >= MAX_ASYNC_SEND_BYTES;
@@ -53,6 +66,7 @@ impl State {
             response_required,
             producer_id: Some(producer_id),
             transaction_id,
+            original_destination: self.origin_of_letter(&message),
             droppable: must_not_block && self.peer.dialect.has_droppable_sends(),
             keeps_amqp_sections: self.peer.dialect.keeps_amqp_sections(),
             ..Envelope::new(headers.delivery_count)
@@ -76,6 +90,12 @@ impl State {
         Ok(self.request(Outgoing::Send(message, envelope), context, action))
     }
 
+    /// Returns the origin of `message` if it is a dead letter for ActiveMQ, whose own Retry finds the queue of a letter
+    /// only in the field `originalDestination`.
+    pub(super) fn origin_of_letter(&self, message: &corriere_core::Message) -> Option<Destination> {
+        if self.peer.dialect.is_classic() { message.original_destination() } else { None }
+    }
+
     /// Gives a persistent topic message a new send id before it is resent to ActiveMQ, and keeps its
     /// `JMSMessageID` and its original id. ActiveMQ discards a repeated id by acknowledging it for each durable
     /// subscription, so a restart would lose the first copy too.
@@ -94,6 +114,10 @@ impl State {
         headers.preserved_id = headers.jms_message_id().map(Into::into);
         headers.message_id = headers.message_id.as_ref().map(|id| resend_id(id, self.resend_salt));
     }
+}
+
+fn asks_for_duplicate_detection(message: &corriere_core::Message) -> bool {
+    Capabilities::default().missing_for(message) == Some(Capability::DuplicateIds)
 }
 
 /// Converts a future `JMSDeliveryTime` to `AMQ_SCHEDULED_DELAY`, because ActiveMQ Classic does not support

@@ -47,10 +47,8 @@ pub(super) fn capabilities(dialect: Dialect) -> Capabilities {
         Capability::Wildcards,
         Capability::CompositeDestinations,
         Capability::VirtualTopics,
-        Capability::RetroactiveConsumers,
         Capability::Selectors,
         Capability::MessageGroups,
-        Capability::ExclusiveConsumers,
         Capability::DurableAcknowledge,
         Capability::TemporaryDestinations,
         Capability::DurableSubscriptions,
@@ -66,6 +64,14 @@ pub(super) fn capabilities(dialect: Dialect) -> Capabilities {
     }
     if dialect.has_send_options() {
         capabilities.extend([Capability::DuplicateIds, Capability::ReplaceKeys, Capability::Scheduling]);
+    }
+    // Artemis's scheduler stays a choice of the URL, because it cannot list or cancel messages as a data source can.
+    if dialect.is_artemis() {
+        capabilities.push(Capability::DuplicateIds);
+    }
+    // Artemis ignores these flags of a consumer, because they are settings of its queues and addresses.
+    if !dialect.is_artemis() {
+        capabilities.extend([Capability::ExclusiveConsumers, Capability::RetroactiveConsumers]);
     }
     Capabilities::of(&capabilities)
 }

@@ -1,12 +1,16 @@
+import java.io.BufferedReader;
+import java.io.InputStreamReader;
 import java.util.List;
 import org.apache.activemq.broker.BrokerService;
+import org.apache.activemq.broker.region.Queue;
 import org.apache.activemq.broker.region.policy.IndividualDeadLetterStrategy;
 import org.apache.activemq.broker.region.policy.PolicyEntry;
 import org.apache.activemq.broker.region.policy.PolicyMap;
+import org.apache.activemq.command.ActiveMQQueue;
 
 /**
  * Runs a non-persistent ActiveMQ broker on a free local port. Prints {@code url tcp://...} and exits when
- * standard input is closed.
+ * standard input is closed. Each line of input names a dead-letter queue to retry.
  */
 public final class Broker {
     public static void main(String[] arguments) throws Exception {
@@ -30,8 +34,10 @@ public final class Broker {
         broker.start();
         broker.waitUntilStarted();
         System.out.println("url " + broker.getTransportConnectors().get(0).getPublishableConnectString());
-        while (System.in.read() != -1) {
-            // Wait for end of input.
+        BufferedReader input = new BufferedReader(new InputStreamReader(System.in));
+        for (String name = input.readLine(); name != null; name = input.readLine()) {
+            Queue letters = (Queue) broker.getRegionBroker().getDestinationMap().get(new ActiveMQQueue(name));
+            letters.retryMessages(broker.getAdminConnectionContext(), Integer.MAX_VALUE);
         }
         broker.stop();
         broker.waitUntilStopped();

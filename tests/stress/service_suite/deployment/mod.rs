@@ -12,7 +12,7 @@ use corriere_tests::client_helpers::HANG_TIMEOUT;
 use corriere_tests::databases::Database;
 
 pub(super) use self::clusters::{kafka, nats, three_kafka_nodes, three_nats_nodes};
-pub(super) use self::openwire::{activemq, corriere};
+pub(super) use self::openwire::{activemq, artemis, corriere};
 pub(super) use self::postgres::{pgbouncer, postgres, promoted_replica, start_database};
 pub(super) use self::rabbitmq::{native_quorum_queues, rabbitmq};
 use super::scenario::{Broker, Scenario};

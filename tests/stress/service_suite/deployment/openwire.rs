@@ -1,10 +1,10 @@
-//! A Corriere server and ActiveMQ, each with a store that survives `kill -9`.
+//! A Corriere server, ActiveMQ and Artemis, each with a store that survives `kill -9`.
 
 use std::path::Path;
 use std::process::Stdio;
 
 use corriere_tests::process::KillOnDrop;
-use corriere_tests::{free_port, java};
+use corriere_tests::{artemis, free_port, java};
 use tempfile::TempDir;
 
 use super::{Deployment, Fault, wait_for_port};
@@ -26,6 +26,10 @@ pub(crate) fn activemq() -> impl Deployment {
         command.env("JDK_JAVA_OPTIONS", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC");
         KillOnDrop(java::start(command.stdin(Stdio::piped()).stdout(Stdio::null())))
     })
+}
+
+pub(crate) fn artemis() -> impl Deployment {
+    Server::start(Broker::Artemis, artemis::spawn)
 }
 
 /// `P` is a process that is killed on drop.
