@@ -344,7 +344,7 @@ impl State {
         if subscription.is_removed {
             return None;
         }
-        self.collect_returned(&subscription);
+        self.prepare_handover(&subscription);
         let (last_delivered, consumer) = (subscription.last_delivered(), subscription.consumer);
         if is_awaited {
             return Some(self.remove(consumer, last_delivered));

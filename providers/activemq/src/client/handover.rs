@@ -1,8 +1,11 @@
-//! Keeps the order of a listener's messages when its consumer leaves ActiveMQ.
+//! Keeps the order of a listener's messages when its consumer leaves ActiveMQ or Artemis.
 //!
 //! ActiveMQ appends a consumer's messages to those that earlier consumers have returned. If one worker returns 1 to 5, and
 //! the next one takes and returns only 1, a third gets 2, 3, 4, 5, 1. So a consumer first takes the rest, which costs no
 //! attempt.
+//!
+//! Artemis releases a consumer's groups at once, but returns its messages only after the connection's pending writes. Later
+//! messages of a group could overtake them in between. So a consumer first makes Artemis wait for those writes.
 
 use corriere_core::DestinationKind;
 use corriere_core::provider::Confirmation;
@@ -17,16 +20,31 @@ use crate::codec::structures::{ConsumerControl, ConsumerId, ConsumerInfo, Remove
 const COLLECTING_PREFETCH: i32 = 30_000;
 
 impl State {
-    /// Makes ActiveMQ assign the returned messages to `leaving`, which must be removed next.
-    pub(super) fn collect_returned(&mut self, leaving: &Subscription) {
-        if !self.peer.dialect.is_classic() {
-            return;
-        }
+    /// Prepares the broker for the removal of `leaving`, which must follow next.
+    pub(super) fn prepare_handover(&mut self, leaving: &Subscription) {
         // What the worker holds does not decide, because a message can be on its way to it.
         let has_order = (leaving.is_listener() && self.has_seen_groups) || leaving.orders_ungrouped();
         if !has_order || !leaving.has_window || leaving.destination.kind != DestinationKind::Queue {
             return;
         }
+        if self.peer.dialect.is_artemis() {
+            self.await_writes(leaving);
+        } else if self.peer.dialect.is_classic() {
+            self.collect_returned(leaving);
+        }
+    }
+
+    /// Artemis executes no further command until its writes are done, if it removes a consumer with a prefetch above 1.
+    fn await_writes(&mut self, leaving: &Subscription) {
+        let selector = Some("1 = 0".into());
+        self.open_and_remove(
+            leaving,
+            ConsumerInfo { browser: true, prefetch_size: 2, selector, ..ConsumerInfo::default() },
+        );
+    }
+
+    /// Makes ActiveMQ assign the returned messages to `leaving`.
+    fn collect_returned(&mut self, leaving: &Subscription) {
         self.attempt(ConsumerControl {
             response_required: true,
             destination: Some(leaving.destination.clone()),
@@ -34,15 +52,18 @@ impl State {
             prefetch: COLLECTING_PREFETCH,
             ..ConsumerControl::default()
         });
-        // The queue would use the new room only later, but it dispatches at once when any consumer is removed. This one has
-        // no prefetch, and a number that no other has.
+        // The queue would use the new room only later, but it dispatches at once when any consumer is removed.
+        self.open_and_remove(leaving, ConsumerInfo { prefetch_size: 0, ..ConsumerInfo::default() });
+    }
+
+    /// Opens a consumer on the queue of `leaving`, with a number that no other has, and removes it again.
+    fn open_and_remove(&mut self, leaving: &Subscription, settings: ConsumerInfo) {
         let trigger = ConsumerId { value: i64::MAX - leaving.consumer.value, ..leaving.consumer.clone() };
         self.attempt(ConsumerInfo {
             response_required: true,
             consumer_id: trigger.clone(),
             destination: Some(leaving.destination.clone()),
-            prefetch_size: 0,
-            ..ConsumerInfo::default()
+            ..settings
         });
         self.attempt(RemoveInfo {
             response_required: true,
