@@ -225,7 +225,7 @@ async fn exclusive_listener_holds_one_message_of_a_queue_with_a_delivery_limit()
     fill(&peer, &queue, 60).await;
     for (round, url) in (1..).zip([peer.url(), &read_only_url(&peer), peer.url(), peer.url()]) {
         let listener = ListenerDef::new("jobs", async |shutdown: Shutdown| shutdown.requested().await);
-        let listener = listener.queue(&format!("{}?consumer.exclusive=true", queue.name()));
+        let listener = listener.queue(format!("{}?consumer.exclusive=true", queue.name()));
         let app = or_timeout(application(url, listener).start()).await.unwrap();
         wait_until("a job is running", || app.listener_registry().all()[0].status().busy == 1).await;
         wait_for_ready(&peer, queue.name(), 60 - round).await;

@@ -1,5 +1,7 @@
 //! An Artemis server with the configuration that `artemis create` writes.
 
+#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -48,11 +48,11 @@ impl Lease for LocalLease {
     }
 
     async fn lost(&self) {
-        pending().await
+        pending::<()>().await;
     }
 
     async fn expiring(&self) {
-        pending().await
+        pending::<()>().await;
     }
 
     async fn release(&self) {

@@ -141,6 +141,10 @@ impl Provider for RuledProvider {
         Provider::backlog(&self.broker, destination, subscription)
     }
 
+    fn has_receiver(&self, destination: &Destination) -> Option<bool> {
+        self.route.has_receiver(destination)
+    }
+
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
         self.route.dead_letter_queues(source)
     }

@@ -222,7 +222,7 @@ impl Task {
             };
             match result {
                 Err(failure) if failure.is_lock_timeout() && job.submitted_at.elapsed() < LOCK_PATIENCE => {
-                    self.block(job)
+                    self.block(job);
                 }
                 result => self.finish(job, result).await,
             }

@@ -255,7 +255,10 @@ async fn instances_at_different_distances_take_turns_at_a_slow_rate() {
         proxy.set_latency(Duration::from_millis(latency));
         let url = database.url().replace(&address, proxy.url().trim_start_matches("tcp://"));
         let callers = Arc::clone(&callers);
-        let handler = move || std::future::ready(callers.lock().unwrap().push((latency, Instant::now())));
+        let handler = move || {
+            callers.lock().unwrap().push((latency, Instant::now()));
+            std::future::ready(())
+        };
         let listener = ListenerDef::new("work", handler)
             .queue("work")
             .set("concurrency", "4-4")

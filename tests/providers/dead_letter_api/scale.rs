@@ -48,9 +48,9 @@ async fn in_a_table(setup: Setup, place: &str) {
     let pool = app.bean::<sqlx::AnyPool>("db").unwrap();
     for _ in 0..10 {
         let double = "INSERT INTO corriere_dead_letters \
-            (letter_key, listener, cause_hash, failed_at, cause, raw_headers, headers, body) \
+            (letter_key, listener, cause_hash, failed_at, cause, native_record, headers, body) \
             SELECT id || '-' || (SELECT MAX(id) FROM corriere_dead_letters), \
-            listener, cause_hash, failed_at, cause, raw_headers, headers, body FROM corriere_dead_letters";
+            listener, cause_hash, failed_at, cause, native_record, headers, body FROM corriere_dead_letters";
         sqlx::query(double).execute(&pool).await.unwrap();
     }
     let summary = first_page(&app, place).await;

@@ -78,7 +78,7 @@ impl ConfigNotice {
     pub(in super::super) fn log(&self) {
         match self {
             Self::ListenerDisabled { .. } | Self::SendOnly { .. } | Self::DefaultSagaDatabase { .. } => {
-                tracing::info!("{self}")
+                tracing::info!("{self}");
             }
             Self::InMemoryBroker
             | Self::DatabaseUrlWithoutFeature

@@ -94,7 +94,7 @@ impl Database {
     /// Runs the renewer for long enough to end a lease of the usual length whose holder is dead.
     pub(crate) fn watch_leases(&self) {
         self.with_renewer(|state| {
-            state.watches_until = Instant::now().checked_add(self.0.lease.saturating_mul(2))
+            state.watches_until = Instant::now().checked_add(self.0.lease.saturating_mul(2));
         });
     }
 
