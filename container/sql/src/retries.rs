@@ -10,7 +10,7 @@ use corriere_container::dead_letters::MAX_PAGE_BYTES;
 use corriere_container::lease::Leases;
 use corriere_container::retry_table::{POLL_INTERVAL, RetryTable, StoredRetry, Wait};
 use corriere_core::{Message, Timestamp};
-use corriere_database::{Schema, SqlError};
+use corriere_database::{Schema, SqlError, is_unavailable};
 use corriere_provider_kit::plain::row::Stored;
 use sqlx::Row;
 use sqlx::any::AnyRow;
@@ -85,9 +85,12 @@ impl Retries {
         Ok(Self { database, outlook: Mutex::default(), census: Mutex::default() })
     }
 
-    /// Returns whether an earlier release has created the table, which may still have messages.
-    pub(crate) async fn exists(database: &Database) -> bool {
-        database.fetch_all(database.statement("SELECT id FROM corriere_retries LIMIT 1")).await.is_ok()
+    /// Returns `false` if no earlier run has created the table. If that is unknown, it may still have messages.
+    pub(crate) async fn may_exist(database: &Database) -> bool {
+        match database.fetch_all(database.statement("SELECT id FROM corriere_retries LIMIT 1")).await {
+            Err(error @ sqlx::Error::Database(_)) => is_unavailable(&error),
+            _ => true,
+        }
     }
 
     async fn recent_counts(&self) -> Result<BTreeMap<String, u64>> {

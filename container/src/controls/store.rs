@@ -24,6 +24,8 @@ pub enum Kind {
     Reply,
     /// A count that one instance has made for all.
     Count,
+    /// The service whose listener has stored retries under a name.
+    RetryOwner,
 }
 
 impl Kind {
@@ -38,6 +40,7 @@ impl Kind {
             Self::Order => "order",
             Self::Reply => "reply",
             Self::Count => "count",
+            Self::RetryOwner => "retry_owner",
         }
     }
 }

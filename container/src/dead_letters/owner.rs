@@ -21,7 +21,7 @@ pub(super) struct Owner {
     pub(super) log_group: Option<String>,
     /// The queues that can have the letters. Those of a wildcard are wildcards too.
     pub(super) queues: Vec<Destination>,
-    /// Whether the listener has set `dead_letter_queue`.
+    /// Whether the listener has a `dead_letter_queue`, of its own choice or for a wildcard.
     has_named_queue: bool,
     /// Whether those queues are said to have nobody else's letters.
     pub(super) owns_queues: bool,

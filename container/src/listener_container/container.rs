@@ -152,8 +152,12 @@ impl ListenerContainer {
     }
 
     /// Returns whether [`Self::check_long_waits`] depends on what the broker turns out to be.
-    pub(crate) fn may_lose_patience(&self) -> bool {
-        self.shared().chain().long_waits.as_ref().is_some_and(|waits| waits.obstacle_to_patience().is_some())
+    pub(crate) fn needs_long_wait_check(&self) -> bool {
+        self.shared()
+            .chain()
+            .long_waits
+            .as_ref()
+            .is_some_and(|waits| waits.obstacle_to_long_retries().is_some())
     }
 
     /// Checks, once the listener has connected, that its long retries can wait in the data source as it expects.
@@ -163,7 +167,7 @@ impl ListenerContainer {
         if !self.broker_lacks(Capability::BrokerRedelivery) {
             return Ok(());
         }
-        if let Some(obstacle @ Obstacle::UnknownDeadLetterQueue) = waits.obstacle_to_patience() {
+        if let Some(obstacle @ Obstacle::UnknownDeadLetterQueue) = waits.obstacle_to_long_retries() {
             return Err(ContainerError::RetriesCannotBeStored {
                 listener: self.listener().id.to_owned(),
                 reason: obstacle.advice(),

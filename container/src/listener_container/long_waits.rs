@@ -41,6 +41,7 @@ pub(super) struct LongWaits {
     is_enabled: bool,
     /// What keeps the listener's retries in the process, unless the broker turns out to store them itself.
     obstacle: Option<Obstacle>,
+    is_job: bool,
     has_warned: AtomicBool,
     clock: Clock,
     /// The ids of the messages in the process with one failure. Their delivery count is that of one which is only flagged.
@@ -94,7 +95,7 @@ fn total_delay(policy: &RedeliveryPolicy) -> Duration {
 }
 
 impl LongWaits {
-    /// Returns `None` if there is no table, as under the test kit, whose broker keeps them.
+    /// Returns `None` if there is no table, as under the test kit, whose broker keeps the retries.
     pub(super) fn of(settings: &ContainerSettings, beans: &Beans) -> Option<Self> {
         let table = beans.named::<dyn RetryTable>(settings.retry_data_source.as_ref()?).ok()?.into_arc();
         // The listener's id is no part of it, so that renaming a function strands nothing.
@@ -107,6 +108,7 @@ impl LongWaits {
             policy: settings.redelivery_policy(),
             is_enabled: settings.stores_retries,
             obstacle: Obstacle::of(settings),
+            is_job: settings.job.is_some(),
             has_warned: AtomicBool::new(false),
             clock: settings.clock.clone(),
             failed_once: Mutex::default(),
@@ -116,21 +118,22 @@ impl LongWaits {
     }
 
     /// Returns the obstacle if the listener has asked for longer waits than the default, and expects them to be stored.
-    pub(super) fn obstacle_to_patience(&self) -> Option<Obstacle> {
+    pub(super) fn obstacle_to_long_retries(&self) -> Option<Obstacle> {
         let default = total_delay(&RedeliveryPolicy::default().with_default_backoff());
-        let is_patient = total_delay(&self.policy.for_message(false)) > default;
+        let is_long = total_delay(&self.policy.for_message(false)) > default;
         let would_store = self.is_enabled && !self.policy.blocks_consumer(CauseKind::Failure, false);
-        if is_patient && would_store { self.obstacle } else { None }
+        // A job has only inherited its policy, and its next occurrence makes up for a retry that ends early.
+        if is_long && would_store && !self.is_job { self.obstacle } else { None }
     }
 
-    /// Warns once if a patient listener's retries stay in the process.
+    /// Warns once if a listener's long retries stay in the process.
     pub(super) fn warn_about_obstacle(&self) {
         if !self.has_warned.swap(true, Ordering::Relaxed)
-            && let Some(obstacle) = self.obstacle_to_patience()
+            && let Some(obstacle) = self.obstacle_to_long_retries()
         {
             tracing::warn!(
                 source = self.owner.as_str(),
-                "the listener is patient, but {}",
+                "the listener's redelivery policy is longer than the default, but {}",
                 obstacle.advice()
             );
         }

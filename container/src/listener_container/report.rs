@@ -5,8 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use corriere_core::panic::catch_panic_sync;
-use corriere_core::provider::RetryDelays;
-use corriere_core::provider::{Capability, CauseKind};
+use corriere_core::provider::{Capability, CauseKind, RetryDelays};
 use corriere_core::{DiscardReason, Session};
 #[cfg(feature = "metrics")]
 use corriere_templates::telemetry::metrics::SecondsSince;

@@ -5,13 +5,21 @@ use std::time::Duration;
 
 use anyhow::Result;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::summary::Instance;
-use crate::controls::{Kind, ServiceStore};
+use crate::controls::{Kind, ServiceStore, service_of};
 use crate::listener_container::WeakContainerSet;
 use crate::observability::{ComponentHealth, HealthIndicator, HealthStatus, Probe};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The content of a [`Kind::RetryOwner`].
+#[derive(Serialize, Deserialize)]
+struct Ownership {
+    owner: String,
+    service: String,
+}
 
 /// The result of the latest check.
 #[derive(Debug, Default)]
@@ -20,6 +28,9 @@ pub(super) struct StrandedRetries(Mutex<Option<String>>);
 impl StrandedRetries {
     /// Never returns. During an outage, which the data source reports, the result stays as it was.
     pub(super) async fn watch(&self, listeners: &WeakContainerSet, store: &dyn ServiceStore) {
+        while record_ownership(listeners, store).await.is_err() {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
         loop {
             // The first check waits too, because the other instances may be starting with this one.
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -40,13 +51,29 @@ impl StrandedRetries {
     }
 }
 
+/// Lets other services in the same table tell this one's rows from their own, also while it is stopped.
+async fn record_ownership(listeners: &WeakContainerSet, store: &dyn ServiceStore) -> Result<()> {
+    let mut entries = Vec::new();
+    for container in listeners.all() {
+        if let Some((_, owner)) = container.stored_retries() {
+            entries.push(Ownership { owner, service: service_of(container.listener()).to_owned() });
+        }
+    }
+    for entry in entries {
+        store.put(Kind::RetryOwner, &entry.owner, &serde_json::to_string(&entry)?, None).await?;
+    }
+    Ok(())
+}
+
 async fn owners_without_listener(
     listeners: &WeakContainerSet,
     store: &dyn ServiceStore,
 ) -> Result<Vec<String>> {
     let mut tables = BTreeMap::new();
     let mut known = Vec::new();
+    let mut services = Vec::new();
     for container in listeners.all() {
+        services.push(service_of(container.listener()));
         if let Some((table, owner)) = container.stored_retries() {
             tables.insert(container.settings().retry_data_source.clone(), table);
             known.push(owner);
@@ -55,8 +82,13 @@ async fn owners_without_listener(
     if tables.is_empty() {
         return Ok(Vec::new());
     }
-    // Another service can have its retries in the same table.
-    for (_, content) in store.list(&[Kind::Instance]).await? {
+    // The rows can belong to another release or role of this service, or to another service.
+    for (_, content) in store.list(&[Kind::Instance, Kind::RetryOwner]).await? {
+        if let Ok(Ownership { owner, service }) = serde_json::from_str(&content)
+            && !services.contains(&service.as_str())
+        {
+            known.push(owner);
+        }
         if let Ok(instance) = serde_json::from_str::<Instance>(&content) {
             known.extend(instance.listeners.into_iter().filter_map(|listener| listener.retry_owner));
         }

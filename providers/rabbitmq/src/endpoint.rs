@@ -39,6 +39,9 @@ const TUNING_OPTIONS: [&str; 9] = [
     "stack_timeout",
 ];
 
+/// Readiness trusts an open connection. With RabbitMQ's own default, a silent one would stay open for two minutes.
+const DEFAULT_HEARTBEAT_SECONDS: u16 = 10;
+
 /// The address of a virtual host on a RabbitMQ node.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
@@ -207,6 +210,7 @@ fn parse_uri(scheme: &str, address: &str) -> Option<AMQPUri> {
     } else {
         percent_decode_str(vhost).decode_utf8().ok()?.into_owned()
     };
+    uri.query.heartbeat = Some(DEFAULT_HEARTBEAT_SECONDS);
     is_sendable_short_string(&uri.vhost).then_some(uri)
 }
 

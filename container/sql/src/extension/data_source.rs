@@ -192,7 +192,7 @@ fn define_valid(
             let letters = DeadLetterTable::open(database.clone()).await.map_err(build_error)?;
             bean = bean.and_interface::<_, dyn LetterTable>(&Bean::new(letters), Some(|it| it));
         }
-        if has_retries && (stores_retries(&table) || Retries::exists(&database).await) {
+        if has_retries && (stores_retries(&table) || Retries::may_exist(&database).await) {
             let retries = Retries::open(database.clone()).await.map_err(build_error)?;
             bean = bean.and_interface::<_, dyn RetryTable>(&Bean::new(retries), Some(|it| it));
         }

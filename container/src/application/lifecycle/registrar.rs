@@ -238,7 +238,7 @@ impl Launcher {
 /// Waits only for a listener that could miss messages or depends on the kind of broker, and only briefly, because the broker could be down for a long time.
 async fn wait_for_remote_subscription(container: &ListenerContainer) -> Result<(), Error> {
     let (listener, settings) = (container.listener(), container.settings());
-    if !settings.is_subscriber() && !container.may_lose_patience() {
+    if !settings.is_subscriber() && !container.needs_long_wait_check() {
         return Ok(());
     }
     tokio::select! {

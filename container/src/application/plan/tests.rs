@@ -65,6 +65,7 @@ fn effective_settings(text: &str) -> String {
     let management = &configuration.management;
     effective_settings.push(format!("{:?}", management.health_timeout));
     effective_settings.push(format!("{} {}", management.console.value, management.console_read_only));
+    effective_settings.push(configuration.application.send_only.to_string());
     let mut settings = broker_settings(&broker);
     // Setting a delay turns off the listeners' default backoff, even if the value is the default.
     let unset = BrokerConfig::default().redelivery;

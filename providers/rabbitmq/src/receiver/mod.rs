@@ -451,18 +451,18 @@ impl RabbitReceiver {
             && window.has_demand()
             && !is_working;
         if !is_stalled {
-            self.warn_at = None;
+            if self.warn_at.take().is_some() {
+                self.subscription.health.set_stuck(None);
+            }
             return;
         }
         let now = Instant::now();
         if *self.warn_at.get_or_insert(now + STALL_WARNING_DELAY) <= now {
             self.warn_at = Some(now + STALL_WARNING_INTERVAL);
-            tracing::warn!(
-                destination = %self.subscription.destination,
-                unsettled = window.len(),
-                "a single active consumer on RabbitMQ receives nothing more until it commits or acknowledges; \
-                 raise `prefetch` to cover its transactions and delayed redeliveries"
-            );
+            let problem = "a single active consumer on RabbitMQ receives nothing more until it commits or acknowledges; \
+                           raise `prefetch` to cover its transactions and delayed redeliveries";
+            tracing::warn!(destination = %self.subscription.destination, unsettled = window.len(), "{problem}");
+            self.subscription.health.set_stuck(Some(problem.to_owned()));
         }
     }
 
