@@ -6,6 +6,7 @@ use crate::destination::{Destination, DestinationKind};
 use crate::message::{
     DELIVERY_TIME, DUPLICATE_ID, GROUP_FIRST, Message, NativeRecord, REPLACE_KEY, Value, set_amqp_sections,
 };
+pub use crate::provider::Subscriber;
 use crate::provider::{Cause, ProviderError, SubscriptionKind};
 use crate::schedule::{CRON, DELAY, PERIOD, REPEAT};
 use crate::time::Timestamp;
@@ -39,14 +40,6 @@ const DELIVERY_COUNT: &str = "JMSXDeliveryCount";
 /// `JMSXDeliveryCount`.
 const RETRY: &str = "dlqRetry";
 const ATTEMPTS: &str = "dlqAttempts";
-
-/// Tells one reader of a destination from the others. Several can fail on one message, and share a dead-letter queue.
-#[derive(Clone, Debug, Default)]
-pub struct Subscriber {
-    subscription: Option<String>,
-    client_id: Option<String>,
-    consumer_group: Option<String>,
-}
 
 impl Subscriber {
     /// Describes a consumer of the subscription `kind`, on a connection with `client_id`.

@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use super::buffer::Sink;
+use super::factory::TrackedConnection;
 use super::{ConnectionFactory, SlowConsumer, validate_name};
 use crate::error::JmsError;
 use crate::id::{ConnectionId, SessionId, TransactionId, Xid};
@@ -260,6 +261,12 @@ impl Connection {
     }
 }
 
+impl TrackedConnection for ConnectionInner {
+    fn is_working(&self) -> bool {
+        self.check_open("").is_ok() && !self.sink.is_interrupted() && self.provider.is_responsive()
+    }
+}
+
 impl ConnectionInner {
     /// Marks the connection as closing, which stops message delivery and prevents new sessions. Returns the
     /// existing sessions for the caller to close.
@@ -289,10 +296,6 @@ impl ConnectionInner {
             Err(error) if !error.ends_connection() => Err(error.into()),
             Ok(_) | Err(_) => Ok(()),
         }
-    }
-
-    pub(super) fn is_working(&self) -> bool {
-        self.check_open("").is_ok() && !self.sink.is_interrupted() && self.provider.is_responsive()
     }
 
     pub(super) fn supports(&self, capability: Capability) -> bool {

@@ -7,7 +7,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::connection::ConnectionInner;
 use super::delay_store::DelayStore;
 use super::exception_listener::ExceptionListener;
 use super::url::FactoryUrl;
@@ -54,7 +53,13 @@ pub struct ConnectionFactory {
     /// The capabilities of the latest connection. Only a connection tells which broker a `tcp:` URL leads to.
     capabilities: Arc<Mutex<Option<Capabilities>>>,
     /// The connections to the broker that this factory and its clones have opened.
-    connections: Arc<Mutex<Vec<Weak<ConnectionInner>>>>,
+    connections: Arc<Mutex<Vec<Weak<dyn TrackedConnection>>>>,
+}
+
+/// What a factory asks of the connections that it has opened.
+pub(super) trait TrackedConnection: Send + Sync {
+    /// Returns whether the connection is open, and its broker answers.
+    fn is_working(&self) -> bool;
 }
 
 /// Ack batching settings for `jms.optimizeAcknowledge`.
@@ -218,10 +223,10 @@ impl ConnectionFactory {
         connections.iter().filter_map(Weak::upgrade).any(|connection| connection.is_working())
     }
 
-    pub(super) fn track(&self, connection: &Arc<ConnectionInner>) {
+    pub(super) fn track(&self, connection: &Arc<impl TrackedConnection + 'static>) {
         let mut connections = self.connections.lock();
         connections.retain(|connection| connection.strong_count() > 0);
-        connections.push(Arc::downgrade(connection));
+        connections.push(Arc::downgrade(connection) as _);
     }
 
     /// Returns the client id for new connections, if any.

@@ -402,7 +402,7 @@ pub struct DeadLetter {
     /// The destination of the message's consumer, which may have wildcards.
     pub subscribed: Destination,
     /// That consumer.
-    pub subscriber: crate::dead_letter::Subscriber,
+    pub subscriber: super::Subscriber,
     /// The message as the consumer has received it.
     pub message: Arc<Message>,
     /// The last failure, with the consumer's listener and dead-letter queue.

@@ -26,6 +26,7 @@ pub mod quota;
 mod receipt;
 mod rollback;
 mod scheme;
+mod subscriber;
 mod subscription_kind;
 
 use std::fmt::Debug;
@@ -56,6 +57,7 @@ pub use profile::{Profile, RetryDelays};
 pub use receipt::{Confirmation, Confirmer, Receipt};
 pub use rollback::RollbackReason;
 pub use scheme::{ProviderScheme, missing_feature, provider_for};
+pub use subscriber::Subscriber;
 pub use subscription_kind::{ListedSubscription, SHARED_CLIENT_ID, SubscriptionKind};
 
 use crate::destination::Destination;
