@@ -108,6 +108,10 @@ impl Suite<'_> {
             scenario.source = Source::Queue;
             scenario.shares_dead_letter_queue = true;
         }
+        if scenario.stores_retries && matches!(broker, Broker::ActiveMq | Broker::Artemis) {
+            // Without it, only the broker would know where a stored retry belongs after its last attempt.
+            scenario.settings.push(format!("dead_letter_queue = '{}'", scenario.dead_letter_queue()));
+        }
         let url = self.deployment.prepare(&scenario);
         let mut factory = format!("connection_factories.default.url = '{url}'\n");
         if broker == Broker::Kafka {
