@@ -24,6 +24,7 @@ use super::supervisor::Supervised;
 use super::transport::Transport;
 use corriere_container::application::{Application, ApplicationBuilder};
 use corriere_container::config::Document;
+use corriere_container::extension::vm_name;
 use corriere_container::harness::Harness;
 use corriere_container::listener::ListenerDef;
 use corriere_container::listener_container::ListenerContainer;
@@ -187,7 +188,7 @@ impl Setup {
 /// Waits until a listener has subscribed to what it takes for a remote broker. The application does not, because such a
 /// broker may be down for a long time.
 async fn wait_for_remote_listener(container: &ListenerContainer, patience: Duration) -> Result<(), String> {
-    if container.settings().factory.is_embedded() {
+    if vm_name(container.settings().factory.url()).is_some() {
         return Ok(());
     }
     let deadline = Instant::now() + patience;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use corriere_config::{AckMode, ConfigError, Configuration};
 use corriere_container::application::{ConfigNotice, PlannedListener};
-use corriere_container::extension::{ListenerPlans, in_definition};
+use corriere_container::extension::{ListenerPlans, in_definition, vm_name};
 use corriere_container::listener_container::ContainerSettings;
 use corriere_core::RedeliveryOverrides;
 
@@ -149,7 +149,7 @@ fn check_saga_inputs(plan: &mut ListenerPlans<'_>) {
 fn check_inbox_subscriptions(plan: &mut ListenerPlans<'_>) {
     let has_store = plan.configuration.local_provider.as_ref().is_some_and(|it| it.is_persistent);
     for PlannedListener { listener, settings, .. } in &*plan.listeners {
-        let is_persistent = has_store || !settings.factory.is_embedded();
+        let is_persistent = has_store || vm_name(settings.factory.url()).is_none();
         let is_volatile = settings.destination.is_topic() && !settings.subscription.is_durable();
         if is_persistent && is_volatile && transaction_arguments(listener).next().is_some() {
             plan.notices.push(ConfigNotice::inbox_without_durable_subscription(listener.id));

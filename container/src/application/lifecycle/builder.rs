@@ -643,7 +643,7 @@ fn log_wiring(document: &Document, factories: &[NamedFactory]) {
             path.display()
         );
     }
-    for named in factories.iter().filter(|named| !named.factory.is_embedded()) {
+    for named in factories.iter().filter(|named| factories::vm_name(named.factory.url()).is_none()) {
         let PlannedFactory { name, url } = named.summary();
         tracing::info!("the queues of connection factory `{name}` are at {url}, and outlast this process");
     }

@@ -2,7 +2,7 @@
 
 use corriere_core::Destination;
 
-use super::factories::NamedFactory;
+use super::factories::{NamedFactory, vm_name};
 use super::{Planner, in_definition};
 use crate::config::{ConfigError, ListenerConfig};
 use crate::job::{JobSettings, Recurrence, time_zone};
@@ -84,7 +84,7 @@ impl Planner<'_> {
                 return None;
             }
             (None, [only]) => return Some(Some(only.clone())),
-            (None, []) if factory.factory.is_embedded() => return Some(None),
+            (None, []) if vm_name(factory.factory.url()).is_some() => return Some(None),
             (None, []) => format!(
                 "a `[data_sources.NAME]` table with the connection factory `{}`, because a job on a remote broker \
                  needs a database in which its instances agree who runs it",
