@@ -58,7 +58,8 @@ impl Relay {
         destination: &Destination,
         id: &str,
     ) -> Result<bool, Box<dyn StdError + Send + Sync>> {
-        let (key, name) = (columns::bounded(id.to_owned()), columns::bounded(destination.to_string()));
+        let key = columns::bounded(id.to_owned());
+        let name = columns::bounded(destination.to_string());
         let mut is_deleted = false;
         // Usually the row is gone. Reading first then takes no lock, which the caller's own transaction might hold.
         for (row, message) in self.tables.find(&key, &name).await? {

@@ -89,7 +89,8 @@ impl Instance {
         now: Timestamp,
         is_locked: bool,
     ) -> sqlx::Result<Option<Self>> {
-        let (dialect, key) = (namespace.dialect(), columns::bounded(key.to_owned()));
+        let dialect = namespace.dialect();
+        let key = columns::bounded(key.to_owned());
         // A SQLite transaction has locked the whole database.
         let lock = if is_locked && dialect != Dialect::Sqlite { "FOR UPDATE" } else { "" };
         let select = format!(

@@ -120,7 +120,8 @@ impl Tables {
         // This transaction never waits for a row, so it cannot deadlock with a step or with another process.
         let lock = if self.namespace.dialect() == Dialect::Sqlite { "" } else { "FOR UPDATE SKIP LOCKED" };
         let lock = format!("SELECT due_at FROM {HELD_ROW} {lock}");
-        let (mut transaction, mut released) = (self.database.begin(BEGIN).await?, 0);
+        let mut transaction = self.database.begin(BEGIN).await?;
+        let mut released = 0;
         for row in due {
             let (saga, key, name) = (text(&row, 0)?, text(&row, 1)?, text(&row, 2)?);
             let query = sqlx::query_scalar(self.namespace.sql(&lock)).bind(&saga).bind(&key).bind(&name);
@@ -155,7 +156,8 @@ impl Tables {
                 select = select.bind(saga);
             }
         }
-        let (row, mut surveys) = (self.database.fetch_one(select).await?, Vec::new());
+        let row = self.database.fetch_one(select).await?;
+        let mut surveys = Vec::new();
         for first in (0..row.len()).step_by(columns.len()) {
             let mut expired = Vec::new();
             for (index, status) in (first + 1..).zip(PURGED_STATUSES) {
