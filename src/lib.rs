@@ -40,8 +40,7 @@
 //! | Run a business process across several messages | [`saga`] |
 //! | Run a function every night or every few seconds | [`scheduled`] |
 //! | Watch the service and act on it in a browser | `console` (feature `console`) |
-//! | Find, run and delete waiting messages | [`messages`] |
-//! | List, retry and discard dead letters | [`dead_letters`] |
+//! | Pause a listener; find, run, retry and delete messages and dead letters | [`service`] |
 //! | Check health and inspect queues | [`observability`], `broker` |
 //! | Use connections, sessions and consumers, as in JMS | [`core`] |
 //! | Support another broker | The crates `corriere-provider-kit` and `corriere-conformance`, which are exempt from semver |
@@ -62,13 +61,11 @@ pub mod config;
 #[cfg(feature = "console")]
 pub mod console;
 pub mod core;
-pub mod dead_letters;
 mod features;
 pub mod listener;
 pub mod listener_container;
 #[cfg(doctest)]
 mod macro_examples;
-pub mod messages;
 pub mod middleware;
 pub mod observability;
 #[cfg(feature = "postgres")]

@@ -1,4 +1,4 @@
-//! Inspect, pause, resize and stop running listeners. Start with
+//! Inspect, start, stop and resize the listeners of this process. Start with
 //! [`Application::listener_registry`](crate::Application::listener_registry).
 
 pub use corriere_container::application::ListenerRegistry;

@@ -1,6 +1,8 @@
-//! See and control all instances of a service from any of them. Start with
-//! [`Application::service`](crate::Application::service).
+//! Operate a service from any of its instances: pause its listeners, and list, run, retry and delete its messages and dead
+//! letters. Start with [`Application::service`](crate::Application::service).
 
 pub use corriere_container::service::{
-    Instance, ListenerSummary, RecentError, RunningMessage, Service, ServiceError,
+    Action, CauseGroup, Causes, Count, Counted, Edit, Instance, ListenerHandle, ListenerSummary, Page,
+    Progress, QueueHandle, QueueSummary, QueuedMessage, RecentError, RunningMessage, Selection, Service,
+    ServiceError, State,
 };

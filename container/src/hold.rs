@@ -27,6 +27,9 @@ pub struct Hold {
     pub reason: HoldReason,
     /// A sentence for an operator, which names the message, the error or the setting.
     pub description: String,
+    /// The wall-clock time at which a pause has begun. `None` for the other reasons.
+    #[serde(default)]
+    pub since: Option<Timestamp>,
     /// The wall-clock time at which the listener continues, or `None` if that is unknown.
     pub until: Option<Timestamp>,
     /// Whether the hold degrades the listener's health. A pause, a limit and a short wait for a retry do not.
@@ -65,7 +68,11 @@ pub enum HoldReason {
 
 impl Hold {
     pub(crate) fn new(reason: HoldReason, description: impl Into<String>) -> Self {
-        Self { reason, description: description.into(), until: None, is_fault: false }
+        Self { reason, description: description.into(), since: None, until: None, is_fault: false }
+    }
+
+    pub(crate) fn paused_by(author: &str, since: Timestamp) -> Self {
+        Self { since: Some(since), ..Self::new(HoldReason::Paused, format!("paused by {author}")) }
     }
 
     pub(crate) fn into_fault(self) -> Self {
@@ -82,10 +89,14 @@ impl Hold {
 
 impl fmt::Display for Hold {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.until {
-            Some(until) => write!(f, "{} (until {})", self.description, display::time(until)),
-            None => f.write_str(&self.description),
+        f.write_str(&self.description)?;
+        if let Some(since) = self.since {
+            write!(f, " (since {})", display::time(since))?;
         }
+        if let Some(until) = self.until {
+            write!(f, " (until {})", display::time(until))?;
+        }
+        Ok(())
     }
 }
 

@@ -7,7 +7,6 @@ pub mod beans;
 pub mod config;
 #[doc(hidden)]
 pub mod controls;
-pub mod dead_letters;
 mod display;
 #[doc(hidden)]
 pub mod harness;
@@ -17,7 +16,6 @@ pub mod job;
 pub mod lease;
 pub mod listener;
 pub mod listener_container;
-pub mod messages;
 pub mod middleware;
 pub mod observability;
 #[doc(hidden)]

@@ -51,17 +51,21 @@ pub trait RetryTable: Debug + Send + Sync {
     /// Returns the owners other than `known` that had messages in that count.
     async fn other_owners(&self, known: &[String]) -> Result<Vec<String>>;
 
-    /// Deletes the messages that are not leased, and returns their number.
-    async fn purge(&self, owner: &str) -> Result<u64>;
+    /// Returns the messages with ids above `after`, in ascending order, and only those among `ids` if there are any. It
+    /// stops at `MAX_PAGE_BYTES`.
+    async fn list(
+        &self,
+        owner: &str,
+        after: u64,
+        ids: Option<&[u64]>,
+        limit: usize,
+    ) -> Result<Vec<StoredRetry>>;
 
-    /// Returns the messages with ids above `after`, in ascending order. It stops at `MAX_PAGE_BYTES`.
-    async fn list(&self, owner: &str, after: u64, limit: usize) -> Result<Vec<StoredRetry>>;
+    /// Ends the delays of those of the messages that are not leased, and returns their number.
+    async fn run_now(&self, owner: &str, ids: &[u64]) -> Result<u64>;
 
-    /// Ends a message's delay. Returns `false` if it is gone or leased.
-    async fn run_now(&self, owner: &str, id: u64) -> Result<bool>;
-
-    /// Deletes a message. Returns `false` if it is gone or leased.
-    async fn delete(&self, owner: &str, id: u64) -> Result<bool>;
+    /// Deletes those of the messages that are not leased, and returns their number.
+    async fn delete(&self, owner: &str, ids: &[u64]) -> Result<u64>;
 }
 
 /// Why and for how long a message waits.

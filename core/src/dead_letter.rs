@@ -266,7 +266,8 @@ fn number<T: FromStr>(letter: &Message, name: &str) -> Option<T> {
 ///
 /// Each word that contains a digit or `@` is replaced with `#`. Status codes such as `HTTP 503` are kept, because
 /// they distinguish temporary from permanent failures.
-fn mask_ids(cause: &str) -> String {
+#[must_use]
+pub fn mask_ids(cause: &str) -> String {
     const BEFORE_STATUS: [&str; 10] = [
         "answered",
         "code",

@@ -9,6 +9,7 @@ use corriere::listener_container::ListenerContainer;
 use corriere::prelude::*;
 use corriere_container::listener::AckMode;
 use corriere_container::listener_container::ContainerSettings;
+use corriere_container::listener_container::Suspend;
 use corriere_core::client::ListenerFailure;
 use corriere_core::provider::SubscriptionKind;
 use corriere_core::{AcknowledgeMode, Connection, Consumer, Destination, Session};

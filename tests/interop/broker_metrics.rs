@@ -74,7 +74,7 @@ fn every_query_of_the_dashboard_and_every_metric_of_the_alerts_has_data() {
 #[ignore = "needs Prometheus"]
 fn sample_alerts_fire_on_failures_and_are_otherwise_silent() {
     output_of(Command::new("promtool").args(["test", "rules", "interop/alert_cases.yml"]));
-    output_of(Command::new("promtool").args(["check", "rules", "../container/observability/alerts.yml"]));
+    output_of(Command::new("promtool").args(["test", "rules", "interop/service_alert_cases.yml"]));
 }
 
 #[test]

@@ -50,8 +50,13 @@ async fn take_payment(job: Value, world: Bean<World>) -> anyhow::Result<()> {
 }
 
 #[jms_listener(queue = "webhooks", concurrency = "2-2", redelivery(initial_delay = "3h"))]
-async fn call_webhook(job: Value, world: Bean<World>) -> anyhow::Result<()> {
-    ensure!(!world.is_broken("partner"), "the certificate of partner.example has expired");
+async fn call_webhook(job: Value, world: Bean<World>) -> Result<(), ListenerError> {
+    if world.is_broken("partner") {
+        return Err(ListenerError::redeliver("the certificate of partner.example has expired"));
+    }
+    if world.is_broken("network") {
+        return Err(ListenerError::retry_after(secs(5), "the network is down"));
+    }
     world.record("webhooks", &job);
     Ok(())
 }
@@ -70,6 +75,11 @@ async fn send_email(job: Value, world: Bean<World>) {
     world.record("emails", &job);
 }
 
+#[jms_listener(queue = "texts", concurrency = "1-1", rate_limit(messages = 1, per = "1h", shared))]
+async fn send_text(job: Value, world: Bean<World>) {
+    world.record("texts", &job);
+}
+
 fn shop(database: &str, directory: PathBuf) -> ApplicationBuilder {
     let config = format!(
         "application.version = '2.4.1'
@@ -77,7 +87,13 @@ fn shop(database: &str, directory: PathBuf) -> ApplicationBuilder {
          data_sources.db.url = '{database}'"
     );
     application_builder(&config)
-        .listeners([take_payment::DEF, call_webhook::DEF, print_invoice::DEF, send_email::DEF])
+        .listeners([
+            take_payment::DEF,
+            call_webhook::DEF,
+            print_invoice::DEF,
+            send_email::DEF,
+            send_text::DEF,
+        ])
         .bean(World(directory))
 }
 
@@ -92,16 +108,16 @@ async fn worker() {
 
 async fn send(
     State(template): State<JmsTemplate>,
-    Path((queue, delay_hours)): Path<(String, u64)>,
+    Path((queue, delay_seconds)): Path<(String, u64)>,
     Json(jobs): Json<Vec<Value>>,
 ) {
-    let delay = Duration::from_hours(delay_hours);
+    let delay = Duration::from_secs(delay_seconds);
     template.to(queue.as_str()).delay(delay).convert_and_send_batch(&jobs).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL, Chromium, Node.js and playwright-core"]
-async fn operator_resolves_six_incidents_through_a_web_process() {
+async fn operator_resolves_ten_incidents_through_a_web_process() {
     let (postgres, directory) = (Database::postgres(), tempfile::tempdir().unwrap());
     let database = postgres.create("incidents");
     let web = shop(&database, directory.path().to_owned()).send_only();
@@ -112,7 +128,7 @@ async fn operator_resolves_six_incidents_through_a_web_process() {
     let _workers = [KillOnDrop(command.spawn().unwrap()), KillOnDrop(command.spawn().unwrap())];
 
     let router =
-        Router::new().route("/send/{queue}/{delay_hours}", post(send)).with_state(web.template().unwrap());
+        Router::new().route("/send/{queue}/{delay_seconds}", post(send)).with_state(web.template().unwrap());
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let urls = [format!("http://{}", socket.local_addr().unwrap()), web.console_url().unwrap()];
     let _server = AbortOnDropHandle::new(tokio::spawn(axum::serve(socket, router).into_future()));

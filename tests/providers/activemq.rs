@@ -8,6 +8,7 @@ use corriere::prelude::*;
 use corriere::sql::sqlx::AnyPool;
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Message, Schedule, SendOptions};
+use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::artemis::Artemis;
 use corriere_tests::client_helpers::queue;
 use corriere_tests::fault_proxy::FaultProxy;
@@ -131,8 +132,8 @@ async fn artemis_is_recognised_and_what_it_lacks_is_refused() {
     app.template().unwrap().to("q").duplicate_id("b").convert_and_send(&0).await.unwrap();
     let summary = or_timeout(async {
         loop {
-            let summary = app.dead_letters().summary("transacted").await.unwrap();
-            if summary.count > 0 {
+            let summary = app.service().dead("transacted").causes().await.unwrap();
+            if summary.messages > 0 {
                 return summary;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;

@@ -8,10 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use corriere::listener::ListenerDef;
-use corriere::messages::State;
 use corriere::prelude::*;
+use corriere::service::State;
 use corriere_container::retry_table::{POLL_INTERVAL, RetryTable, StoredRetry, Wait};
 use corriere_core::{Timestamp, identity};
+use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::application_helpers::application_builder;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
 use corriere_tests::databases::Database;
@@ -71,7 +72,7 @@ impl Running {
     async fn rows_when(&self, condition: impl Fn(&[StoredRetry]) -> bool) -> Vec<StoredRetry> {
         or_timeout(async {
             loop {
-                let rows = self.table.list(&self.owner, 0, 100).await.unwrap();
+                let rows = self.table.list(&self.owner, 0, None, 100).await.unwrap();
                 if condition(&rows) {
                     return rows;
                 }
@@ -101,18 +102,18 @@ impl Running {
 
     async fn end_delays(&self, rows: &[StoredRetry]) {
         for row in rows {
-            assert!(self.table.run_now(&self.owner, row.id).await.unwrap());
+            assert!(self.table.run_now(&self.owner, &[row.id]).await.unwrap() > 0);
         }
     }
 
     async fn wait_for_dead_letter(&self, cause: &str) {
         or_timeout(async {
-            let letters = self.app.dead_letters();
+            let letters = self.app.service();
             loop {
-                let summary = letters.summary("hooks").await.unwrap();
-                if summary.count > 0 {
+                let summary = letters.dead("hooks").causes().await.unwrap();
+                if summary.messages > 0 {
                     assert!(
-                        summary.count == 1 && summary.groups.iter().all(|it| it.cause.contains(cause)),
+                        summary.messages == 1 && summary.groups.iter().all(|it| it.cause.contains(cause)),
                         "{summary:?}"
                     );
                     return;
@@ -192,7 +193,8 @@ async fn operator_finds_and_changes_stored_messages(service: Service) {
     let running = service.start(listener).await;
     service.send(&running, [1, 4711, 3]).await;
     running.rows_when(|rows| rows.len() == 3).await;
-    let (messages, name) = (running.app.messages(), format!("queue://{}", service.queue));
+    let messages = running.app.service();
+    let retries = messages.listener("hooks").unwrap().messages(State::Retrying);
     or_timeout(async {
         while messages.queues().await.unwrap()[0].count(State::Retrying).unwrap().messages != 3 {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -200,13 +202,13 @@ async fn operator_finds_and_changes_stored_messages(service: Service) {
     })
     .await;
 
-    let page = messages.list(&name, State::Retrying, Some("4711"), None, 10).await.unwrap();
+    let page = retries.clone().search("4711").list().await.unwrap();
     let [found] = page.messages.as_slice() else { panic!("{page:?}") };
-    assert!(found.attempts == 1 && found.last_error.as_ref().unwrap().contains("down"), "{found:?}");
-    messages.run_now(&name, State::Retrying, &found.id).await.unwrap();
+    assert!(found.attempts == Some(1) && found.last_error.as_ref().unwrap().contains("down"), "{found:?}");
+    retries.clone().ids([&found.id]).run_now().await.unwrap();
     running.rows_when(|rows| rows.iter().any(|row| row.failures == 2)).await;
-    messages.delete(&name, State::Retrying, &found.id).await.unwrap();
-    assert_eq!(messages.purge(&name, State::Retrying).await, Ok(2));
+    retries.clone().ids([&found.id]).delete().await.unwrap();
+    assert_eq!(retries.cause("down").delete().await.unwrap().succeeded, 2);
 
     // These have lost their listener, and are enough for the instances to share their count.
     let wait = Wait { delay: HOUR, failures: 1, error: "down".to_owned() };
@@ -225,7 +227,10 @@ async fn operator_finds_and_changes_stored_messages(service: Service) {
         tokio::time::sleep(POLL_INTERVAL).await;
         assert_eq!(messages.queues().await.unwrap()[1].count(State::Retrying).unwrap().messages, 1_000);
     }
-    assert_eq!(messages.purge(&former.name, State::Retrying).await, Ok(1_000));
+    assert_eq!(
+        messages.queue(&former.name).messages(State::Retrying).delete().await.unwrap().succeeded,
+        1_000
+    );
     or_timeout(running.app.stop()).await;
 }
 
@@ -312,7 +317,7 @@ fn memory_kib(process: &KillOnDrop) -> u64 {
 async fn stored_numbers(running: &Running) -> BTreeSet<String> {
     let (mut numbers, mut after) = (BTreeSet::new(), 0);
     loop {
-        let rows = running.table.list(&running.owner, after, 1_000).await.unwrap();
+        let rows = running.table.list(&running.owner, after, None, 1_000).await.unwrap();
         let Some(last) = rows.last() else { return numbers };
         after = last.id;
         numbers.extend(rows.iter().map(|row| row.message.as_text().unwrap().unwrap().to_owned()));

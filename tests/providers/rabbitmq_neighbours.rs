@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use corriere::dead_letters::{DeadLetterError, Selection};
 use corriere::prelude::*;
+use corriere::service::ServiceError;
 use corriere::sql::Inbox;
 use corriere_core::{AcknowledgeMode, DiscardReason, NativeRecord, identity};
+use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::application_helpers::application_builder;
 use corriere_tests::log_capture::LogCapture;
 use lapin::BasicProperties;
@@ -157,19 +158,20 @@ async fn rejected_message_without_an_id_is_collected_and_retried_with_its_route(
         .set("dead_letter_queue", "mails.dead");
     let app = start(peer.url(), &config, [listener]).await;
     publish(&peer, "mail", "welcome", b"1", BasicProperties::default().with_delivery_mode(1)).await;
-    let letters = app.dead_letters();
+    let letters = app.service();
     let letter = or_timeout(async {
         loop {
-            if let Some(letter) = letters.list("mails", None, None, 1).await.unwrap().letters.pop() {
+            if let Some(letter) = letters.dead("mails").limit(1).list().await.unwrap().messages.pop() {
                 break letter;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     })
     .await;
-    assert_eq!((&*letter.cause, letter.origin), ("dead-lettered by RabbitMQ: rejected", queue("mails")));
+    assert_eq!(letter.last_error.as_deref(), Some("dead-lettered by RabbitMQ: rejected"));
+    assert_eq!(letter.message.headers().destination, Some(queue("mails")));
     assert!(letter.failed_at.is_some());
-    assert_eq!(letters.retry("mails", Selection::all()).await.unwrap().handled, 1);
+    assert_eq!(letters.dead("mails").retry().await.unwrap().succeeded, 1);
     assert_eq!(*routes.lock().unwrap(), ["mail/welcome"; 2]);
     or_timeout(app.stop()).await;
 }
@@ -187,7 +189,7 @@ async fn transient_message_becomes_a_letter_that_stays_intact_in_a_failed_retry(
     let sent = sent.with_app_id("shop".into()).with_timestamp(7).with_headers(headers.clone());
     publish(&peer, "amq.direct", "zip", b"\x1f\x8b", sent.clone().with_delivery_mode(1)).await;
     wait_for_ready(&peer, "DLQ.zipped", 1).await;
-    assert_eq!(app.dead_letters().retry("orders", Selection::all()).await.unwrap().failed, 1);
+    assert_eq!(app.service().dead("orders").retry().await.unwrap().failed, 1);
 
     let letter = take(&peer, "DLQ.zipped").await;
     let kept = letter.properties.headers().clone().unwrap();
@@ -216,12 +218,12 @@ async fn dead_letter_queue_with_a_delivery_limit_is_refused_unless_it_is_claimed
         }
         let app = start(peer.url(), "", [listener]).await;
         if is_claimed {
-            assert_eq!(app.dead_letters().discard("orders", Selection::all()).await.unwrap().discarded, 2);
+            assert_eq!(app.service().dead("orders").delete().await.unwrap().succeeded, 2);
         } else {
             for _ in 0..3 {
-                let error = app.dead_letters().discard("orders", Selection::all()).await.unwrap_err();
+                let error = app.service().dead("orders").delete().await.unwrap_err();
                 assert!(
-                    matches!(&error, DeadLetterError::Refused { reason, .. } if reason.contains("of others")),
+                    matches!(&error, ServiceError::Refused(reason) if reason.contains("of others")),
                     "{error}"
                 );
             }
@@ -323,7 +325,7 @@ async fn wildcard_subscription_has_one_dead_letter_queue() {
         publish(&peer, "wild", key, b"1", BasicProperties::default()).await;
     }
     or_timeout(async {
-        while app.dead_letters().summary("orders").await.unwrap().count != 2 {
+        while app.service().dead("orders").causes().await.unwrap().messages != 2 {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     })

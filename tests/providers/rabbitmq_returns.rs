@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
 use corriere::prelude::*;
+use corriere_container::listener_container::Suspend;
 use corriere_core::{AcknowledgeMode, Destination};
 use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::log_capture::LogCapture;

@@ -67,7 +67,7 @@ pub(super) async fn first_page(directory: &Path, letters: u32) -> Result<Value> 
     let begin = Instant::now();
     get(&app, "overview").await?;
     let summary = loop {
-        let summary = get(&app, "dead-letters").await?[0].take();
+        let summary = get(&app, "causes").await?[0].take();
         ensure!(summary["error"].is_null(), "cannot count the letters: {summary}");
         if !summary["count"].is_null() {
             break summary;
@@ -75,9 +75,9 @@ pub(super) async fn first_page(directory: &Path, letters: u32) -> Result<Value> 
     };
     let causes = begin.elapsed();
     ensure!(summary["groups"].as_array().is_some_and(|it| it.len() == 2), "expected two causes: {summary}");
-    let page = get(&app, "dead-letters/on_order/letters").await?;
+    let page = get(&app, "messages/dead?listener=on_order").await?;
     let both = begin.elapsed();
-    ensure!(page["letters"].as_array().is_some_and(|it| !it.is_empty()), "the page has no letters");
+    ensure!(page["messages"].as_array().is_some_and(|it| !it.is_empty()), "the page has no letters");
     app.stop().await;
     let millis = |time: Duration| time.as_secs_f64() * 1e3;
     Ok(json!({ "causes_ms": millis(causes), "first_page_ms": millis(both), "counted": summary["count"] }))

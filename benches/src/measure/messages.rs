@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use corriere::messages::State;
 use corriere::prelude::*;
+use corriere::service::State;
 use serde_json::{Value, json};
 
 use crate::databases::Database;
@@ -27,14 +27,16 @@ pub(super) async fn measure(backlog: u64) -> Result<Value> {
          DELETE FROM queue_census"
     );
     database.execute("corriere", &copy);
-    let (messages, start) = (app.messages(), Instant::now());
+    let service = app.service();
+    let waiting = service.queue(QUEUE).messages(State::Waiting).limit(PAGE_MESSAGES as u64);
+    let start = Instant::now();
     // Nothing has been counted yet. The console reads the queues for its tabs, its buttons and the payloads' converter.
     for _ in 0..3 {
-        messages.queues().await?;
+        service.queues().await?;
     }
-    let page = messages.list(QUEUE, State::Waiting, None, None, PAGE_MESSAGES).await?;
+    let page = waiting.list().await?;
     let listed_at = Instant::now();
-    let search = messages.list(QUEUE, State::Waiting, Some("4711"), None, PAGE_MESSAGES).await?;
+    let search = waiting.search("4711").list().await?;
     let search_time = listed_at.elapsed();
     ensure!(page.messages.len() == PAGE_MESSAGES && search.messages.is_empty(), "the pages are wrong");
     app.stop().await;

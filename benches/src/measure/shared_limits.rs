@@ -37,11 +37,11 @@ async fn used_share(url: &str, listener: ListenerDef) -> Result<f64> {
         );
     }
     let (service, template) = (apps[0].service(), apps[0].template()?);
-    service.pause("work").await?;
+    service.listener("work")?.pause().await?;
     for number in 0..MESSAGES {
         template.convert_and_send_to("work", &number).await?;
     }
-    service.resume("work").await?;
+    service.listener("work")?.resume().await?;
     sleep(secs(2)).await;
     let handled = || {
         apps.iter().flat_map(|app| app.listener_registry().all()).map(|it| it.status().handled).sum::<u64>()

@@ -93,11 +93,11 @@ function describe({ kind, name }, listeners) {
   const workers = `${sum(listeners, (it) => it.busy)}/${sum(listeners, (it) => it.workers)} busy`;
   const detail = failures > 0 ? `${perSecond(failures)} failing` : median < 0 ? workers : `${workers} · ${latency(median)}`;
   const target = kind === "saga" ? ["sagas"] : kind === "job" ? ["jobs"] : ["listeners", name];
-  return { tone, flag, detail, isAlarming: failures > 0, target };
+  return { tone, flag, reason: listeners.flatMap((it) => it.holds)[0]?.description, detail, isAlarming: failures > 0, target };
 }
 
 function drawNode(box, node, listeners) {
-  const { tone, flag, detail, isAlarming, target } = describe(node, listeners);
+  const { tone, flag, reason, detail, isAlarming, target } = describe(node, listeners);
   const { width, height, text } = box;
   const caption = CAPTIONS[node.kind];
   const isRound = isDestination(node) || node.kind === "dead_letters";
@@ -105,7 +105,7 @@ function drawNode(box, node, listeners) {
   return svg(
     `${target ? "a" : "g"}.node.${node.kind}.${tone}${isRound ? ".round" : ""}`,
     { href: target && `#/${path(...target)}`, transform: `translate(${box.x - width / 2} ${box.y - height / 2})` },
-    svg("title", [node.name, flag].filter(Boolean).join(": ")),
+    svg("title", [node.name, reason ?? flag].filter(Boolean).join(": ")),
     svg("rect", { width, height, rx: isRound ? 22 : 9 }),
     caption && svg("text.caption", { x, y: 19 }, flag && !["Active", "Idle"].includes(flag) ? flag : caption),
     flag && svg("circle", { cx: width - 13, cy: 15, r: 4 }),

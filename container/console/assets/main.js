@@ -1,5 +1,6 @@
 // The sections and the sign-in of the service's console.
 
+import { showActions } from "./actions.js";
 import { deadLetterListPage, deadLetterPage } from "./pages/dead-letters.js";
 import { flowPage } from "./pages/flow.js";
 import { jobListPage } from "./pages/jobs.js";
@@ -13,7 +14,6 @@ import { h } from "./shared/dom.js";
 import { duration } from "./shared/format.js";
 import { showSignIn, startConsole } from "./shared/shell.js";
 import { field } from "./shared/widgets.js";
-import { showTasks } from "./tasks.js";
 
 const failing = (items) => sum(items, (it) => it.failing);
 
@@ -42,8 +42,9 @@ startConsole({
   ],
   name: (overview) => overview.service,
   onOverview(overview) {
-    Object.assign(session, { isReadOnly: overview.read_only, isShared: overview.is_shared, instance: overview.instance, skew: overview.now - Date.now() });
-    showTasks(overview.tasks);
+    const { read_only, may_send, is_shared, instance, now } = overview;
+    Object.assign(session, { isReadOnly: read_only, maySend: may_send, isShared: is_shared, instance, skew: now - Date.now() });
+    showActions(overview.actions);
   },
   identity: ({ service, instance, uptime_seconds, operator, has_token, read_only, version }) => [
     h("div.service", service),

@@ -7,7 +7,7 @@ import { pager } from "./shared/table.js";
 import { announceChange, badge, button, empty, link, notice } from "./shared/widgets.js";
 
 /** What the latest overview has said. `skew` is the lead of the service's clock over the browser's, in milliseconds. */
-export const session = { isReadOnly: false, isShared: false, instance: "", skew: 0 };
+export const session = { isReadOnly: false, maySend: false, isShared: false, instance: "", skew: 0 };
 
 export const sum = (items, value) => items.reduce((total, it) => total + value(it), 0);
 export const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
@@ -84,6 +84,18 @@ export function listenerState({ state, problem, holds, failed_per_s, handled_per
 }
 
 export const stateBadge = (listener) => badge(...listenerState(listener), listener.problem ?? listener.holds[0]?.description);
+
+/** Says why a listener is held back, or nothing if it is not. */
+export function holdNote({ holds: [hold] }) {
+  if (!hold) return null;
+  return h("small.reason", sentence(hold.description), hold.since > 0 && [" That was ", relativeTime(hold.since), "."]);
+}
+
+/** Names a listener on a page that is about something else, with the reason if it is held back. */
+export function listenerWithHold(id, listeners) {
+  const listener = listeners.find((it) => it.id === id);
+  return [listenerLink(id), " ", listener?.holds.length > 0 && [stateBadge(listener), holdNote(listener)]];
+}
 
 const OUTCOMES = {
   retried: ["Retried", "warning"],

@@ -1,6 +1,6 @@
-//! Decides who may read and who may act, and logs the actions.
+//! Decides who may read and who may act.
 
-use std::fmt::{self, Display};
+use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use axum::extract::{ConnectInfo, Request};
 use axum::http::StatusCode;
 use corriere_config::{ConfigError, ConfigErrors, ManagementConfig};
 use corriere_core::provider::Password;
-use corriere_core::text::Escaped;
 use corriere_web::{header, is_cross_origin, is_trusted_host};
 use subtle::ConstantTimeEq;
 
+use crate::audit::{AuditLog, Kind};
 use crate::error::{ApiError, ApiResult};
 
 /// Guesses are not throttled, so a token must be too long to guess.
@@ -26,19 +26,27 @@ const PAGE_HEADER: &str = "x-corriere-console";
 pub struct Operator {
     name: Arc<str>,
     is_read_only: bool,
+    may_send: bool,
 }
 
 impl Operator {
-    /// Creates an operator who may read and act. `name` appears in the log of each action.
+    /// Creates an operator who may read and act, but not send. `name` appears in the log of each action.
     #[must_use]
     pub fn new(name: &str) -> Self {
-        Self { name: name.into(), is_read_only: false }
+        Self { name: name.into(), is_read_only: false, may_send: false }
     }
 
     /// Lets the operator see everything, also the payloads, but change nothing.
     #[must_use]
     pub fn read_only(self) -> Self {
         Self { is_read_only: true, ..self }
+    }
+
+    /// Also lets the operator send any message to a destination that the service listens to. A handler cannot tell it from
+    /// a genuine one, so this is as strong as whatever the handlers do. It has no effect on a [read-only](Self::read_only) operator.
+    #[must_use]
+    pub fn may_send(self) -> Self {
+        Self { may_send: true, ..self }
     }
 }
 
@@ -48,6 +56,8 @@ pub(crate) struct Caller {
     identity: Identity,
     peer: Option<SocketAddr>,
     pub(crate) is_read_only: bool,
+    pub(crate) may_send: bool,
+    log: Arc<AuditLog>,
 }
 
 #[derive(Clone, Debug)]
@@ -68,25 +78,18 @@ impl Caller {
         matches!(self.identity, Identity::Token)
     }
 
+    /// Returns the name in the log, and as the author of a pause.
+    pub(crate) fn name(&self) -> &str {
+        self.operator().unwrap_or("(token)")
+    }
+
     /// Logs an action. Call this before the action, which may take effect even if the client disconnects.
     pub(crate) fn audit(&self, action: impl Display) {
-        let action = format!("{:.2000}", action.to_string());
-        tracing::info!(
-            target: "corriere::audit",
-            user = %Escaped(&self.identity),
-            peer = self.peer.map(tracing::field::display),
-            action = %Escaped(action),
-            "console action"
-        );
+        self.audit_as(Kind::Change, action);
     }
-}
 
-impl Display for Identity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Operator(name) => name,
-            Self::Token => "(token)",
-        })
+    pub(crate) fn audit_as(&self, kind: Kind, action: impl Display) {
+        self.log.write(kind, self.name(), self.peer, &action.to_string());
     }
 }
 
@@ -99,6 +102,7 @@ pub(crate) struct Policy {
     token: Option<Password>,
     is_read_only: bool,
     hosts: Vec<String>,
+    log: Arc<AuditLog>,
 }
 
 impl Policy {
@@ -126,6 +130,7 @@ impl Policy {
             token: config.console_token.as_ref().map(|token| token.value.clone()),
             is_read_only: config.console_read_only,
             hosts: config.console_hosts.as_ref().map(|hosts| hosts.value.clone()).unwrap_or_default(),
+            log: Arc::default(),
         }
     }
 
@@ -143,7 +148,13 @@ impl Policy {
     /// Authenticates a request, before its body is read.
     pub(crate) fn authenticate(&self, request: &Request) -> ApiResult<Caller> {
         let peer = request.extensions().get::<ConnectInfo<SocketAddr>>().map(|info| info.0);
-        let caller = |identity| Caller { identity, peer, is_read_only: self.is_read_only };
+        let caller = |identity| Caller {
+            identity,
+            peer,
+            is_read_only: self.is_read_only,
+            may_send: !self.is_read_only,
+            log: Arc::clone(&self.log),
+        };
         if let Some(operator) = request.extensions().get::<Operator>() {
             // The application may admit operators by their network, which a rebound page shares.
             if !self.hosts.is_empty() {
@@ -151,6 +162,7 @@ impl Policy {
             }
             let mut caller = caller(Identity::Operator(Arc::clone(&operator.name)));
             caller.is_read_only |= operator.is_read_only;
+            caller.may_send = operator.may_send && !caller.is_read_only;
             return Ok(caller);
         }
         let Some(token) = &self.token else {
@@ -159,7 +171,12 @@ impl Policy {
                  middleware, or set `management.console_token`",
             ));
         };
-        check_token(token, request).map(|()| caller(Identity::Token))
+        let checked = check_token(token, request);
+        // A page that has not signed in yet sends no token at all.
+        if checked.is_err() && request.headers().contains_key("authorization") {
+            self.log.write(Kind::Refusal, "(unknown)", peer, "sign in with a wrong token");
+        }
+        checked.map(|()| caller(Identity::Token))
     }
 
     /// Prevents DNS rebinding. A token needs no such check, because a browser does not send it to another host name.

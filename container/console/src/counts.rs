@@ -8,9 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use corriere_container::application::ListenerRegistry;
-use corriere_container::dead_letters::{Access, DeadLetters, Summary};
 use corriere_container::listener_container::{ContainerSettings, ListenerContainer};
-use corriere_container::messages::{Messages, QueueSummary, State};
+use corriere_container::service::{Causes, QueueSummary, Service, State};
 use corriere_core::provider::{Capability, LagGauge};
 use corriere_core::{AcknowledgeMode, JmsError};
 use futures_util::future::join_all;
@@ -50,6 +49,13 @@ impl Amount {
         Self { count, is_complete: true, is_shared: false }
     }
 
+    /// Adds up the messages of `queue` that are running, retrying or due. Returns `None` if a part is unknown.
+    fn unfinished(queue: &QueueSummary) -> Option<Self> {
+        let mut total = Self::of(queue, &[State::Waiting, State::Retrying, State::Running])?;
+        total.count += queue.count(State::Scheduled)?.due;
+        Some(total)
+    }
+
     /// Adds up the messages of `queue` in `states`. Returns `None` if a part is unknown.
     fn of(queue: &QueueSummary, states: &[State]) -> Option<Self> {
         let mut total = Self::exactly(0);
@@ -65,25 +71,25 @@ impl Amount {
 /// What is known of one listener. Nothing is before its first count.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Count {
-    /// The name of its queue in the messages API.
+    /// The name of its queue.
     pub(crate) queue: Option<String>,
     pub(crate) backlog: Option<Amount>,
     pub(crate) retrying: Option<Amount>,
     /// The summary, or the reason why there is none.
-    pub(crate) summary: Option<Arc<Result<Summary, String>>>,
+    pub(crate) summary: Option<Arc<Result<Causes, String>>>,
     /// The time until which `backlog` is reused, if it was browsed.
     browsed_until: Option<Instant>,
 }
 
 impl Count {
-    fn known_summary(&self) -> Option<&Summary> {
+    fn known_summary(&self) -> Option<&Causes> {
         self.summary.as_deref()?.as_ref().ok()
     }
 }
 
 /// Returns whether two summaries count the same letters, because the broker cannot tell whose they are.
-fn count_the_same(first: &Summary, second: &Summary) -> bool {
-    first.access == Access::Ordered && second.access == Access::Ordered && first.queues == second.queues
+fn count_the_same(first: &Causes, second: &Causes) -> bool {
+    !first.can_list && !second.can_list && first.queues == second.queues
 }
 
 /// The counts by listener id.
@@ -98,7 +104,7 @@ impl Counts {
     pub(crate) fn dead_letters_of(&self, listener: &str) -> Option<Amount> {
         let summary = self.0.get(listener)?.known_summary()?;
         let is_shared = self.summaries().filter(|other| count_the_same(summary, other)).count() > 1;
-        Some(Amount { count: summary.count, is_complete: summary.is_complete, is_shared })
+        Some(Amount { count: summary.messages, is_complete: summary.is_complete, is_shared })
     }
 
     pub(crate) fn total_dead_letters(&self) -> Amount {
@@ -106,14 +112,14 @@ impl Counts {
         total.is_complete = self.summaries().count() == self.0.len();
         for (index, summary) in self.summaries().enumerate() {
             if !self.summaries().take(index).any(|earlier| count_the_same(summary, earlier)) {
-                total.count += summary.count;
+                total.count += summary.messages;
                 total.is_complete &= summary.is_complete;
             }
         }
         total
     }
 
-    fn summaries(&self) -> impl Iterator<Item = &Summary> {
+    fn summaries(&self) -> impl Iterator<Item = &Causes> {
         self.0.values().filter_map(Count::known_summary)
     }
 }
@@ -156,30 +162,22 @@ impl Counter {
     }
 
     /// Returns the counts however old they are.
-    pub(crate) fn latest(&self) -> Counts {
+    fn latest(&self) -> Counts {
         self.counts.lock().clone()
     }
 
     /// Counts whenever a request has asked for it. Never returns.
-    pub(crate) async fn run(
-        &self,
-        registry: &ListenerRegistry,
-        dead_letters: &DeadLetters,
-        messages: &Messages,
-    ) {
+    pub(crate) async fn run(&self, registry: &ListenerRegistry, service: &Service) {
         let turns = Semaphore::new(CONCURRENCY);
         loop {
             self.wanted.notified().await;
             let (started_at, containers) = (Instant::now(), registry.all());
             self.counts.lock().0.retain(|id, _| containers.iter().any(|it| it.listener().id == *id));
-            let queues = timeout(BROKER_TIMEOUT, messages.queues())
-                .await
-                .ok()
-                .and_then(Result::ok)
-                .unwrap_or_default();
+            let queues =
+                timeout(BROKER_TIMEOUT, service.queues()).await.ok().and_then(Result::ok).unwrap_or_default();
             let mut counting = Vec::new();
             for container in &containers {
-                counting.push(self.count(container, dead_letters, &queues, &turns));
+                counting.push(self.count(container, service, &queues, &turns));
             }
             join_all(counting).await;
             self.counted_at.send_replace(Some(started_at));
@@ -189,14 +187,15 @@ impl Counter {
     async fn count(
         &self,
         container: &ListenerContainer,
-        dead_letters: &DeadLetters,
+        service: &Service,
         queues: &[QueueSummary],
         turns: &Semaphore,
     ) {
         let _turn = turns.acquire().await;
         let (id, settings) = (container.listener().id, container.settings());
         let mut count = self.counts.lock().of(id);
-        let summary = match timeout(BROKER_TIMEOUT, dead_letters.recent_summary(id)).await {
+        let causes = async { service.listener(id)?.messages(State::Dead).recent_causes().await };
+        let summary = match timeout(BROKER_TIMEOUT, causes).await {
             Ok(summary) => summary.map_err(|error| error.to_string()),
             Err(_) => Err(format!("the broker did not respond within {BROKER_TIMEOUT:?}")),
         };
@@ -204,8 +203,7 @@ impl Counter {
         let queue = queues.iter().find(|queue| queue.listeners.contains(&id));
         count.queue = queue.map(|queue| queue.name.clone());
         count.retrying = queue.and_then(|queue| Amount::of(queue, &[State::Retrying]));
-        let unfinished =
-            queue.and_then(|queue| Amount::of(queue, &[State::Waiting, State::Retrying, State::Running]));
+        let unfinished = queue.and_then(Amount::unfinished);
         if unfinished.is_some() {
             count.backlog = unfinished;
         } else if let Some(known) = known_backlog(settings) {

@@ -46,18 +46,16 @@ impl ApiError {
 
 impl From<ContainerError> for ApiError {
     fn from(error: ContainerError) -> Self {
-        match error {
-            ContainerError::Unknown { .. } => Self::not_found(error),
-            _ => Self::conflict(error),
-        }
+        ServiceError::from(error).into()
     }
 }
 
 impl From<ServiceError> for ApiError {
     fn from(error: ServiceError) -> Self {
         match error {
-            ServiceError::Container(error) => error.into(),
-            ServiceError::Refused { .. } => Self::conflict(error),
+            ServiceError::NotFound(_) => Self::not_found(error),
+            ServiceError::Invalid(_) => Self::bad_request(error),
+            ServiceError::Refused(_) => Self::conflict(error),
             _ => Self::unavailable(error),
         }
     }

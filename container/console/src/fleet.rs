@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use corriere_container::listener_container::{ContainerState, ListenerContainer};
-use corriere_container::service::{Instance, ListenerSummary, Service, ServiceError};
+use corriere_container::listener_container::{ContainerState, Hold, HoldReason, ListenerContainer};
+use corriere_container::service::{Instance, ListenerSummary, Service};
 
 /// How long all requests share one reading.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -15,35 +15,23 @@ pub(crate) struct Fleet {
     pub(crate) instances: Vec<Instance>,
     /// The reason why the instances are unknown.
     pub(crate) problem: Option<String>,
-    /// The listeners that run nowhere, and would start paused.
-    paused: Vec<&'static str>,
     read_at: Instant,
 }
 
 impl Fleet {
-    pub(crate) async fn read(service: &Service, containers: &[ListenerContainer]) -> Self {
-        let mut fleet =
-            Self { instances: Vec::new(), problem: None, paused: Vec::new(), read_at: Instant::now() };
-        let problem = match tokio::time::timeout(READ_TIMEOUT, fleet.fill(service, containers)).await {
-            Ok(result) => result.err().map(|error| error.to_string()),
-            Err(_) => Some(format!("the data source did not respond within {READ_TIMEOUT:?}")),
+    pub(crate) async fn read(service: &Service) -> Self {
+        let (instances, problem) = match tokio::time::timeout(READ_TIMEOUT, service.instances()).await {
+            Ok(Ok(instances)) => (instances, None),
+            Ok(Err(error)) => (Vec::new(), Some(error.to_string())),
+            Err(_) => (Vec::new(), Some(format!("the data source did not respond within {READ_TIMEOUT:?}"))),
         };
-        Self { problem, read_at: Instant::now(), ..fleet }
+        Self { instances, problem, read_at: Instant::now() }
     }
 
-    async fn fill(
-        &mut self,
-        service: &Service,
-        containers: &[ListenerContainer],
-    ) -> Result<(), ServiceError> {
-        self.instances = service.instances().await?;
-        for container in containers {
-            let id = container.listener().id;
-            if self.state(container) == ContainerState::Stopped && service.is_paused(id).await? {
-                self.paused.push(id);
-            }
-        }
-        Ok(())
+    /// Returns the pause of the listener as this process knows it, even if the listener runs nowhere.
+    pub(crate) fn pause_of(&self, container: &ListenerContainer) -> Option<&Hold> {
+        let own = self.instances.iter().find(|instance| instance.is_current)?.listener(container)?;
+        own.hold.as_ref().filter(|hold| hold.reason == HoldReason::Paused)
     }
 
     pub(crate) fn is_recent(&self) -> bool {
@@ -71,7 +59,7 @@ impl Fleet {
         let states = Vec::from_iter(self.others(container).iter().map(|(_, it)| it.state).chain([own]));
         if states.contains(&ContainerState::Running) {
             ContainerState::Running
-        } else if states.contains(&ContainerState::Paused) || self.paused.contains(&container.listener().id) {
+        } else if states.contains(&ContainerState::Paused) || self.pause_of(container).is_some() {
             ContainerState::Paused
         } else {
             own

@@ -5,7 +5,7 @@
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
-//! | `routes`, `access` | The page, and who may read and act |
+//! | `routes`, `access`, `audit` | The page, who may read and act, and the record of what they did |
 //! | `api` | One module of the HTTP API for each page |
 //! | `service` | What all consoles of one application share |
 //! | `meters` | Rates and latencies, measured in this process |
@@ -13,10 +13,10 @@
 //! | `view`, `redactor` | What is shown of a message |
 //! | `counts` | Backlogs and dead letters, asked of the broker while a console is open |
 //! | `graph` | The nodes and edges of the flow |
-//! | `tasks` | Bulk actions, which outlast their requests |
 
 mod access;
 mod api;
+mod audit;
 mod counts;
 mod error;
 mod extension;
@@ -26,7 +26,6 @@ mod meters;
 mod redactor;
 mod routes;
 mod service;
-mod tasks;
 mod view;
 
 pub use access::Operator;

@@ -15,8 +15,6 @@ pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const RATE_INTERVALS: usize = 5;
 /// 15 minutes.
 const HISTORY_POINTS: usize = 900;
-/// The number of sampled calls that a listener's current latency describes.
-const LATENCY_SAMPLES: usize = 512;
 
 /// The latest values of a counter.
 #[derive(Debug, Default)]
@@ -52,7 +50,7 @@ pub(crate) struct Point {
 pub(crate) struct ListenerMeter {
     handled: Rate,
     failed: Rate,
-    latencies: VecDeque<Duration>,
+    recorded_at: Option<Instant>,
     /// The rates, with the latency of the latest calls, however long ago they were.
     pub(crate) current: Point,
     /// Oldest first. A point has the latency of its own interval.
@@ -62,20 +60,22 @@ pub(crate) struct ListenerMeter {
 
 impl ListenerMeter {
     fn record(&mut self, now: Instant, time: Timestamp, measurement: Measurement) {
-        let Measurement { handled, failed, mut latencies, last_success } = measurement;
-        self.handled.record(now, handled);
-        self.failed.record(now, failed);
-        self.last_success = last_success;
-        self.current.time = time.0;
-        self.current.handled_per_s = self.handled.per_second();
-        self.current.failed_per_s = self.failed.per_second();
-        if !latencies.is_empty() {
-            self.latencies.extend(&latencies);
-            keep_last(&mut self.latencies, LATENCY_SAMPLES);
-            (self.current.p50_ms, self.current.p99_ms) = percentiles(&mut Vec::from(self.latencies.clone()));
-        }
-        let (p50_ms, p99_ms) = percentiles(&mut latencies);
-        self.history.push_back(Point { p50_ms, p99_ms, ..self.current });
+        self.handled.record(now, measurement.handled);
+        self.failed.record(now, measurement.failed);
+        self.last_success = measurement.last_success;
+        let point = |since: Option<Instant>| {
+            let latency = measurement.percentiles(since);
+            Point {
+                time: time.0,
+                handled_per_s: self.handled.per_second(),
+                failed_per_s: self.failed.per_second(),
+                p50_ms: latency.map(|[median, _]| millis(median)),
+                p99_ms: latency.map(|[_, p99]| millis(p99)),
+            }
+        };
+        self.current = point(None);
+        self.history.push_back(point(self.recorded_at.or(Some(now))));
+        self.recorded_at = Some(now);
         keep_last(&mut self.history, HISTORY_POINTS);
     }
 }
@@ -117,13 +117,6 @@ impl Meters {
 
 pub(crate) fn millis(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
-}
-
-/// Returns the median and the 99th percentile, in milliseconds.
-fn percentiles(latencies: &mut [Duration]) -> (Option<f64>, Option<f64>) {
-    latencies.sort_unstable();
-    let at = |percent: usize| latencies.get(latencies.len() * percent / 100).copied().map(millis);
-    (at(50), at(99))
 }
 
 fn keep_last<T>(values: &mut VecDeque<T>, count: usize) {

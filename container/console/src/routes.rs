@@ -18,11 +18,12 @@ use corriere_web::{Asset, add_security_headers, asset_router, embed};
 
 use crate::access::{Caller, Policy, authorize};
 use crate::api;
+use crate::audit::Kind;
 use crate::error::{ApiError, ApiResult};
 use crate::extension::Installed;
 use crate::service::Service;
 
-/// The limit on a request's body, which only an edited message comes near.
+/// The limit on a request's body, which only a message or the ids of a large selection come near.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
 const MAX_REJECTION_BYTES: usize = 16 << 10;
 /// The time after which a broker or a database that does not respond fails the request.
@@ -32,6 +33,7 @@ const PAGE: &str = include_str!("../assets/index.html");
 const FILES: &[Asset] = embed!(
     "../assets",
     [
+        "actions.js",
         "diagram.js",
         "main.js",
         "pages/dead-letters.js",
@@ -43,8 +45,9 @@ const FILES: &[Asset] = embed!(
         "pages/sagas.js",
         "parts.js",
         "running.js",
+        "selection.js",
+        "send.js",
         "service.css",
-        "tasks.js",
         "vendor/dagre/LICENSE",
         "vendor/dagre/dagre.esm.js",
     ]
@@ -161,12 +164,10 @@ async fn guard(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> R
         Ok(response) => response,
         Err(error) => {
             if !method.is_safe() {
-                caller.audit(format!(
-                    "{method} {} failed with {}: {}",
-                    uri.path(),
-                    error.status,
-                    error.reason
-                ));
+                caller.audit_as(
+                    Kind::Refusal,
+                    format!("{method} {} failed with {}: {}", uri.path(), error.status, error.reason),
+                );
             }
             error.into_response()
         }

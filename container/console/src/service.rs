@@ -1,18 +1,16 @@
 //! What all consoles of one application share.
 
-use std::sync::Arc;
-#[cfg(feature = "sql")]
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
+use corriere_config::DEFAULT_TEMPLATE;
 use corriere_container::application::{Application, ListenerRegistry};
-use corriere_container::dead_letters::DeadLetters;
-use corriere_container::messages::Messages;
 use corriere_container::sends::SendTable;
 use corriere_container::service::instance_name;
 use corriere_core::Clock;
 #[cfg(feature = "sql")]
 use corriere_sql::{Outbox, saga::SagaStore};
+use corriere_templates::JmsTemplate;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -21,7 +19,6 @@ use crate::counts::{Counter, Counts};
 use crate::fleet::Fleet;
 use crate::meters::{Meters, SAMPLE_INTERVAL};
 use crate::redactor::Redactor;
-use crate::tasks::Tasks;
 use crate::view::Viewer;
 
 /// The console's view of an application. A router can outlive the application, so this keeps no part of it alive.
@@ -34,16 +31,15 @@ pub(crate) struct Service {
     pub(crate) clock: Clock,
     pub(crate) started_at: Instant,
     pub(crate) registry: ListenerRegistry,
-    pub(crate) dead_letters: DeadLetters,
-    pub(crate) messages: Messages,
-    /// Reaches all instances.
-    pub(crate) controls: corriere_container::service::Service,
+    /// Reaches all instances and their messages.
+    pub(crate) api: corriere_container::service::Service,
     fleet: tokio::sync::Mutex<Option<Arc<Fleet>>>,
     redactors: Vec<Redactor>,
     pub(crate) sends: Arc<SendTable>,
     pub(crate) meters: Mutex<Meters>,
     pub(crate) counter: Counter,
-    pub(crate) tasks: Tasks,
+    /// The templates, the default one first.
+    pub(crate) templates: Vec<Weak<JmsTemplate>>,
     /// By the name of the data source.
     #[cfg(feature = "sql")]
     pub(crate) outboxes: Vec<(String, Weak<Outbox>)>,
@@ -62,21 +58,22 @@ impl Service {
         runtime: Handle,
     ) -> Arc<Self> {
         let beans = application.beans();
+        let mut templates =
+            Vec::from_iter(beans.all_named::<JmsTemplate>().map(|(name, bean)| (name, bean.into_arc())));
+        templates.sort_by_key(|(name, _)| *name != DEFAULT_TEMPLATE);
         let service = Arc::new(Self {
             name: program_name(),
             instance: instance_name(),
             clock,
             started_at,
             registry: application.listener_registry(),
-            dead_letters: application.dead_letters(),
-            messages: application.messages(),
-            controls: application.service(),
+            api: application.service(),
             fleet: tokio::sync::Mutex::default(),
             redactors: beans.all::<Redactor>().map(|bean| Redactor::clone(&bean)).collect(),
             sends: application.sends(),
             meters: Mutex::default(),
             counter: Counter::new(),
-            tasks: Tasks::default(),
+            templates: templates.iter().map(|(_, template)| Arc::downgrade(template)).collect(),
             #[cfg(feature = "sql")]
             outboxes: beans
                 .all_named::<Outbox>()
@@ -91,7 +88,7 @@ impl Service {
         service.spawn(Arc::clone(&service).keep_sampling());
         let counting = Arc::clone(&service);
         service.spawn(async move {
-            counting.counter.run(&counting.registry, &counting.dead_letters, &counting.messages).await;
+            counting.counter.run(&counting.registry, &counting.api).await;
         });
         service
     }
@@ -120,7 +117,7 @@ impl Service {
         if let Some(fleet) = latest.as_ref().filter(|fleet| fleet.is_recent()) {
             return Arc::clone(fleet);
         }
-        let fleet = Fleet::read(&self.controls, &self.registry.all()).await;
+        let fleet = Fleet::read(&self.api).await;
         Arc::clone(latest.insert(Arc::new(fleet)))
     }
 

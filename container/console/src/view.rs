@@ -11,8 +11,10 @@ use tokio::time::{Instant, timeout_at};
 use crate::redactor::{MASK, Redactor, bytes_of};
 
 /// The number of messages that one request of a search examines, if it has to look at their views.
-pub(crate) const SEARCHED_VIEWS: usize = 1_000;
+pub(crate) const SEARCHED_VIEWS: u64 = 1_000;
 const PREVIEW_BYTES: usize = 200;
+/// How much of a beginning that other messages share a preview keeps, at its start and again before the first difference.
+const SHARED_BYTES: usize = 20;
 /// How long one request waits for a schema registry in all.
 const SCHEMA_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -71,8 +73,36 @@ fn is_framed(body: &Body) -> bool {
     bytes_of(body).is_some_and(|bytes| bytes.starts_with(&[0]))
 }
 
-/// Returns the beginning of a body, or `None` if it is neither text nor bytes.
-pub(crate) fn preview(body: &Body) -> Option<String> {
-    let bytes = bytes_of(body)?;
-    Some(String::from_utf8_lossy(&bytes[..bytes.len().min(PREVIEW_BYTES)]).into_owned())
+/// Returns the beginning of each body, or `None` if it is neither text nor bytes. If a body begins like another, the middle of
+/// what they share is left out, so that they can be told apart.
+pub(crate) fn previews(views: &[Message]) -> Vec<Option<String>> {
+    let bodies = Vec::from_iter(views.iter().map(|view| bytes_of(view.body())));
+    let mut sorted = Vec::from_iter(bodies.iter().flatten().copied());
+    sorted.sort_unstable();
+    sorted.dedup();
+    let preview = |body: &[u8]| {
+        // The bodies that share the longest beginning with this one are its neighbours.
+        let place = sorted.partition_point(|other| *other < body);
+        let neighbours = sorted[..place].last().into_iter().chain(sorted.get(place + 1));
+        let shared =
+            neighbours.map(|other| body.iter().zip(*other).take_while(|(a, b)| a == b).count()).max();
+        match shared {
+            Some(shared) if shared > 2 * SHARED_BYTES => {
+                format!(
+                    "{}…{}",
+                    text(body, SHARED_BYTES),
+                    text(&body[shared - SHARED_BYTES..], PREVIEW_BYTES)
+                )
+            }
+            _ => text(body, PREVIEW_BYTES),
+        }
+    };
+    bodies.iter().map(|body| body.map(preview)).collect()
+}
+
+/// Returns the first `length` bytes as text, without the characters that the cuts have split.
+fn text(bytes: &[u8], length: usize) -> String {
+    String::from_utf8_lossy(&bytes[..bytes.len().min(length)])
+        .trim_matches(char::REPLACEMENT_CHARACTER)
+        .to_owned()
 }

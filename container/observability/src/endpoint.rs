@@ -32,6 +32,10 @@ pub(super) async fn serve(socket: TcpListener, health: Health, console: Option<R
         .route("/health/cluster", get(cluster));
     #[cfg(feature = "prometheus")]
     let router = router.route("/metrics", get(crate::prometheus::scrape));
+    #[cfg(feature = "prometheus")]
+    if crate::prometheus::install() {
+        health.set_scraped();
+    }
     let metrics = if cfg!(feature = "prometheus") { "/metrics, " } else { "" };
     let mut paths = format!("{metrics}/health/live, /health/ready, /health/cluster");
     let mut router = router.with_state(health);

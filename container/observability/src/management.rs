@@ -70,7 +70,12 @@ impl Extension for Management {
         endpoint.task.spawn(endpoint::serve(socket, startup.health.clone(), console));
         tracing::info!("management endpoint is listening on http://{address}");
         if let Some(url) = endpoint.console_url() {
-            tracing::info!("the console is at {url}");
+            // Nobody could sign in with a generated token if the level of the log hid it.
+            if config.console_token.is_none() && !tracing::enabled!(tracing::Level::INFO) {
+                tracing::warn!("the console is at {url}");
+            } else {
+                tracing::info!("the console is at {url}");
+            }
             if !address.ip().is_loopback() {
                 tracing::warn!(
                     "the console does not use TLS; its token and the messages are sent unencrypted"

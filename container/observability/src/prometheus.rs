@@ -40,9 +40,9 @@ fn install_recorder() -> Result<PrometheusHandle, Box<dyn std::error::Error>> {
     Ok(handle)
 }
 
-/// Installs the global recorder, unless that has been tried.
-pub(crate) fn install() {
-    LazyLock::force(&RECORDER);
+/// Installs the global recorder, unless that has been tried. Returns whether this endpoint serves the metrics.
+pub(crate) fn install() -> bool {
+    RECORDER.is_ok()
 }
 
 pub(crate) async fn scrape(State(health): State<Health>) -> Response {
@@ -50,10 +50,14 @@ pub(crate) async fn scrape(State(health): State<Health>) -> Response {
         Ok(recorder) => recorder,
         Err(reason) => return (StatusCode::NOT_FOUND, reason.as_str()).into_response(),
     };
+    // A recorder never forgets a series, and queues come and go, so their gauges get a new one each time.
+    let queues = PrometheusBuilder::new().build_recorder();
+    health.record_gauges(&queues).await;
+    let queues = queues.handle();
     // Rendering thousands of series would delay the listeners that share this thread.
     let rendered = tokio::task::spawn_blocking(move || {
         health.sample_metrics();
-        recorder.render()
+        recorder.render() + &queues.render()
     });
     match rendered.await {
         Ok(text) => {

@@ -1,15 +1,19 @@
-//! Shows the queues in PostgreSQL to the messages API.
+//! Shows the queues in PostgreSQL to the operators' API.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Result;
 use async_trait::async_trait;
-use corriere_container::messages::{
-    Catalog, CatalogProvider, Count, MessagePage, Operation, Query, QueueSummary, QueuedMessage, Source,
-    State,
-};
+use corriere_container::service::messages::{Catalog, CatalogProvider};
+use corriere_container::service::source::{Listing, Query, Source, row_ids};
+use corriere_container::service::{Backend, Count, Operation, QueueSummary, QueuedMessage, State};
 use corriere_core::{ConnectionFactory, Destination, Value, dead_letter};
-use corriere_postgres::{MessageRow, QueueCounts, Queues, Selection};
+use corriere_postgres::{MessageRow, QueueCounts, Queues, Selection, StateCount};
+
+/// The most messages, and the most bytes of their payloads, that one page reads from the database.
+const MAX_READ_MESSAGES: usize = 1_000;
+const MAX_READ_BYTES: i64 = 8 << 20;
 
 inventory::submit!(CatalogProvider(open));
 
@@ -22,24 +26,35 @@ struct PostgresCatalog(Queues);
 
 impl PostgresCatalog {
     fn summarize(&self, counts: QueueCounts) -> QueueSummary {
-        let QueueCounts { queue, topic, subscription, is_consumed, states, is_complete } = counts;
+        let QueueCounts { queue, topic, subscription, is_consumed, states } = counts;
         let address = topic.as_ref().unwrap_or(&queue);
         let destination = if address.contains("://") { address.parse().ok() } else { None };
         let mut summary = QueueSummary::new(queue.clone(), destination);
         summary.subscription = subscription;
         summary.is_unconsumed = !is_consumed;
-        summary.has_dead_letters = queue.starts_with("queue://DLQ.");
-        for state in State::ALL {
-            let mut count = match states.get(state.name()) {
-                Some(&(messages, oldest)) => Count::exactly(messages, Some(oldest)),
-                None => Count::exactly(0, None),
-            };
-            count.is_complete = is_complete;
+        summary.is_dead_letter_queue = queue.starts_with("queue://DLQ.");
+        for state in [State::Waiting, State::Scheduled, State::Retrying, State::Running] {
             let selection = Selection { queues: self.0.clone(), queue: queue.clone(), state: state.name() };
-            summary.set(state, Some(count), Some(Arc::new(Rows { selection, state })));
+            summary.set(
+                state,
+                Some(count_of(states.get(state.name()))),
+                Some(Arc::new(Rows { selection, state })),
+            );
         }
         summary
     }
+}
+
+fn count_of(counted: Option<&StateCount>) -> Count {
+    let mut count = Count::default();
+    count.is_complete = counted.is_none_or(|counted| counted.is_complete);
+    if let Some(counted) = counted {
+        count.messages = counted.messages;
+        count.oldest = counted.oldest;
+        count.due = counted.due;
+        count.due_for = counted.due_for;
+    }
+    count
 }
 
 #[async_trait]
@@ -48,8 +63,8 @@ impl Catalog for PostgresCatalog {
         format!("{} {}", self.0.url(), self.0.schema())
     }
 
-    async fn queues(&self, expected: &[String], is_watching: bool) -> Result<Vec<QueueSummary>> {
-        let queues = self.0.counts(expected, is_watching).await?;
+    async fn queues(&self, expected: &[String], max_age: Duration) -> Result<Vec<QueueSummary>> {
+        let queues = self.0.counts(expected, max_age).await?;
         Ok(queues.into_iter().map(|counts| self.summarize(counts)).collect())
     }
 
@@ -64,45 +79,78 @@ struct Rows {
     state: State,
 }
 
+impl Rows {
+    /// Returns the ids that the database can select by itself, the number of examined messages, and where to continue.
+    async fn find(&self, query: &Query, must_read: bool) -> Result<(Vec<i64>, i64, Option<i64>)> {
+        let after = i64::try_from(query.after).unwrap_or(i64::MAX);
+        let limit = if must_read { query.limit.min(MAX_READ_MESSAGES) } else { query.limit };
+        let mut ids = match query.row_ids() {
+            Some(ids) => signed(ids),
+            None if query.search.is_none() && !must_read => {
+                self.selection.ids(after, i32::try_from(limit)? + 1).await?
+            }
+            None => {
+                let max_bytes = if must_read { MAX_READ_BYTES } else { i64::MAX };
+                return Ok(self
+                    .selection
+                    .search(query.search.as_deref(), after, limit.try_into()?, max_bytes)
+                    .await?);
+            }
+        };
+        let has_more = ids.len() > limit;
+        ids.truncate(limit);
+        let next = if has_more { ids.last().copied() } else { None };
+        let examined = ids.len().try_into()?;
+        Ok((ids, examined, next))
+    }
+}
+
 #[async_trait]
 impl Source for Rows {
+    fn backend(&self) -> Backend {
+        Backend::Database
+    }
+
     fn operations(&self) -> &'static [Operation] {
-        use Operation::{Delete, List, Purge, RunNow};
         match self.state {
-            State::Waiting => &[List, Delete, Purge],
-            State::Scheduled | State::Retrying => &[List, RunNow, Delete, Purge],
-            _ => &[List],
+            State::Waiting => &[Operation::List, Operation::Delete],
+            State::Scheduled | State::Retrying => &[Operation::List, Operation::RunNow, Operation::Delete],
+            _ => &[Operation::List],
         }
     }
 
-    async fn list(&self, query: Query<'_>) -> Result<MessagePage> {
-        let (after, limit) = (i64::try_from(query.after).unwrap_or(i64::MAX), i32::try_from(query.limit)?);
-        let (ids, examined, next) = self.selection.search(query.search, after, limit).await?;
-        let mut page = MessagePage::default();
-        page.messages = self.selection.read(&ids).await?.into_iter().map(describe).collect();
-        page.examined = examined.unsigned_abs();
-        page.next = next.map(|id| id.to_string());
-        Ok(page)
+    async fn list(&self, query: &Query) -> Result<Listing> {
+        let must_read = !query.is_count || query.cause.is_some() || query.ids.is_some();
+        let (ids, examined, next) = self.find(query, must_read).await?;
+        let mut listing = Listing {
+            examined: examined.unsigned_abs(),
+            next: next.map(i64::unsigned_abs),
+            ..Listing::default()
+        };
+        if !must_read {
+            listing.ids = ids.iter().map(i64::to_string).collect();
+            return Ok(listing);
+        }
+        listing.messages = self.selection.read(&ids).await?.into_iter().map(describe).collect();
+        // The database has applied the search, unless the ids were given.
+        listing
+            .messages
+            .retain(|it| if query.ids.is_some() { query.selects(it) } else { query.has_cause_of(it) });
+        listing.ids = listing.messages.iter().map(|message| message.id.clone()).collect();
+        Ok(listing)
     }
 
-    async fn get(&self, id: &str) -> Result<Option<QueuedMessage>> {
-        let Ok(id) = id.parse::<i64>() else { return Ok(None) };
-        Ok(self.selection.read(&[id]).await?.pop().map(describe))
+    async fn apply(&self, operation: Operation, ids: &[String]) -> Result<u64> {
+        let ids = signed(row_ids(ids));
+        if operation == Operation::RunNow {
+            return Ok(self.selection.run_now(&ids).await?);
+        }
+        Ok(self.selection.delete(&ids).await?)
     }
+}
 
-    async fn delete(&self, id: &str) -> Result<bool> {
-        let Ok(id) = id.parse::<i64>() else { return Ok(false) };
-        Ok(self.selection.delete(&[id]).await? > 0)
-    }
-
-    async fn run_now(&self, id: &str) -> Result<bool> {
-        let Ok(id) = id.parse::<i64>() else { return Ok(false) };
-        Ok(self.selection.run_now(id).await?)
-    }
-
-    async fn purge(&self) -> Result<u64> {
-        Ok(self.selection.purge().await?)
-    }
+fn signed(ids: Vec<u64>) -> Vec<i64> {
+    ids.into_iter().map(u64::cast_signed).collect()
 }
 
 fn describe(row: MessageRow) -> QueuedMessage {
@@ -110,7 +158,8 @@ fn describe(row: MessageRow) -> QueuedMessage {
     // A dead letter is a new row, whose headers describe the failure.
     let cause = message.message.properties().get(dead_letter::CAUSE).and_then(Value::as_str);
     message.last_error = row.last_error.or_else(|| cause.map(str::to_owned));
-    message.attempts = row.failures.saturating_add(dead_letter::attempts(&message.message).unwrap_or(0));
+    message.attempts =
+        Some(row.failures.saturating_add(dead_letter::attempts(&message.message).unwrap_or(0)));
     message.due_at = row.due_at;
     message
 }

@@ -4,8 +4,9 @@ use std::collections::HashMap;
 
 use anyhow::Result;
 use async_trait::async_trait;
-use corriere_container::dead_letters::{CauseGroup, Census, LetterQuery, LetterTable, MAX_PAGE_BYTES};
 use corriere_container::lease::Leases;
+use corriere_container::service::dead_letters::{CauseGroup, Census, LetterQuery, LetterTable};
+use corriere_container::service::source::MAX_PAGE_BYTES;
 use corriere_core::{ConnectionId, Message, Timestamp, dead_letter, identity};
 use corriere_database::{Dialect, Schema, SqlError, column};
 use corriere_provider_kit::plain::row::Stored;
@@ -104,7 +105,7 @@ impl LetterTable for DeadLetterTable {
                 latest,
             ));
         }
-        let mut count = groups.iter().map(|group| group.count).sum();
+        let mut count = groups.iter().map(|group| group.messages).sum();
         if groups.len() == CauseGroup::LIMIT {
             let select = self.database.statement(&format!("SELECT COUNT(*) FROM (SELECT id {rows}) counted"));
             let total: i64 = self.database.fetch_one(select.bind(listener(owner))).await?.try_get(0)?;
@@ -134,11 +135,12 @@ impl LetterTable for DeadLetterTable {
     }
 
     async fn read(&self, owner: &str, query: LetterQuery<'_>) -> Result<Vec<(u64, Message)>> {
-        let LetterQuery { cause, after, up_to, limit } = query;
+        let LetterQuery { cause, ids, after, up_to, limit } = query;
         let select = format!(
-            "SELECT id, native_record, headers, body FROM corriere_dead_letters WHERE listener = ? AND id > ? AND id <= ? {} \
+            "SELECT id, native_record, headers, body FROM corriere_dead_letters WHERE listener = ? AND id > ? AND id <= ? {} {} \
              ORDER BY id LIMIT {limit}",
-            if cause.is_some() { "AND cause_hash = ?" } else { "" }
+            if cause.is_some() { "AND cause_hash = ?" } else { "" },
+            ids.map(has_id_among).unwrap_or_default()
         );
         let mut select = self
             .database
@@ -200,7 +202,7 @@ impl Columns {
     }
 }
 
-/// Returns a damaged row as its bytes, so that it can still be seen and discarded.
+/// Returns a damaged row as its bytes, so that it can still be seen and deleted.
 fn decode(record: &[u8], message: Stored) -> Message {
     let Some(mut letter) = message.decode() else { return Message::from_bytes(message.body) };
     native_record::restore(&mut letter, record);
@@ -213,6 +215,11 @@ fn listener(owner: &str) -> String {
 
 pub(crate) fn id_column(id: u64) -> i64 {
     i64::try_from(id).unwrap_or(i64::MAX)
+}
+
+/// Returns the further condition that a row has one of `ids`, which must not be empty.
+pub(crate) fn has_id_among(ids: &[u64]) -> String {
+    format!("AND id IN ({})", Vec::from_iter(ids.iter().map(u64::to_string)).join(", "))
 }
 
 fn hash(cause: &str) -> i64 {

@@ -66,6 +66,14 @@ impl JobStore for JobRow {
         Ok(())
     }
 
+    async fn announce(&self, next_run: Timestamp) -> Result<()> {
+        let update = "UPDATE corriere_jobs SET next_run = ? WHERE job = ?";
+        let execute =
+            || self.database.execute(self.database.statement(update).bind(column(next_run)).bind(&self.name));
+        self.database.failover().repeating(execute).await?;
+        Ok(())
+    }
+
     async fn try_lease(&self) -> Result<Option<Arc<dyn Lease>>> {
         let length = self.database.lease_length().saturating_mul(LEASE_FACTOR);
         Ok(self.database.begin_lease(Some(&self.resource), length).await?)

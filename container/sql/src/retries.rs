@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use async_trait::async_trait;
 use corriere_container::controls::{Kind, ServiceStore};
-use corriere_container::dead_letters::MAX_PAGE_BYTES;
 use corriere_container::lease::Leases;
 use corriere_container::retry_table::{POLL_INTERVAL, RetryTable, StoredRetry, Wait};
+use corriere_container::service::source::MAX_PAGE_BYTES;
 use corriere_core::{Message, Timestamp};
 use corriere_database::{Schema, SqlError, is_unavailable};
 use corriere_provider_kit::plain::row::Stored;
@@ -19,7 +19,7 @@ use tokio::sync::Mutex;
 use crate::database::begin::BEGIN_WRITE;
 use crate::database::columns;
 use crate::database::{Database, LEASE_ROWS, Statement};
-use crate::dead_letters::id_column;
+use crate::dead_letters::{has_id_among, id_column};
 use crate::native_record;
 use crate::outbox::row;
 
@@ -159,11 +159,12 @@ impl Retries {
         Ok(due)
     }
 
-    /// Applies an operator's `change` to a message that is not leased. Returns whether there is one.
-    async fn change_waiting(&self, change: &str, owner: &str, id: u64) -> Result<bool> {
-        let statement =
-            self.database.statement(&format!("{change} WHERE source = ? AND id = ? AND {}", has_no_lease()));
-        Ok(self.database.execute(statement.bind(source(owner)).bind(id_column(id))).await? > 0)
+    /// Applies an operator's `change` to those of the messages that are not leased, and returns their number.
+    async fn change_waiting(&self, change: &str, owner: &str, ids: &[u64]) -> Result<u64> {
+        let change = format!("{change} WHERE source = ? {} AND {}", has_id_among(ids), has_no_lease());
+        // Each list of ids makes another statement, which must not fill the connection's cache.
+        let statement = self.database.statement(&change).persistent(false);
+        Ok(self.database.execute(statement.bind(source(owner))).await?)
     }
 }
 
@@ -280,19 +281,17 @@ impl RetryTable for Retries {
         Ok(counts.into_keys().collect())
     }
 
-    async fn purge(&self, owner: &str) -> Result<u64> {
-        let delete = self
-            .database
-            .statement(&format!("DELETE FROM corriere_retries WHERE source = ? AND {}", has_no_lease()));
-        let deleted = self.database.execute(delete.bind(source(owner))).await?;
-        *self.census.lock().await = Census::default();
-        Ok(deleted)
-    }
-
-    async fn list(&self, owner: &str, after: u64, limit: usize) -> Result<Vec<StoredRetry>> {
+    async fn list(
+        &self,
+        owner: &str,
+        after: u64,
+        ids: Option<&[u64]>,
+        limit: usize,
+    ) -> Result<Vec<StoredRetry>> {
+        let among = ids.map(has_id_among).unwrap_or_default();
         let select = self
             .database
-            .statement(&format!("{SELECT} WHERE source = ? AND id > ? ORDER BY id LIMIT {limit}"));
+            .statement(&format!("{SELECT} WHERE source = ? AND id > ? {among} ORDER BY id LIMIT {limit}"));
         let read_row = |row: &AnyRow| {
             let retry = decode(row)?;
             let size = retry.message.size();
@@ -304,12 +303,14 @@ impl RetryTable for Retries {
             .await?)
     }
 
-    async fn run_now(&self, owner: &str, id: u64) -> Result<bool> {
-        self.change_waiting("UPDATE corriere_retries SET due_at = {now}", owner, id).await
+    async fn run_now(&self, owner: &str, ids: &[u64]) -> Result<u64> {
+        self.change_waiting("UPDATE corriere_retries SET due_at = {now}", owner, ids).await
     }
 
-    async fn delete(&self, owner: &str, id: u64) -> Result<bool> {
-        self.change_waiting("DELETE FROM corriere_retries", owner, id).await
+    async fn delete(&self, owner: &str, ids: &[u64]) -> Result<u64> {
+        let deleted = self.change_waiting("DELETE FROM corriere_retries", owner, ids).await?;
+        *self.census.lock().await = Census::default();
+        Ok(deleted)
     }
 }
 

@@ -12,10 +12,8 @@ use corriere_templates::{ConversionError, TemplateError};
 
 use crate::beans::BeanError;
 use crate::config::{ConfigError, UnknownDestination};
-use crate::dead_letters::DeadLetterError;
 use crate::listener::{ConcurrencyError, ShuttingDown};
 use crate::listener_container::ContainerError;
-use crate::messages::MessagesError;
 use crate::middleware::{HandlerPanic, HandlerTimeout};
 use crate::service::ServiceError;
 
@@ -36,15 +34,9 @@ pub enum Error {
     /// A listener container operation failed.
     #[error(transparent)]
     Container(#[from] ContainerError),
-    /// The instances of the service could not be shown or controlled.
+    /// The service or its messages could not be shown or controlled.
     #[error(transparent)]
-    Instances(#[from] ServiceError),
-    /// The messages in the queues could not be read or changed.
-    #[error(transparent)]
-    Messages(#[from] MessagesError),
-    /// Dead letters could not be read, retried or discarded.
-    #[error(transparent)]
-    DeadLetters(#[from] DeadLetterError),
+    Operation(#[from] ServiceError),
     /// The outbox, a saga or a schema in a data source could not be read.
     #[error(transparent)]
     Database(Box<dyn StdError + Send + Sync>),

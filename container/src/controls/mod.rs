@@ -1,4 +1,4 @@
-//! The pause and the limits that a listener shares with its other instances.
+//! The limits that a listener shares with its other instances.
 
 mod ledger;
 mod permits;
@@ -6,7 +6,6 @@ mod rate;
 mod store;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -32,8 +31,6 @@ pub(crate) fn service_of(listener: &ListenerDef) -> &'static str {
 pub struct Controls {
     /// The name of the controls in the store, which says what the listener consumes.
     pub(crate) key: String,
-    /// Whether the store had a pause at the latest look.
-    pub(crate) is_paused: AtomicBool,
     permits: Option<Permits>,
     rate: Option<SharedRate>,
     pace: Mutex<Pace>,
@@ -74,24 +71,13 @@ impl Admission {
 }
 
 impl Controls {
-    pub(crate) fn new(
-        store: &Arc<dyn ServiceStore>,
-        key: String,
-        options: &ListenerOptions,
-        is_paused: bool,
-    ) -> Self {
+    pub(crate) fn new(store: &Arc<dyn ServiceStore>, key: String, options: &ListenerOptions) -> Self {
         let permits =
             options.shared_concurrency.map(|limit| Permits::start(Arc::clone(store), key.clone(), limit));
         let rate = options.rate_limit.filter(|limit| limit.shared);
         let rate = rate
             .map(|limit| SharedRate::new(Arc::clone(store), key.clone(), limit.per / limit.messages.max(1)));
-        Self {
-            key,
-            is_paused: AtomicBool::new(is_paused),
-            permits,
-            rate,
-            pace: Mutex::new(Pace { admitted_at: Instant::now(), is_slow: false }),
-        }
+        Self { key, permits, rate, pace: Mutex::new(Pace { admitted_at: Instant::now(), is_slow: false }) }
     }
 
     pub(crate) fn has_limits(&self) -> bool {

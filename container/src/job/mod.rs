@@ -49,6 +49,8 @@ pub struct Job {
     store: Arc<dyn JobStore>,
     clock: Clock,
     status: Mutex<JobStatus>,
+    /// The next run that this process has last announced.
+    announced: Mutex<Option<Timestamp>>,
 }
 
 /// What this process last saw of a job.
@@ -73,7 +75,7 @@ impl Job {
         store: Arc<dyn JobStore>,
         clock: Clock,
     ) -> Self {
-        Self { id, settings, store, clock, status: Mutex::default() }
+        Self { id, settings, store, clock, status: Mutex::default(), announced: Mutex::default() }
     }
 
     /// Returns the status, which can be 5 s old.
@@ -109,9 +111,20 @@ impl Job {
 
     /// Stores the progress of a new job, so that its first occurrence is not missed if the application stops at once.
     pub(crate) async fn declare(&self) {
-        if let Err(error) = self.load().await {
+        let declared = async { self.announce(self.load().await?).await };
+        if let Err(error) = declared.await {
             self.report(&error);
         }
+    }
+
+    /// Stores the time of the occurrence that follows `progress`, if that has changed, and returns it.
+    async fn announce(&self, progress: Progress) -> anyhow::Result<Timestamp> {
+        let next_run = self.settings.recurrence.after(progress.claimed).unwrap_or(Timestamp(u64::MAX));
+        if *self.announced.lock() != Some(next_run) {
+            self.store.announce(next_run).await?;
+            *self.announced.lock() = Some(next_run);
+        }
+        Ok(next_run)
     }
 
     /// Claims the due occurrences. Returns the time of the next, or `None` if a due one must wait.
@@ -130,7 +143,7 @@ impl Job {
 
     async fn claim_due(&self) -> anyhow::Result<Option<Timestamp>> {
         let mut progress = self.load().await?;
-        let (recurrence, now) = (&self.settings.recurrence, self.clock.now());
+        let now = self.clock.now();
         if progress.claimed.since(now) > MAX_SET_BACK {
             tracing::warn!(
                 job = self.id,
@@ -146,7 +159,7 @@ impl Job {
             self.store.claim(progress.claimed, occurrence).await?;
             progress = self.load().await?;
         }
-        Ok(Some(recurrence.after(progress.claimed).unwrap_or(Timestamp(u64::MAX))))
+        self.announce(progress).await.map(Some)
     }
 
     /// Returns the occurrence to claim after `claimed`, if one is due. It stands for any that it passes over.

@@ -43,6 +43,11 @@ pub trait JobStore: Debug + Send + Sync {
     /// Makes the job start afresh at `now`. Does nothing unless `claimed` is still `previous`.
     async fn reset(&self, previous: Timestamp, now: Timestamp) -> Result<()>;
 
+    /// Records when the next occurrence is due, for those who start workers on demand.
+    async fn announce(&self, _next_run: Timestamp) -> Result<()> {
+        Ok(())
+    }
+
     /// Takes the job's lease. Returns `None` if another run has it.
     async fn try_lease(&self) -> Result<Option<Arc<dyn Lease>>>;
 

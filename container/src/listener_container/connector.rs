@@ -120,11 +120,17 @@ impl Connector {
     /// Returns the error that currently prevents the container from receiving messages, if any.
     pub(super) fn failure(&self) -> Option<String> {
         if self.observed.lock().upgrade().is_some_and(|connection| connection.is_interrupted())
-            || self.lanes.is_any_interrupted()
+            || self.lanes.connections().any(|connection| connection.is_interrupted())
         {
             return Some("the connection to the broker was interrupted; reconnecting".to_owned());
         }
         self.failure.borrow().clone()
+    }
+
+    /// Returns the connections that the workers use.
+    pub(super) fn connections(&self) -> Vec<Connection> {
+        let main = self.observed.lock().upgrade();
+        main.into_iter().chain(self.lanes.connections()).map(Arc::unwrap_or_clone).collect()
     }
 
     /// Returns the capabilities of the current connection, if there is one.

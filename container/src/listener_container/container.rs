@@ -1,11 +1,11 @@
 //! The public handle to a listener container.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use corriere_core::provider::Capability;
+use corriere_core::provider::{Capability, RetryChange, RetryRequest, WaitingRetry};
 use corriere_templates::MessageConverter;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -18,9 +18,10 @@ use super::{
     ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, attempt, drain,
     due_retries, holds, watchdog,
 };
+use crate::hold::Hold;
 use crate::listener::current::ContainerId;
 use crate::listener::{AckMode, Concurrency, ListenerDef, Shutdown};
-use crate::retry_table::RetryTable;
+use crate::retry_table::{RetryTable, needs_retry_table};
 
 /// A handle to the container that runs one listener. Clones refer to the same container. Dropping the last
 /// handle starts a graceful stop in the background.
@@ -113,8 +114,7 @@ impl ListenerContainer {
             if can_start {
                 *shared.report.lock() = watch::Sender::new(None);
                 *shared.shutdown.lock() = Shutdown::default();
-                let is_paused =
-                    shared.settings.controls.as_ref().is_some_and(|it| it.is_paused.load(Ordering::SeqCst));
+                let is_paused = shared.pause.lock().is_some();
                 *state = if is_paused { ContainerState::Paused } else { ContainerState::Running };
             }
             can_start
@@ -299,27 +299,16 @@ impl ListenerContainer {
         self.shared().connector.refused().cancelled().await;
     }
 
-    /// Suspends receiving until the container is resumed. Running handlers continue. Prefetched queue
-    /// messages are released to other consumers, except on RabbitMQ. A topic subscription stays open, so no
-    /// messages are missed.
-    ///
-    /// # Errors
-    /// [`ContainerError::Stopped`].
-    pub fn pause(&self) -> Result<(), ContainerError> {
-        self.set_state("pause", ContainerState::Paused)
+    /// Returns the service's pause of the listener.
+    pub(crate) fn service_pause(&self) -> Option<Hold> {
+        self.shared().pause.lock().clone()
     }
 
-    /// Resumes receiving after a pause, or after the handler has been [rate limited](crate::listener::ListenerError::rate_limited).
-    ///
-    /// # Errors
-    /// Returns [`ContainerError::Stopped`] if the container is stopping or has stopped.
-    pub fn resume(&self) -> Result<(), ContainerError> {
-        let shared = self.shared();
-        if shared.chain().rate_limited.end() {
-            // The workers wait for the end of the hold or for a change of the state.
-            shared.state.send_modify(|_| {});
-        }
-        self.set_state("resume", ContainerState::Running)
+    /// Applies the beginning or the end of the service's pause. A stopped container keeps it for its next start.
+    pub(crate) fn set_service_pause(&self, pause: Option<Hold>) {
+        let is_paused = pause.is_some();
+        *self.shared().pause.lock() = pause;
+        _ = if is_paused { self.pause() } else { self.resume() };
     }
 
     /// Changes the concurrency. Workers above the new maximum stop after their current message.
@@ -352,7 +341,36 @@ impl ListenerContainer {
 
     /// Records that the messages which first failed `before` that time will not return.
     pub(crate) fn forget_blocking_retries(&self, before: Instant) {
-        self.shared().pool().forget_blocking_retries(before);
+        self.shared().pool().forget_blocking_retries(|retry| retry.since < before);
+    }
+
+    /// Returns whether the listener's connection can keep failed messages until their next attempt.
+    pub(crate) fn can_keep_retries(&self) -> bool {
+        needs_retry_table(&self.settings().factory)
+    }
+
+    /// Returns the failed messages that the listener's connections keep, or only those with `ids`, and applies `change`.
+    pub(crate) async fn waiting_retries(
+        &self,
+        ids: Option<HashSet<String>>,
+        change: Option<RetryChange>,
+    ) -> Vec<WaitingRetry> {
+        let shared = self.shared();
+        let request = RetryRequest { listener: shared.listener.id.into(), ids: ids.map(Arc::new), change };
+        let mut retries = Vec::new();
+        for connection in shared.connector.connections() {
+            retries.extend(connection.waiting_retries(request.clone()).await);
+        }
+        if let Some(RetryChange::Delete | RetryChange::DeadLetter(_)) = request.change {
+            let gone = HashSet::<_>::from_iter(
+                retries.iter().filter_map(|it| it.message.headers().jms_message_id()),
+            );
+            shared.pool().forget_blocking_retries(|retry| gone.contains(&retry.message_id));
+            for retry in &retries {
+                shared.recorder.forget_retry(&retry.message);
+            }
+        }
+        retries
     }
 
     /// Cancels the handler of a message, and dead-letters it. Returns whether it was running, or why it cannot be cancelled.
@@ -392,6 +410,37 @@ impl ListenerContainer {
             return Err(ContainerError::Stopped { listener: self.listener().id.to_owned(), operation });
         }
         Ok(())
+    }
+}
+
+/// Suspends one container, without the service's knowledge. Applications [pause the listener](crate::service::ListenerHandle::pause).
+pub trait Suspend {
+    /// Suspends receiving. Running handlers continue. Prefetched queue messages are released to other consumers, except
+    /// on RabbitMQ. A topic subscription stays open, so no messages are missed.
+    ///
+    /// # Errors
+    /// Returns [`ContainerError::Stopped`] if the container is stopping or has stopped.
+    fn pause(&self) -> Result<(), ContainerError>;
+
+    /// Resumes receiving after a pause, or after the handler has been [rate limited](crate::listener::ListenerError::rate_limited).
+    ///
+    /// # Errors
+    /// See [`Self::pause`].
+    fn resume(&self) -> Result<(), ContainerError>;
+}
+
+impl Suspend for ListenerContainer {
+    fn pause(&self) -> Result<(), ContainerError> {
+        self.set_state("pause", ContainerState::Paused)
+    }
+
+    fn resume(&self) -> Result<(), ContainerError> {
+        let shared = self.shared();
+        if shared.chain().rate_limited.end() {
+            // The workers wait for the end of the hold or for a change of the state.
+            shared.state.send_modify(|_| {});
+        }
+        self.set_state("resume", ContainerState::Running)
     }
 }
 

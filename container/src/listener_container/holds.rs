@@ -12,7 +12,9 @@ use super::pool::BlockingRetry;
 use super::shared::Shared;
 use super::status::ContainerStatus;
 use super::window::Window;
+use crate::config::ListenerOptions;
 use crate::controls::Controls;
+use crate::display;
 use crate::hold::{Hold, HoldReason};
 use crate::middleware::Pause;
 
@@ -48,7 +50,8 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
         stuck: shared.losses.problem(),
     };
     if state == ContainerState::Paused {
-        status.hold = Some(Hold::new(HoldReason::Paused, "paused"));
+        status.hold =
+            Some(shared.pause.lock().clone().unwrap_or_else(|| Hold::new(HoldReason::Paused, "paused")));
     }
     if state != ContainerState::Running {
         return status;
@@ -95,7 +98,7 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
         holds.push(Hold { is_fault, ..Hold::new(HoldReason::BackPressure, description) });
     }
     if let Some(pause) = chain.pause(&settings.clock) {
-        holds.push(hold_of_pause(pause).ending_at(pause.until, &settings.clock));
+        holds.push(hold_of_pause(pause, &settings.options).ending_at(pause.until, &settings.clock));
     }
     let retry = shared.pool().oldest_blocking_retry(&settings.clock);
     holds.extend(retry.map(|retry| hold_of_retry(&retry, shared)));
@@ -109,22 +112,30 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
             Hold::new(HoldReason::Stalled, "every handler has exceeded `stall_threshold`").into_fault(),
         );
     }
-    holds.extend(settings.controls.as_deref().and_then(Controls::awaited_limit).map(hold_of_limit));
+    let awaited_limit = settings.controls.as_deref().and_then(Controls::awaited_limit);
+    holds.extend(awaited_limit.map(|reason| hold_of_limit(reason, &settings.options)));
     holds
 }
 
-fn hold_of_pause(pause: Pause) -> Hold {
+fn hold_of_pause(pause: Pause, options: &ListenerOptions) -> Hold {
     match pause.fault {
         Some(fault) => Hold::new(pause.reason, fault).into_fault(),
-        None => hold_of_limit(pause.reason),
+        None => hold_of_limit(pause.reason, options),
     }
 }
 
-fn hold_of_limit(reason: HoldReason) -> Hold {
-    let description = match reason {
-        HoldReason::RateLimitReached => "the listener has reached its `rate_limit`",
-        HoldReason::SharedConcurrency => "the service has reached the listener's `shared_concurrency`",
-        _ => "middleware has paused the listener",
+fn hold_of_limit(reason: HoldReason, options: &ListenerOptions) -> Hold {
+    let description = match (reason, options.rate_limit, options.shared_concurrency) {
+        (HoldReason::RateLimitReached, Some(limit), _) => format!(
+            "the listener has reached its `rate_limit` of {} in {}{}",
+            limit.messages,
+            display::duration(limit.per),
+            if limit.shared { ", for all instances together" } else { "" }
+        ),
+        (HoldReason::SharedConcurrency, _, Some(limit)) => {
+            format!("the service has reached the listener's `shared_concurrency` of {limit}")
+        }
+        _ => "middleware has paused the listener".to_owned(),
     };
     Hold::new(reason, description)
 }

@@ -40,8 +40,7 @@ impl ListenerContainer {
         self.shared().id
     }
 
-    /// Returns the counters and the sampled latencies. The first call starts the sampling. Only one task may call this, at
-    /// regular intervals.
+    /// Returns the counters and the sampled latencies. The sampling lasts only while this is called about every second.
     #[must_use]
     pub fn measure(&self) -> Measurement {
         let shared = self.shared();

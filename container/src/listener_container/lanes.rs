@@ -79,8 +79,8 @@ impl Lanes {
         main
     }
 
-    pub(super) fn is_any_interrupted(&self) -> bool {
-        self.lanes.iter().filter_map(|lane| lane.observed.lock().upgrade()).any(|it| it.is_interrupted())
+    pub(super) fn connections(&self) -> impl Iterator<Item = Arc<Connection>> {
+        self.lanes.iter().filter_map(|lane| lane.observed.lock().upgrade())
     }
 
     /// Removes the connections, so that the caller can close them.

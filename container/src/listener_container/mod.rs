@@ -45,7 +45,7 @@ mod watchdog;
 mod window;
 mod worker;
 
-pub use container::ListenerContainer;
+pub use container::{ListenerContainer, Suspend};
 pub use error::ContainerError;
 pub use observer::{DeliveryObserver, DeliveryReport, SlowListener};
 pub(crate) use registry::{ContainerSet, WeakContainerSet};

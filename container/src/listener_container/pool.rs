@@ -269,9 +269,9 @@ impl Pool {
         retries.min_by_key(|retry| retry.since).cloned()
     }
 
-    pub(super) fn forget_blocking_retries(&mut self, before: Instant) {
+    pub(super) fn forget_blocking_retries(&mut self, is_gone: impl Fn(&BlockingRetry) -> bool) {
         for worker in self.workers.values_mut() {
-            worker.blocking_retry.take_if(|retry| retry.since < before);
+            worker.blocking_retry.take_if(|retry| is_gone(retry));
         }
     }
 

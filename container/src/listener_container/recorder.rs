@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use corriere_core::{Clock, Delivery, MessageId, Timestamp};
+use corriere_core::{Clock, Delivery, Message, MessageId, Timestamp};
 use hashlink::LinkedHashMap;
 use parking_lot::Mutex;
 
@@ -16,8 +16,10 @@ use crate::settlement::DeliveryOutcome;
 const MAX_FAILURES: usize = 50;
 const MAX_RETRIES: usize = 200;
 const MAX_ERROR_BYTES: usize = 2_000;
-/// The number of latencies to aim for between two collections. Twice as many are kept if the rate rises.
+/// The number of latencies to aim for in each [`SAMPLING_INTERVAL`]. Twice as many are taken if the rate rises.
 const SAMPLES: usize = 128;
+const SAMPLING_INTERVAL: Duration = Duration::from_millis(900);
+const MAX_KEPT_SAMPLES: usize = 512;
 /// How long a retry stays listed after its due time. Another process may have received it.
 pub(super) const DUE_RETRY_LIFETIME: Duration = Duration::from_secs(10);
 /// How long a retry stays listed if only the broker knows its due time.
@@ -57,17 +59,30 @@ pub struct PendingRetry {
     pub group: Option<String>,
 }
 
-/// A listener's counters, and the latencies since the previous collection.
+/// A listener's counters and its latest latencies.
 #[derive(Clone, Debug, Default)]
 pub struct Measurement {
     /// The number of messages that have succeeded since the start.
     pub handled: u64,
     /// The number of attempts that have failed since the start.
     pub failed: u64,
-    /// The times spent handling and settling evenly spaced messages that succeeded.
-    pub latencies: Vec<Duration>,
+    /// The end and the duration of evenly spaced calls that have succeeded, oldest first.
+    latencies: Vec<(Instant, Duration)>,
     /// The end and the duration of the latest sampled call.
     pub last_success: Option<(Timestamp, Duration)>,
+}
+
+impl Measurement {
+    /// Returns the median and the 99th percentile of the time to handle and settle a message. They describe the latest 512
+    /// samples, or those of them `since` a time.
+    #[must_use]
+    pub fn percentiles(&self, since: Option<Instant>) -> Option<[Duration; 2]> {
+        let recent = self.latencies.iter().filter(|(ended_at, _)| Some(*ended_at) >= since);
+        let mut latencies = Vec::from_iter(recent.map(|(_, latency)| *latency));
+        latencies.sort_unstable();
+        let at = |percent: usize| latencies.get(latencies.len() * percent / 100).copied();
+        Some([at(50)?, at(99)?])
+    }
 }
 
 #[derive(Debug)]
@@ -81,12 +96,14 @@ pub(super) struct Recorder {
 
 #[derive(Debug, Default)]
 struct Samples {
-    latencies: Vec<Duration>,
+    latencies: VecDeque<(Instant, Duration)>,
     last_success: Option<(Timestamp, Duration)>,
     /// The number of messages from one sample to the next.
     stride: u64,
-    /// The number of handled messages at the previous collection.
-    collected_at: u64,
+    /// The time at which the stride was set, and the number of handled messages then.
+    spaced_at: Option<(Instant, u64)>,
+    /// The number of samples since then.
+    taken: usize,
 }
 
 #[derive(Debug, Default)]
@@ -118,27 +135,37 @@ impl Recorder {
 
     #[cold]
     fn sample(&self, started_at: Instant, handled: u64) {
-        let (elapsed, mut samples) = (started_at.elapsed(), self.samples.lock());
-        samples.latencies.push(elapsed);
+        let elapsed = started_at.elapsed();
+        let mut samples = self.samples.lock();
+        samples.latencies.push_back((started_at + elapsed, elapsed));
+        if samples.latencies.len() > MAX_KEPT_SAMPLES {
+            samples.latencies.pop_front();
+        }
+        samples.taken += 1;
         samples.last_success = Some((self.clock.now(), elapsed));
-        let is_full = samples.latencies.len() >= 2 * SAMPLES;
+        let is_full = samples.taken >= 2 * SAMPLES;
         self.next_sample.store(if is_full { u64::MAX } else { handled + samples.stride }, Ordering::Relaxed);
     }
 
     #[cold]
-    pub(super) fn forget_retry(&self, delivery: &Delivery) {
-        if let Some(id) = &delivery.headers().message_id {
+    pub(super) fn forget_retry(&self, message: &Message) {
+        if let Some(id) = &message.headers().message_id {
             self.failures.lock().retries.remove(id);
         }
     }
 
-    /// Takes the samples, and spaces the next ones by the number of messages since the previous call.
+    /// Returns the samples, and spaces the next ones by the recent rate.
     pub(super) fn collect(&self, handled: u64, failed: u64) -> Measurement {
         let mut samples = self.samples.lock();
-        samples.stride = handled.saturating_sub(samples.collected_at) / SAMPLES as u64;
-        samples.collected_at = handled;
-        self.next_sample.store(0, Ordering::Relaxed);
-        let latencies = std::mem::take(&mut samples.latencies);
+        if samples.spaced_at.is_none_or(|(time, _)| time.elapsed() >= SAMPLING_INTERVAL) {
+            samples.stride = samples.spaced_at.map_or(0, |(time, earlier)| {
+                handled.saturating_sub(earlier) / time.elapsed().as_secs().max(1) / SAMPLES as u64
+            });
+            samples.spaced_at = Some((Instant::now(), handled));
+            samples.taken = 0;
+            self.next_sample.store(0, Ordering::Relaxed);
+        }
+        let latencies = samples.latencies.iter().copied().collect();
         Measurement { handled, failed, latencies, last_success: samples.last_success }
     }
 

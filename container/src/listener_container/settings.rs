@@ -18,6 +18,7 @@ use super::DeliveryObserver;
 use crate::beans::Beans;
 use crate::config::{ListenerContainerConfig, ListenerOptions};
 use crate::controls::Controls;
+use crate::hold::Hold;
 use crate::job::Job;
 use crate::listener::{AckMode, Concurrency, ListenerDef};
 use crate::middleware::Middleware;
@@ -92,6 +93,8 @@ pub struct ContainerSettings {
     /// The pause and the limits that the listener shares with other instances, if there is a data source.
     #[doc(hidden)]
     pub controls: Option<Arc<Controls>>,
+    /// The service's pause of the listener when the container is created.
+    pub pause: Option<Hold>,
     /// The data source in which long retries wait. Default: none.
     #[doc(hidden)]
     pub retry_data_source: Option<String>,
@@ -139,6 +142,7 @@ impl ContainerSettings {
             layers: Vec::new(),
             job: None,
             controls: None,
+            pause: None,
             retry_data_source: None,
             stores_retries: false,
             is_send_only: false,

@@ -19,6 +19,7 @@ use super::offers::Offers;
 use super::pool::{Pool, Summary};
 use super::recorder::Recorder;
 use super::{ContainerSettings, ContainerState, StopReport};
+use crate::hold::Hold;
 use crate::listener::current::ContainerId;
 use crate::listener::{ListenerDef, Shutdown};
 
@@ -39,6 +40,8 @@ pub(super) struct Shared {
     /// The container's lifecycle state. The channel is also used to wake the workers when the concurrency
     /// limits change.
     pub(super) state: watch::Sender<ContainerState>,
+    /// The service's pause of the listener, which also applies when a stopped container starts.
+    pub(super) pause: Mutex<Option<Hold>>,
     /// The worker counts, published when a worker starts, stops or subscribes. The number of busy workers in
     /// this snapshot can be stale, so read that number from the pool.
     pub(super) summary: watch::Sender<Summary>,
@@ -93,6 +96,7 @@ impl Shared {
             stored_retry_task: Mutex::default(),
             losses: LossRecord::default(),
             state: watch::Sender::new(ContainerState::Stopped),
+            pause: Mutex::new(settings.pause.clone()),
             summary: watch::Sender::new(Summary::default()),
             report: Mutex::new(watch::Sender::new(Some(StopReport::default()))),
             shutdown: Mutex::default(),

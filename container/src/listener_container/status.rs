@@ -51,6 +51,18 @@ pub struct ContainerStatus {
 }
 
 impl ContainerStatus {
+    /// Returns whether the listener would get a new message.
+    pub(crate) fn is_receiving(&self) -> bool {
+        // A worker gives up its consumer while middleware pauses it because of a fault.
+        let is_suspension = |hold: &Hold| {
+            hold.is_fault && matches!(hold.reason, HoldReason::CircuitBreaker | HoldReason::Other)
+        };
+        self.state == ContainerState::Running
+            && self.subscribed > 0
+            && self.connection_error.is_none()
+            && !self.hold.as_ref().is_some_and(is_suspension)
+    }
+
     /// Describes why the listener is not processing messages normally, or returns `None` if it is healthy. A
     /// listener that was paused or stopped on request is healthy.
     #[must_use]

@@ -38,6 +38,9 @@ pub struct Health {
     indicators: Arc<Mutex<Vec<Arc<dyn HealthIndicator>>>>,
     #[cfg(feature = "metrics")]
     sampler: Arc<Sampler>,
+    /// Whether an endpoint calls [`Self::record_gauges`] for each scrape.
+    #[cfg(feature = "metrics")]
+    is_scraped: Arc<std::sync::atomic::AtomicBool>,
 }
 
 /// The health and the sampled metrics of an extension. `is_running` is `false` during startup and shutdown.
@@ -53,6 +56,30 @@ pub trait HealthIndicator: Debug + Send + Sync {
 
     /// Updates the extension's gauges.
     fn sample_metrics(&self, _is_running: bool) {}
+
+    /// Returns the gauges that take I/O to read. It is called only for somebody who reads them.
+    fn read_gauges(&self) -> BoxFuture<'_, Vec<GaugeValue>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+}
+
+/// One series of a gauge, with its value.
+#[derive(Clone, Debug)]
+#[doc(hidden)]
+pub struct GaugeValue {
+    pub name: &'static str,
+    pub description: &'static str,
+    pub labels: Vec<(&'static str, String)>,
+    pub value: f64,
+}
+
+impl GaugeValue {
+    /// Sets the series in the current recorder.
+    #[cfg(feature = "metrics")]
+    pub(crate) fn record(&self) {
+        metrics::describe_gauge!(self.name, self.description);
+        metrics::gauge!(self.name, &self.labels).set(self.value);
+    }
 }
 
 /// A question to the health checks.
@@ -128,6 +155,29 @@ impl Health {
         let is_running = matches!(self.phase(), Phase::Running(_));
         let indicators = self.indicators.lock().clone();
         indicators.iter().flat_map(|indicator| indicator.check(probe, is_running)).collect()
+    }
+
+    /// Declares that an endpoint calls [`Self::record_gauges`], so that nothing is counted between two scrapes.
+    #[cfg(feature = "metrics")]
+    #[doc(hidden)]
+    pub fn set_scraped(&self) {
+        self.is_scraped.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    #[cfg(feature = "metrics")]
+    pub(crate) fn is_scraped(&self) -> bool {
+        self.is_scraped.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
+    /// Writes the gauges that take I/O into `recorder`. With a new recorder for each scrape, the series of a queue end with it.
+    #[cfg(feature = "metrics")]
+    #[doc(hidden)]
+    pub async fn record_gauges(&self, recorder: &(impl metrics::Recorder + Sync)) {
+        let indicators = self.indicators.lock().clone();
+        for indicator in indicators {
+            let gauges = indicator.read_gauges().await;
+            metrics::with_local_recorder(recorder, || gauges.iter().for_each(GaugeValue::record));
+        }
     }
 
     /// Updates the metrics that are sampled rather than counted.

@@ -99,7 +99,9 @@ pub fn log_filter() -> Targets {
 
 fn default_filter() -> Targets {
     // RabbitMQ's client library logs expected answers as errors, such as that a queue has yet to be created.
-    Targets::new().with_default(LevelFilter::INFO).with_target("lapin", LevelFilter::OFF)
+    let filter = Targets::new().with_default(LevelFilter::INFO).with_target("lapin", LevelFilter::OFF);
+    // The audit trail must not depend on the general level. A directive that names it still applies.
+    filter.with_target("corriere::audit", LevelFilter::INFO)
 }
 
 /// Installs `subscriber` as the global subscriber, then logs a warning if `RUST_LOG` is invalid. Does nothing

@@ -18,6 +18,6 @@ pub use logging::{EscapedFields, log_filter};
 pub(crate) use monitor::Monitor;
 #[doc(hidden)]
 pub use {
-    health::{HealthIndicator, Probe},
+    health::{GaugeValue, HealthIndicator, Probe},
     logging::{SpanExport, SpanLayer},
 };

@@ -14,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{Route, SendTable};
 use crate::listener_container::{ListenerContainer, WeakContainerSet};
-use crate::messages::CatalogProvider;
+use crate::service::messages::CatalogProvider;
 
 /// The time that a receiver has to appear after the first send.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);

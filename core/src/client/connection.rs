@@ -17,7 +17,7 @@ use crate::error::JmsError;
 use crate::id::{ConnectionId, SessionId, TransactionId, Xid};
 use crate::provider::{
     Capabilities, Capability, Cause, Command, Confirmation, ConnectOptions, Provider, ProviderConnection,
-    ProviderError, Receipt,
+    ProviderError, Receipt, RetryRequest, WaitingRetry,
 };
 use crate::text::sanitize;
 use crate::time::Clock;
@@ -243,6 +243,12 @@ impl Connection {
             Confirmation::Count(count) => Ok(count),
             _ => Err(JmsError::Unsupported(Capability::Browse)),
         }
+    }
+
+    /// Lists or changes the failed messages that wait in this connection. See [`ProviderConnection::waiting_retries`].
+    #[doc(hidden)]
+    pub async fn waiting_retries(&self, request: RetryRequest) -> Vec<WaitingRetry> {
+        self.inner.provider.waiting_retries(request).await
     }
 
     /// Removes a message that a browser has returned. See [`Command::RemoveBrowsed`].

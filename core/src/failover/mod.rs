@@ -17,6 +17,7 @@ mod url;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use futures_core::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
@@ -28,7 +29,7 @@ use crate::destination::Destination;
 use crate::message::Message;
 use crate::provider::{
     Capabilities, Capability, Command, ConnectOptions, Cursor, DeliverySink, Profile, Provider,
-    ProviderConnection, ProviderError, Receipt, SubscriptionKind,
+    ProviderConnection, ProviderError, Receipt, RetryRequest, SubscriptionKind, WaitingRetry,
 };
 use crate::redelivery::RedeliveryPolicy;
 use crate::selector::Selector;
@@ -129,6 +130,19 @@ impl ProviderConnection for FailoverConnection {
 
     fn dead_letter_queue(&self) -> Option<Destination> {
         self.dead_letter_queue.clone()
+    }
+
+    fn is_responsive(&self) -> bool {
+        let current = self.state.lock().connection();
+        current.is_some_and(|connection| connection.is_responsive())
+    }
+
+    fn waiting_retries(&self, request: RetryRequest) -> BoxFuture<'static, Vec<WaitingRetry>> {
+        let current = self.state.lock().connection();
+        match current {
+            Some(connection) => connection.waiting_retries(request),
+            None => Box::pin(std::future::ready(Vec::new())),
+        }
     }
 
     fn submit(&self, command: Command) -> Receipt {

@@ -11,6 +11,7 @@
 
 use std::collections::HashSet;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -21,7 +22,9 @@ use super::link::{Link, Outcome};
 use super::subscriptions::Subscriptions;
 use super::url::FailoverUrl;
 use crate::id::TransactionId;
-use crate::provider::{AckKind, Command, Confirmation, Dispatch, Event, ProviderError, Receipt};
+use crate::provider::{
+    AckKind, Command, Confirmation, Dispatch, Event, ProviderConnection, ProviderError, Receipt,
+};
 
 /// The number of connection failures after which a pending request fails instead of being replayed. The limit
 /// prevents an endless loop if the request itself causes the failures.
@@ -60,6 +63,11 @@ impl State {
             address: url.address.clone(),
             timeout: url.timeout,
         }
+    }
+
+    /// Returns the connection to the current broker, or `None` during an outage.
+    pub(super) fn connection(&self) -> Option<Arc<dyn ProviderConnection>> {
+        self.link.as_ref().map(|link| Arc::clone(&link.connection))
     }
 
     pub(super) fn submit(&mut self, mut command: Command, is_awaited: bool) -> Receipt {

@@ -28,11 +28,13 @@ mod rollback;
 mod scheme;
 mod subscriber;
 mod subscription_kind;
+mod waiting_retry;
 
 use std::fmt::Debug;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use futures_core::future::BoxFuture;
 
 pub use access::AccessCheck;
 pub use ack::{Ack, AckKind, Cause, CauseKind};
@@ -59,6 +61,7 @@ pub use rollback::RollbackReason;
 pub use scheme::{ProviderScheme, missing_feature, provider_for};
 pub use subscriber::Subscriber;
 pub use subscription_kind::{ListedSubscription, SHARED_CLIENT_ID, SubscriptionKind};
+pub use waiting_retry::{RetryChange, RetryRequest, WaitingRetry};
 
 use crate::destination::Destination;
 use crate::message::Message;
@@ -184,6 +187,12 @@ pub trait ProviderConnection: Debug + Send + Sync {
     /// broker has another default.
     fn dead_letter_queue(&self) -> Option<Destination> {
         None
+    }
+
+    /// Returns the selected messages that wait in this connection for their next attempt, and applies the request's change
+    /// to them. A provider whose broker keeps them need not override this method.
+    fn waiting_retries(&self, _request: RetryRequest) -> BoxFuture<'static, Vec<WaitingRetry>> {
+        Box::pin(std::future::ready(Vec::new()))
     }
 
     /// Submits a command. Commands take effect in submission order.

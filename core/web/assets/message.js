@@ -36,15 +36,18 @@ export function showMessage(message, { title, actions, lead, size, details = [] 
   );
 }
 
-export function parseProperties(text) {
+/** Parses what the user has typed as `subject`. */
+export function parseJson(text, subject) {
   // Numbers are passed on as typed, so that a long is not rounded and 1.0 remains a double.
   const keepNumber = (_, value, context) => (typeof value === "number" && context ? JSON.rawJSON(context.source) : value);
   try {
-    return JSON.parse(text || "{}", keepNumber);
+    return JSON.parse(text, keepNumber);
   } catch (error) {
-    throw new Error(`The properties are not valid JSON: ${error.message}`);
+    throw new Error(`${subject} not valid JSON: ${error.message}`);
   }
 }
+
+export const parseProperties = (text) => parseJson(text || "{}", "The properties are");
 
 /** Returns the body of the same type as `original` that has `text`. */
 function withText(original, text) {

@@ -17,7 +17,7 @@ export function numberColumn(title, value, format = number) {
 
 /** Creates a static table. */
 export function table(columns, rows, header = ({ title, style }) => h(`th.${style}`, title)) {
-  const cells = (row) => columns.map(({ render, style }) => h(`td.${style}`, render(row) ?? h("span.muted", "–")));
+  const cells = (row) => columns.map(({ title, render, style }) => h(`td.${style}`, { "data-label": typeof title === "string" && title }, render(row) ?? h("span.muted", "–")));
   const body = h("tbody", rows.map((row) => h("tr", cells(row))));
   return h("div.scroll", h("table", h("thead", h("tr", columns.map(header))), body));
 }

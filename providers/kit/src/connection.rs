@@ -5,8 +5,9 @@ use std::sync::{Arc, Weak};
 
 use corriere_core::provider::{
     Capabilities, Capability, Command, Confirmation, ConnectOptions, DeliverySink, ProviderConnection,
-    ProviderError, Receipt, SendMessage,
+    ProviderError, Receipt, RetryRequest, SendMessage, WaitingRetry,
 };
+use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 
 use crate::checks;
@@ -93,6 +94,19 @@ impl<D: Driver> ProviderConnection for Connection<D> {
 
     fn is_responsive(&self) -> bool {
         self.link.upgrade().is_some_and(|link| link.is_responsive())
+    }
+
+    fn waiting_retries(&self, request: RetryRequest) -> BoxFuture<'static, Vec<WaitingRetry>> {
+        let (sender, mut answers) = mpsc::unbounded_channel();
+        // If the router has ended, it has no messages, and the dropped sender ends the answers.
+        let _ = self.requests.send(Request::WaitingRetries(request, sender));
+        Box::pin(async move {
+            let mut retries = Vec::new();
+            while let Some(of_one_source) = answers.recv().await {
+                retries.extend(of_one_source);
+            }
+            retries
+        })
     }
 
     fn submit(&self, command: Command) -> Receipt {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use corriere_core::dead_letter::Subscriber;
 use corriere_core::provider::{
     Ack, AckKind, Command, Confirmation, Confirmer, ConsumerProblem, Event, ProviderError, Receipt,
-    Subscribe, SubscriptionKind,
+    RetryRequest, Subscribe, SubscriptionKind, WaitingRetry,
 };
 use corriere_core::{Clock, Destination, DiscardReason, SubscriptionId};
 use tokio::sync::{mpsc, oneshot};
@@ -30,6 +30,8 @@ use crate::window::Window;
 
 const DEAD_LETTER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Carries the answer of each source to a [`RetryRequest`].
+pub(crate) type RetrySender = mpsc::UnboundedSender<Vec<WaitingRetry>>;
 type Requests<L> = mpsc::UnboundedReceiver<Request<<L as Link>::Record>>;
 type WindowOf<L> = Window<<<L as Link>::Receiver as Receiver>::Tag>;
 
@@ -66,6 +68,7 @@ enum Request<R> {
     Command(Command, Confirmer),
     /// Asks for the records with which an atomic commit applies an ack.
     EncodeAck(Ack, oneshot::Sender<Vec<R>>),
+    WaitingRetries(RetryRequest, RetrySender),
 }
 
 /// A handle to the task that owns a receiver. The task closes it when all handles have been dropped.
@@ -144,6 +147,11 @@ impl<R: Send + 'static> Source<R> {
         // If the task has ended, the dropped sender fails the commit.
         let _ = self.commands.send(Request::EncodeAck(ack, sender));
         PendingAcks { source: self.destination.clone(), records }
+    }
+
+    pub(crate) fn waiting_retries(&self, request: RetryRequest, answers: RetrySender) {
+        // If the task has ended, it has no messages.
+        let _ = self.commands.send(Request::WaitingRetries(request, answers));
     }
 
     /// Drops this handle, and returns a token that is cancelled when the task has ended.
@@ -276,6 +284,13 @@ impl<L: Link> Task<L> {
                 let tags = self.window.covered_tags(&ack).into_iter();
                 // The commit may have timed out.
                 let _ = records.send(tags.filter_map(|tag| self.config.link.encode_ack(tag)).collect());
+                return Ok(());
+            }
+            Request::WaitingRetries(request, answers) => {
+                // The operator may have gone away, and then nothing must change.
+                if !answers.is_closed() {
+                    let _ = answers.send(self.window.waiting_retries(&request, Instant::now()));
+                }
                 return Ok(());
             }
         };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sqlx::Row;
+use sqlx::postgres::PgRow;
 
 use crate::database::Database;
 use crate::failure::Failure;
@@ -21,31 +22,59 @@ pub struct QueueCounts {
     pub subscription: Option<String>,
     /// Whether any process consumes it.
     pub is_consumed: bool,
-    /// The number of messages and the age of the oldest, for each state that has any.
-    pub states: HashMap<String, (u64, Duration)>,
-    /// `false` if only the first messages of the database have been counted.
+    /// The count for each state that has messages.
+    pub states: HashMap<String, StateCount>,
+}
+
+/// The messages of one queue in one state.
+#[derive(Clone, Copy, Debug)]
+pub struct StateCount {
+    /// Their number.
+    pub messages: u64,
+    /// `false` if only the first have been counted.
     pub is_complete: bool,
+    /// The time since the oldest was sent.
+    pub oldest: Option<Duration>,
+    /// The number of those that wait for no delay.
+    pub due: u64,
+    /// The longest time for which one of those has been due.
+    pub due_for: Option<Duration>,
 }
 
 pub(crate) async fn read(
     database: &Arc<Database>,
     expected: &[String],
-    is_watching: bool,
+    max_age: Duration,
 ) -> Result<Vec<QueueCounts>, Failure> {
+    let max_age_ms = i64::try_from(max_age.as_millis()).unwrap_or_default();
     let statement = database.statement("SELECT * FROM corriere.queue_overview($1, $2)").in_background();
-    let mut queues = Vec::new();
-    for row in database.fetch_all(statement.bind(expected).bind(is_watching)).await? {
-        let states: Vec<String> = row.try_get("states")?;
-        let (counts, ages): (Vec<i64>, Vec<i64>) = (row.try_get("counts")?, row.try_get("ages_ms")?);
-        let figures = counts.into_iter().map(i64::unsigned_abs).zip(ages.into_iter().map(duration));
-        queues.push(QueueCounts {
-            queue: row.try_get("queue")?,
-            topic: row.try_get("topic")?,
-            subscription: row.try_get("subscription")?,
-            is_consumed: row.try_get("is_consumed")?,
-            states: states.into_iter().zip(figures).collect(),
-            is_complete: row.try_get("is_complete")?,
-        });
+    let mut queues = Vec::<QueueCounts>::new();
+    for row in database.fetch_all(statement.bind(expected).bind(max_age_ms)).await? {
+        let name: String = row.try_get("queue")?;
+        let mut queue = match queues.pop_if(|previous| previous.queue == name) {
+            Some(previous) => previous,
+            None => QueueCounts {
+                queue: name,
+                topic: row.try_get("topic")?,
+                subscription: row.try_get("subscription")?,
+                is_consumed: row.try_get("is_consumed")?,
+                states: HashMap::new(),
+            },
+        };
+        if let Some(state) = row.try_get("state")? {
+            queue.states.insert(state, state_count(&row)?);
+        }
+        queues.push(queue);
     }
     Ok(queues)
+}
+
+fn state_count(row: &PgRow) -> sqlx::Result<StateCount> {
+    Ok(StateCount {
+        messages: row.try_get::<i64, _>("messages")?.unsigned_abs(),
+        is_complete: row.try_get("is_complete")?,
+        oldest: row.try_get::<Option<i64>, _>("age_ms")?.map(duration),
+        due: row.try_get::<i64, _>("due_messages")?.unsigned_abs(),
+        due_for: row.try_get::<Option<i64>, _>("due_for_ms")?.map(duration),
+    })
 }

@@ -37,7 +37,7 @@ use corriere_core::{Destination, Message};
 use corriere_provider_kit::{Context, Driver, register_driver};
 use tokio::runtime::Handle;
 
-pub use self::census::QueueCounts;
+pub use self::census::{QueueCounts, StateCount};
 use self::instance::Instance;
 use self::link::PostgresLink;
 pub use self::migrations::SCHEMA;

@@ -264,19 +264,23 @@ impl Queues {
         &self.0.settings.url
     }
 
-    /// Returns the queues that are in use, and the `expected` ones. Somebody who `is_watching` waits only for a short count.
+    /// Returns the queues that are in use, and the `expected` ones. The counts can be `max_age` old, or older if they
+    /// take long.
     ///
     /// # Errors
     /// See [`Self::migrate`].
     pub async fn counts(
         &self,
         expected: &[String],
-        is_watching: bool,
+        max_age: Duration,
     ) -> Result<Vec<QueueCounts>, ProviderError> {
         self.migrate().await?;
-        census::read(&self.instance().database, expected, is_watching)
+        let instance = self.instance();
+        let queues = census::read(&instance.database, expected, max_age)
             .await
-            .map_err(|failure| self.error(failure))
+            .map_err(|failure| self.error(failure))?;
+        instance.update_lags(&queues);
+        Ok(queues)
     }
 
     /// Returns whether a queue has ever had a consumer, or a topic has a subscription. One member of a composite suffices.

@@ -10,9 +10,6 @@ use crate::failure::Failure;
 use crate::queues::Queues;
 use crate::record::{decode, report_discarded, stored};
 
-/// A purge holds the queue's lock for this many messages at a time.
-const PURGE_BATCH_MESSAGES: i32 = 20_000;
-
 /// The messages of one queue in one state. Each method fails if the database is unavailable.
 #[derive(Debug)]
 pub struct Selection {
@@ -40,15 +37,24 @@ pub struct MessageRow {
 }
 
 impl Selection {
-    /// Returns the ids above `after` that match, the number of examined messages, and where to continue.
+    /// Returns the ids above `after` that match, the number of examined messages, and where to continue. It stops at
+    /// `limit` matches, or when their payloads have `max_bytes`.
     pub async fn search(
         &self,
         text: Option<&str>,
         after: i64,
         limit: i32,
+        max_bytes: i64,
     ) -> Result<(Vec<i64>, i64, Option<i64>), ProviderError> {
-        let statement = self.statement("SELECT * FROM corriere.queue_search($1, $2, $3, $4, $5)");
-        self.fetch(statement.bind(text).bind(after).bind(limit)).await
+        let statement = self.statement("SELECT * FROM corriere.queue_search($1, $2, $3, $4, $5, $6)");
+        self.fetch(statement.bind(text).bind(after).bind(limit).bind(max_bytes)).await
+    }
+
+    /// Returns the first `limit` ids above `after`, without reading any payload.
+    pub async fn ids(&self, after: i64, limit: i32) -> Result<Vec<i64>, ProviderError> {
+        let statement = self.statement("SELECT corriere.queue_in_state($1, $2, $3, $4)");
+        let (ids,) = self.fetch(statement.bind(after).bind(limit)).await?;
+        Ok(ids)
     }
 
     /// Returns those of the messages that are still there.
@@ -56,19 +62,19 @@ impl Selection {
         let statement = self.statement(
             "SELECT id, failures, last_error, (extract(epoch FROM due_at) * 1000)::bigint, headers, body \
              FROM corriere.queue_read($3), corriere.queue_held_up(now()) AS held_up \
-             WHERE queue = $1 AND corriere.queue_shown_state(state, due_at, consumer = ANY (held_up)) = $2",
+             WHERE queue = $1 AND corriere.queue_shown_state(state, delayed_as, due_at, consumer = ANY (held_up)) = $2",
         );
         let rows = self.queues.instance().database.fetch_all(statement.bind(ids)).await;
         rows.and_then(|rows| rows.iter().map(message_row).collect())
             .map_err(|failure| self.queues.error(failure))
     }
 
-    /// Ends a delay. Returns `false` if the message is gone, or about to run.
-    pub async fn run_now(&self, id: i64) -> Result<bool, ProviderError> {
-        let (is_due,): (bool,) =
-            self.fetch(self.statement("SELECT corriere.queue_run_now($1, $2, $3)").bind(id)).await?;
+    /// Ends the delays of those of the messages that are not about to run, and returns their number.
+    pub async fn run_now(&self, ids: &[i64]) -> Result<u64, ProviderError> {
+        let (count,): (i64,) =
+            self.fetch(self.statement("SELECT corriere.queue_run_now($1, $2, $3)").bind(ids)).await?;
         self.queues.instance().announce_returns();
-        Ok(is_due)
+        Ok(count.unsigned_abs())
     }
 
     /// Deletes those of the messages that are not about to run, and returns their number.
@@ -79,22 +85,6 @@ impl Selection {
         // Their groups can continue.
         self.queues.instance().announce_returns();
         Ok(count.unsigned_abs())
-    }
-
-    /// Deletes the messages that have been sent so far, so that it ends even beside a runaway sender.
-    pub async fn purge(&self) -> Result<u64, ProviderError> {
-        let latest =
-            self.queues.instance().database.statement("SELECT last_value FROM corriere.queue_message_ids");
-        let (last_id,): (i64,) = self.fetch(latest).await?;
-        let (mut after, mut count) = (0_i64, 0);
-        loop {
-            let batch = self.statement("SELECT corriere.queue_in_state($1, $2, $3, $4)");
-            let (mut ids,): (Vec<i64>,) = self.fetch(batch.bind(after).bind(PURGE_BATCH_MESSAGES)).await?;
-            ids.retain(|id| *id <= last_id);
-            let Some(&last) = ids.last() else { return Ok(count) };
-            after = last;
-            count += self.delete(&ids).await?;
-        }
     }
 
     fn statement(&self, sql: &'static str) -> Statement {

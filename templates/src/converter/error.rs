@@ -125,14 +125,15 @@ impl ConversionError {
         }
     }
 
-    /// Creates a deserialisation error.
+    /// Creates a deserialisation error. The value that one of serde's errors quotes is left out, because it may be a
+    /// secret, and the error reaches the log and the console.
     pub fn read(message: &Message, reason: impl fmt::Display) -> Self {
         Self::Read {
             message: message_context(message),
             found: body_kind(message.body()),
             target: None,
             path: None,
-            reason: reason.to_string(),
+            reason: without_value(&reason.to_string()),
         }
     }
 
@@ -190,6 +191,20 @@ fn message_context(message: &Message) -> Box<MessageContext> {
     Box::new(message.into())
 }
 
+/// Turns ``invalid type: string "1234", expected u32`` into ``invalid type: string, expected u32``.
+fn without_value(reason: &str) -> String {
+    const BEFORE_VALUE: [&str; 3] = ["invalid type: ", "invalid value: ", "unknown variant "];
+    let Some(start) = BEFORE_VALUE.iter().filter_map(|phrase| reason.find(phrase)).min() else {
+        return reason.to_owned();
+    };
+    // The value itself can contain these words, so the last occurrence is the deserializer's.
+    let end = reason.rfind(", expected ").filter(|end| *end > start).unwrap_or(reason.len());
+    match reason[start..end].find(['`', '"']) {
+        Some(quote) => format!("{}{}", reason[..start + quote].trim_end(), &reason[end..]),
+        None => reason.to_owned(),
+    }
+}
+
 fn body_kind(body: &Body) -> &'static str {
     match body {
         Body::Empty => "no body",
@@ -217,4 +232,30 @@ fn as_type(target: &Option<&'static str>) -> String {
 
 fn at(path: &Option<String>) -> String {
     path.as_ref().map(|path| format!(" at `{path}`")).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, serde::Deserialize)]
+    enum Card {
+        Visa,
+    }
+
+    fn reason<T: serde::de::DeserializeOwned + fmt::Debug>(json: &str) -> String {
+        without_value(&serde_json::from_str::<T>(json).unwrap_err().to_string())
+    }
+
+    #[test]
+    fn error_names_the_kind_of_a_value_but_not_the_value() {
+        assert_eq!(
+            reason::<u32>(r#""1234, expected 5""#),
+            "invalid type: string, expected u32 at line 1 column 18"
+        );
+        assert_eq!(reason::<String>("1234"), "invalid type: integer, expected a string at line 1 column 4");
+        assert_eq!(reason::<u8>("1234"), "invalid value: integer, expected u8 at line 1 column 4");
+        assert_eq!(reason::<Card>(r#""1234""#), "unknown variant, expected `Visa` at line 1 column 6");
+        assert_eq!(reason::<u8>("null"), "invalid type: null, expected u8 at line 1 column 4");
+    }
 }

@@ -7,6 +7,7 @@ use corriere::listener::ListenerDef;
 use corriere::observability::HealthStatus::{self, Degraded, Down, Up};
 use corriere::observability::{Health, HealthReport};
 use corriere::prelude::*;
+use corriere_container::listener_container::Suspend;
 use corriere_tests::client_helpers::or_timeout;
 use corriere_tests::fault_proxy::FaultProxy;
 use tokio::sync::Notify;
@@ -53,7 +54,7 @@ async fn stalled_handler_degrades_health_but_a_paused_listener_does_not() {
     let report = wait_for(&health, Degraded, Degraded).await;
     assert!(report.components["listeners.work"].detail.as_ref().unwrap().contains("stall_threshold"));
 
-    app.listener_registry().pause("work").unwrap();
+    app.service().listener("work").unwrap().pause().await.unwrap();
     app.bean_by_type::<Bean<Notify>>().unwrap().notify_one();
     wait_for(&health, Up, Up).await;
     app.stop().await;

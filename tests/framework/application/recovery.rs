@@ -6,6 +6,7 @@ use std::time::Duration;
 use corriere::core::{Destination, SendOptions};
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
+use corriere_container::listener_container::Suspend;
 use corriere_tests::client_helpers::wait_until;
 use tokio::sync::{Notify, Semaphore};
 

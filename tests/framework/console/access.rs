@@ -24,20 +24,21 @@ const READS: [&str; 11] = [
     "flow/mermaid",
     "listeners",
     "listeners/charge",
-    "dead-letters",
-    "dead-letters/charge/causes",
-    "dead-letters/charge/letters",
+    "causes",
+    "causes/charge",
+    "messages/dead?listener=charge",
     "jobs",
     "sagas",
     "outbox",
 ];
-const ACTIONS: [&str; 11] = [
+const ACTIONS: [&str; 12] = [
+    "send",
     "listeners/charge/pause",
     "listeners/charge/resume",
-    "dead-letters/charge/retry",
-    "dead-letters/charge/retry-edited",
-    "dead-letters/charge/discard",
-    "tasks/1/stop",
+    "messages/dead/retry",
+    "messages/dead/retry-edited",
+    "messages/dead/delete",
+    "actions/1/stop",
     "jobs/charge/run",
     "sagas/any/retry",
     "sagas/any/abort",
@@ -138,6 +139,17 @@ async fn token_guards_every_route_also_on_loopback_but_not_the_health_checks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn wrong_tokens_are_logged_without_flooding_the_log() {
+    let log = LogCapture::global(Level::INFO);
+    let (_app, client) = start(payments().set("management.console_token", TOKEN)).await;
+    for _ in 0..100 {
+        assert_eq!(status(&client, "GET overview", &[("authorization", "Bearer guess")]), 401);
+    }
+    let lines = |text: &str| log.lines_containing(&["WARN", "wrong token", text]).len();
+    assert_eq!([lines("similar_this_minute=64"), lines("similar_this_minute=65"), lines("guess")], [1, 0, 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn read_only_console_shows_everything_and_changes_nothing() {
     let (app, client) = start(payments().set("management.console_read_only", true)).await;
     for path in READS {
@@ -151,11 +163,13 @@ async fn read_only_console_shows_everything_and_changes_nothing() {
     assert!(!is_paused(&app));
 }
 
-/// Stands in for an application's login. The header `x-user` names the operator, and `guest` may only read.
+/// Stands in for an application's login. The header `x-user` names the operator, `guest` may only read, and
+/// `ada.mounted` may not send.
 async fn log_in(mut request: Request) -> Request {
     if let Some(user) = request.headers().get("x-user") {
         let operator = Operator::new(user.to_str().unwrap());
         let operator = if user == "guest" { operator.read_only() } else { operator };
+        let operator = if user == "ada.mounted" { operator } else { operator.may_send() };
         request.extensions_mut().insert(operator);
     }
     request
@@ -194,6 +208,14 @@ async fn mounted_console_admits_only_whom_the_application_has_authenticated() {
     assert!(!is_paused(&app));
     assert_eq!(status(&client, PAUSE, &[ada, PROXIED_ORIGIN, ("x-corriere-console", "1")]), 204);
     assert_eq!(log.lines_containing(&["ada.mounted", "pause listener `charge`"]).len(), 1);
+    for (user, expected) in [("guest", 403), ("ada.mounted", 403), ("sender", 200)] {
+        let request = r#"{"destination": "payments", "payload": {}}"#;
+        let headers = [("x-user", user), ("content-type", "application/json")];
+        assert_eq!(client.exchange("POST send", &headers, request).status(), expected, "{user}");
+    }
+    assert_eq!(log.lines_containing(&["sender", "sent message ID:"]).len(), 1);
+    let listener = client.exchange("GET listeners/charge", &[ada], "").into_body();
+    assert!(listener.contains("paused by ada.mounted"), "{listener}");
 
     for (path, script) in [
         ("/shop/ops", "./ops/assets/main.js"),

@@ -22,15 +22,18 @@ async fn start_with_letters() -> (Application, AdminClient) {
         let payment = json!({ "id": id, "card": (id < 30).then_some("visa") });
         template.to("payments").property("region", "eu").convert_and_send(&payment).await.unwrap();
     }
-    wait_until("all have failed", || client.get("dead-letters/charge/causes")["count"] == 33).await;
+    wait_until("all have failed", || client.get("causes/charge")["count"] == 33).await;
     (app, client)
 }
 
-/// Runs an action to its end, and returns its task.
-async fn act(client: &AdminClient, path: &str, body: &Value) -> Value {
-    let task = format!("tasks/{}", client.ok(&format!("POST dead-letters/{path}"), &body.to_string())["id"]);
-    wait_until("the task ends", || client.get(&task)["state"] != "running").await;
-    client.get(&task)
+/// Runs an action on the letters of `charge` to its end, and returns its summary.
+async fn act(client: &AdminClient, operation: &str, body: &Value) -> Value {
+    let mut body = body.clone();
+    body["listener"] = json!("charge");
+    let action =
+        format!("actions/{}", client.ok(&format!("POST messages/dead/{operation}"), &body.to_string())["id"]);
+    wait_until("the action ends", || client.get(&action)["is_running"] == false).await;
+    client.get(&action)
 }
 
 fn groups(summary: &Value) -> Value {
@@ -38,33 +41,34 @@ fn groups(summary: &Value) -> Value {
 }
 
 fn first_letter(client: &AdminClient, cause: &str) -> Value {
-    client.get(&format!("dead-letters/charge/letters?cause={}", encoded(&json!(cause))))["letters"][0].clone()
+    client.get(&format!("messages/dead?listener=charge&cause={}", encoded(&json!(cause))))["messages"][0]
+        .clone()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn letters_are_grouped_paged_retried_edited_and_discarded() {
+async fn letters_are_grouped_paged_retried_edited_and_deleted() {
     let (app, client) = start_with_letters().await;
     wait_until("the pages have the count", || client.get("overview")["dead_letters"]["count"] == 33).await;
-    assert_eq!(groups(&client.get("dead-letters")[0]), json!([[REFUSED, 30], [NO_CARD, 3]]));
-    let page = client.get("dead-letters/charge/letters");
-    let rest = client.get(&format!("dead-letters/charge/letters?cursor={}", encoded(&page["next"])));
-    assert_eq!([&page, &rest].map(|it| it["letters"].as_array().unwrap().len()), [25, 8]);
+    assert_eq!(groups(&client.get("causes")[0]), json!([[REFUSED, 30], [NO_CARD, 3]]));
+    let page = client.get("messages/dead?listener=charge");
+    let rest = client.get(&format!("messages/dead?listener=charge&cursor={}", encoded(&page["next"])));
+    assert_eq!([&page, &rest].map(|it| it["messages"].as_array().unwrap().len()), [25, 8]);
 
     app.bean_by_type::<Bean<Outage>>().unwrap().0.store(false, Ordering::SeqCst);
-    let task = act(&client, "charge/retry", &json!({ "cause": REFUSED, "limit": 10 })).await;
-    assert_eq!(json!([task["state"], task["total"], task["handled"]]), json!(["done", 10, 10]));
-    assert_eq!(act(&client, "charge/retry", &json!({ "cause": REFUSED })).await["handled"], 20);
+    let action = act(&client, "retry", &json!({ "cause": REFUSED, "limit": 10 })).await;
+    assert_eq!(json!([action["is_complete"], action["total"], action["succeeded"]]), json!([true, 10, 10]));
+    assert_eq!(act(&client, "retry", &json!({ "cause": REFUSED })).await["succeeded"], 20);
 
     let id = first_letter(&client, NO_CARD)["id"].clone();
-    assert_eq!(act(&client, "charge/retry", &json!({ "ids": [id] })).await["failed"], 1);
+    assert_eq!(act(&client, "retry", &json!({ "ids": [id] })).await["failed"], 1);
     let id = first_letter(&client, NO_CARD)["id"].clone();
     let edit = json!({ "id": id, "body": { "text": r#"{"id": 31, "card": "amex"}"# } });
-    assert_eq!(act(&client, "charge/retry-edited", &edit).await["handled"], 1);
+    assert_eq!(act(&client, "retry-edited", &edit).await["succeeded"], 1);
     let receipts = || app.broker().unwrap().counts(&queue("receipts")).unwrap_or_default().pending;
     wait_until("each has one receipt", || receipts() == 31).await;
 
-    wait_until("two are left", || client.get("dead-letters/charge/causes")["count"] == 2).await;
-    assert_eq!(act(&client, "charge/discard", &json!({ "all": true })).await["discarded"], 2);
+    wait_until("two are left", || client.get("causes/charge")["count"] == 2).await;
+    assert_eq!(act(&client, "delete", &json!({ "all": true })).await["succeeded"], 2);
     wait_until("none is left", || client.get("overview")["dead_letters"]["count"] == 0).await;
 }
 
@@ -72,16 +76,23 @@ async fn letters_are_grouped_paged_retried_edited_and_discarded() {
 async fn unclear_request_changes_nothing_and_says_why() {
     let (_app, client) = start_with_letters().await;
     for (line, body, expected, reason) in [
-        ("POST dead-letters/charge/discard", "{}", 400, "exactly one of"),
-        ("POST dead-letters/charge/discard", r#"{"all": true, "cause": "x"}"#, 400, "exactly one of"),
-        ("POST dead-letters/charge/discard", r#"{"all": true, "limt": 1}"#, 422, "unknown field `limt`"),
-        ("POST dead-letters/charge/discard?limit=1", r#"{"all": true}"#, 400, "JSON body"),
-        ("POST dead-letters/charge/discard", "", 400, "EOF"),
-        ("POST dead-letters/charge/retry-edited", r#"{"id": "x", "body": {"bytes": "!"}}"#, 400, "Base64"),
-        ("GET dead-letters/charge/letter?id=none", "", 404, "none"),
-        ("GET dead-letters/charge/letters?cursor=%00", "", 400, "cursor"),
-        ("GET dead-letters/other/causes", "", 404, "other"),
-        ("GET tasks/99", "", 404, "99"),
+        ("POST messages/dead/delete", r#"{"listener": "charge"}"#, 400, "either `\"all\": true`"),
+        ("POST messages/dead/delete", r#"{"all": true, "cause": "x"}"#, 400, "either `\"all\": true`"),
+        ("POST messages/dead/delete", r#"{"all": true}"#, 400, "either `listener` or `queue`"),
+        ("POST messages/dead/delete", r#"{"listener": "charge", "search": ""}"#, 400, "a search must have"),
+        ("POST messages/dead/delete", r#"{"all": true, "limt": 1}"#, 422, "unknown field `limt`"),
+        ("POST messages/dead/delete?limit=1", r#"{"all": true}"#, 400, "JSON body"),
+        ("POST messages/dead/delete", "", 400, "EOF"),
+        (
+            "POST messages/dead/retry-edited",
+            r#"{"listener": "charge", "id": "x", "body": {"bytes": "!"}}"#,
+            400,
+            "Base64",
+        ),
+        ("GET messages/dead/message?listener=charge&id=none", "", 404, "none"),
+        ("GET messages/dead?listener=charge&cursor=%00", "", 400, "cursor"),
+        ("GET causes/other", "", 404, "other"),
+        ("GET actions/99", "", 404, "99"),
         ("GET nothing", "", 404, "no such path"),
     ] {
         let (status, text) = client.call(line, body);
@@ -91,7 +102,7 @@ async fn unclear_request_changes_nothing_and_says_why() {
             "{line}: {status} {text}"
         );
     }
-    assert_eq!(client.get("dead-letters/charge/causes")["count"], 33);
+    assert_eq!(client.get("causes/charge")["count"], 33);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -110,21 +121,25 @@ async fn long_retry_outlasts_its_request_shows_progress_and_can_be_stopped() {
     });
     let (app, client) = start(Application::without_config().listeners([slow.queue("slow")])).await;
     app.template().unwrap().to("slow").convert_and_send_batch(&Vec::from_iter(0..200_u32)).await.unwrap();
-    wait_until("all have failed", || client.get("dead-letters")[0]["count"] == 200).await;
+    wait_until("all have failed", || client.get("causes")[0]["count"] == 200).await;
 
     is_repaired.store(true, Ordering::SeqCst);
-    assert_eq!(client.call("POST dead-letters/slow/retry", r#"{"all": true}"#).0, 202);
-    wait_until("two are handled", || client.get("overview")["tasks"][0]["handled"] == 2).await;
-    let task = format!("tasks/{}", client.get("overview")["tasks"][0]["id"]);
-    assert_eq!(client.get(&task)["total"], 200);
+    assert_eq!(
+        client.call("POST messages/dead/retry", r#"{"listener": "slow", "all": true, "limit": 200}"#).0,
+        202
+    );
+    wait_until("two are handled", || client.get("overview")["actions"][0]["succeeded"] == 2).await;
+    let action = format!("actions/{}", client.get("overview")["actions"][0]["id"]);
+    assert_eq!(client.get(&action)["total"], 200);
     let status = || app.listener_registry().get("slow").unwrap().status();
     wait_until("the third handler runs", || status().busy == 1).await;
-    assert_eq!(client.call(&format!("POST {task}/stop"), "").0, 202);
+    assert_eq!(client.call(&format!("POST {action}/stop"), "").0, 202);
     permits.add_permits(200);
-    wait_until("the task stops", || client.get(&task)["state"] == "stopped").await;
-    let handled = client.get(&task)["handled"].as_u64().unwrap();
+    wait_until("the action stops", || client.get(&action)["is_running"] == false).await;
+    assert_eq!(client.get(&action)["is_stopped"], true);
+    let handled = client.get(&action)["succeeded"].as_u64().unwrap();
     assert!((3..200).contains(&handled), "{handled}");
-    assert_eq!(client.get("dead-letters/slow/causes")["count"], 200 - handled);
+    assert_eq!(client.get("causes/slow")["count"], 200 - handled);
     wait_until("the listener has counted as many", || status().handled == handled).await;
 }
 
@@ -133,7 +148,8 @@ async fn downloaded_letter_fails_again_in_a_test_until_the_handler_is_repaired()
     let (_app, client) = start_with_letters().await;
     let id = encoded(&first_letter(&client, REFUSED)["id"]);
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, client.call(&format!("GET dead-letters/charge/file?id={id}"), "").1).unwrap();
+    std::fs::write(&file, client.call(&format!("GET messages/dead/file?listener=charge&id={id}"), "").1)
+        .unwrap();
 
     let test = TestApp::new().listeners([charge::DEF]).bean(Outage(AtomicBool::new(true))).start().await;
     test.replay(&file).await;

@@ -121,10 +121,8 @@ fn every_exported_error_converts_to_the_top_level_error() {
         config: ConfigError, UnknownDestination;
         core: DestinationError, JmsError, MessageError, MessageIdError, ProviderError, QueueError;
         core: SelectorError, UrlError, UrlOptionError;
-        dead_letters: DeadLetterError;
         listener: ConcurrencyError;
         listener_container: ContainerError;
-        messages: MessagesError;
         middleware: SendMiddlewareError;
         service: ServiceError;
         sql: SagaError;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use corriere::dead_letters::Selection;
 use corriere::prelude::*;
+use corriere_tests::application_helpers::DeadLettersOf;
 
 use super::{DATABASE, Effects, SEPARATE_TEMPLATE, drain, repeat};
 
@@ -158,8 +158,8 @@ async fn test_retries_a_dead_letter(app: TestApp) {
     let app = app.listeners([listener]).bean(AtomicBool::new(false)).start().await;
     app.send("in", &1).await;
     app.send("in", &2).await;
-    let letters = app.idle().await.application().dead_letters();
-    assert_eq!(letters.retry("refuse_once", Selection::all()).await.unwrap().handled, 1);
+    let letters = app.idle().await.application().service();
+    assert_eq!(letters.dead("refuse_once").retry().await.unwrap().succeeded, 1);
     assert_eq!(BTreeSet::from_iter(drain::<i64>(&app, "out").await), [1, 2].into());
 }
 

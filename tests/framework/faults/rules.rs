@@ -1,8 +1,8 @@
 //! The test broker accepts what the configured provider would, and refuses the rest. No server runs.
 
-use corriere::dead_letters::Selection;
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
+use corriere_tests::application_helpers::DeadLettersOf;
 
 use super::{Effects, drain};
 
@@ -186,11 +186,11 @@ async fn dead_letters_can_be_retried_and_discarded_under_all_rules(_: TestApp) {
         let app = app.bean(Effects::default()).start().await;
         app.send("in", &1).await;
         app.send("in", &2).await;
-        let (letters, id) = (app.idle().await.application().dead_letters(), refuse_at_first::DEF.id);
-        assert_eq!(letters.summary(id).await.unwrap().count, 2, "{provider}");
+        let (letters, id) = (app.idle().await.application().service(), refuse_at_first::DEF.id);
+        assert_eq!(letters.dead(id).causes().await.unwrap().messages, 2, "{provider}");
 
-        assert_eq!(letters.retry(id, Selection::all().limit(1)).await.unwrap().handled, 1, "{provider}");
-        assert_eq!(letters.discard(id, Selection::all()).await.unwrap().discarded, 1, "{provider}");
+        assert_eq!(letters.dead(id).limit(1).retry().await.unwrap().succeeded, 1, "{provider}");
+        assert_eq!(letters.dead(id).delete().await.unwrap().succeeded, 1, "{provider}");
         assert_eq!(drain::<i64>(&app, "out").await, [1], "{provider}");
         assert!(app.dead_letters("in").await.is_empty(), "{provider}");
     }

@@ -13,6 +13,7 @@ async fn controlled() {}
 async fn listener_can_be_started_paused_resumed_and_stopped_by_id(app: TestApp) {
     let app = app.listeners([controlled::DEF]).start().await;
     let registry = app.application().listener_registry();
+    let listener = app.application().service().listener("controlled").unwrap();
     let send_and_count = async || {
         app.send("in", "text").await;
         app.settled(controlled::DEF).await.acked().count()
@@ -21,13 +22,20 @@ async fn listener_can_be_started_paused_resumed_and_stopped_by_id(app: TestApp) 
         assert_eq!(send_and_count().await, handled);
         registry.start("controlled").await.unwrap();
         assert_eq!(send_and_count().await, handled + 2);
-        registry.pause("controlled").unwrap();
+        listener.pause().await.unwrap();
         assert_eq!(send_and_count().await, handled + 2);
-        registry.resume("controlled").unwrap();
+        listener.resume().await.unwrap();
         assert_eq!(send_and_count().await, handled + 4);
         assert!(registry.stop("controlled").await.unwrap().is_clean());
     }
-    assert!(matches!(registry.pause("other"), Err(ContainerError::Unknown { .. })));
+    assert!(matches!(registry.start("other").await, Err(ContainerError::Unknown { .. })));
+
+    // A restart does not end the pause.
+    listener.pause_as("ada").await.unwrap();
+    registry.start("controlled").await.unwrap();
+    assert_eq!(send_and_count().await, 8);
+    assert!(listener.is_paused().await.unwrap());
+    assert_eq!(registry.get("controlled").unwrap().status().hold.unwrap().description, "paused by ada");
     let container = registry.get("controlled").unwrap();
     app.into_application().stop().await;
     assert!(matches!(container.restart().await, Err(ContainerError::Stopped { .. })));

@@ -15,6 +15,7 @@ use corriere::prelude::*;
 use corriere_broker::{BrokerConfig, DestinationPolicy};
 use corriere_container::listener::AckMode;
 use corriere_container::listener_container::ContainerSettings;
+use corriere_container::listener_container::Suspend;
 use corriere_core::DestinationPattern;
 use corriere_core::provider::{
     Capabilities, Capability, Command, Confirmation, Confirmer, ProviderConnection, ProviderError,

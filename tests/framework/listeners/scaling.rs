@@ -4,6 +4,7 @@ use corriere::listener::Concurrency;
 use corriere::listener_container::{ContainerError, ContainerState, ListenerContainer};
 use corriere::prelude::*;
 use corriere_container::listener::AckMode;
+use corriere_container::listener_container::Suspend;
 
 use crate::listeners::support::{Fixture, Log, wait_until, with_timeout};
 

@@ -5,9 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use corriere::broker::Broker;
-use corriere::dead_letters::Edit;
 use corriere::listener_container::{ContainerState, HoldReason};
 use corriere::prelude::*;
+use corriere::service::Edit;
+use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::broker_helpers::wait_for_stats;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
 use corriere_tests::databases::Database;
@@ -88,15 +89,15 @@ fn waits_for_its_rate(app: &Application) -> bool {
 
 async fn pause_reaches_all_instances_and_survives_them(service: Deployment) {
     let (web, worker) = (service.start_web_role().await, service.start(&[]).await);
-    web.service().pause("work").await.unwrap();
+    web.service().listener("work").unwrap().pause().await.unwrap();
     wait_until("the worker is paused", || state(&worker) == ContainerState::Paused).await;
     worker.stop().await;
     send(&web, 0).await;
     let successor = service.start(&[]).await;
     assert_eq!((state(&successor), state(&web)), (ContainerState::Paused, ContainerState::Stopped));
-    assert!(successor.service().is_paused("work").await.unwrap());
+    assert!(successor.service().listener("work").unwrap().is_paused().await.unwrap());
     assert_eq!(service.calls.most_at_once.load(Ordering::SeqCst), 0);
-    web.service().resume("work").await.unwrap();
+    web.service().listener("work").unwrap().resume().await.unwrap();
     service.wait_for(1).await;
 }
 
@@ -139,11 +140,20 @@ async fn web_process_cancels_a_handler_and_has_its_letter_retried(service: Deplo
         }
     })
     .await;
-    assert!(web.service().cancel("work", "ID:other").await.unwrap_err().to_string().contains("not running"));
-    web.service().cancel("work", &id).await.unwrap();
+    assert!(
+        web.service()
+            .listener("work")
+            .unwrap()
+            .cancel("ID:other")
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("not running")
+    );
+    web.service().listener("work").unwrap().cancel(&id).await.unwrap();
     wait_for_stats(&service.broker, &queue("DLQ.work"), |stats| stats.pending == 1).await;
-    let letter = web.dead_letters().list("work", None, None, 1).await.unwrap().letters.remove(0);
-    assert!(letter.cause.contains("an operator cancelled"), "{letter:?}");
+    let letter = web.service().dead("work").limit(1).list().await.unwrap().messages.remove(0);
+    assert!(letter.last_error.as_ref().unwrap().contains("an operator cancelled"), "{letter:?}");
 
     // A worker that has crashed stays listed, and this one sorts first.
     let pool: AnyPool = web.bean("db").unwrap();
@@ -161,8 +171,8 @@ async fn web_process_cancels_a_handler_and_has_its_letter_retried(service: Deplo
     pool.execute(AssertSqlSafe(insert)).await.unwrap();
 
     let body = Message::from_text("0").body().clone();
-    let retry = web.dead_letters().retry_edited("work", &letter.id, Edit::default().body(body));
-    assert_eq!(or_timeout(retry.into_future()).await.unwrap().handled, 1);
+    let retry = web.service().dead("work").ids([&letter.id]).retry_edited(Edit::default().body(body));
+    assert_eq!(or_timeout(retry.into_future()).await.unwrap().succeeded, 1);
 }
 
 async fn run_scenarios(create: impl Fn(&str) -> String) {
@@ -232,8 +242,8 @@ async fn message_that_waits_for_a_limit_survives_a_pause_and_a_stop_without_an_a
     service.run(&app, 1, 0).await;
     send(&app, 0).await;
     wait_until("the message waits", || waits_for_its_rate(&app)).await;
-    app.service().pause("work").await.unwrap();
-    app.service().resume("work").await.unwrap();
+    app.service().listener("work").unwrap().pause().await.unwrap();
+    app.service().listener("work").unwrap().resume().await.unwrap();
     wait_until("the message waits again", || waits_for_its_rate(&app)).await;
     assert!(app.stop().await.is_clean());
     assert_eq!(service.calls.finished.load(Ordering::SeqCst), 1);
@@ -328,22 +338,22 @@ async fn pause_belongs_to_what_a_listener_consumes() {
         builder(&service.broker, &service.url).listeners(listeners).start().await.unwrap()
     };
     let billing = start(vec![subscriber("on_order", "billing")]).await;
-    billing.service().pause("on_order").await.unwrap();
+    billing.service().listener("on_order").unwrap().pause().await.unwrap();
 
     let renamed = start(vec![subscriber("charge", "billing").set("selector", "total > 0")]).await;
-    assert!(renamed.service().is_paused("charge").await.unwrap());
+    assert!(renamed.service().listener("charge").unwrap().is_paused().await.unwrap());
     assert_eq!(renamed.service().instances().await.unwrap().len(), 2);
     assert_eq!(logs.lines_with("a stored pause matches no listener"), 0);
 
     let shipping = start(vec![subscriber("on_order", "shipping")]).await;
-    assert!(!shipping.service().is_paused("on_order").await.unwrap());
+    assert!(!shipping.service().listener("on_order").unwrap().is_paused().await.unwrap());
     assert_eq!(shipping.service().instances().await.unwrap().len(), 1);
     assert_eq!(logs.lines_with("a stored pause matches no listener"), 1);
 
     let reader = |id| ListenerDef::new(id, async || {}).queue("work");
     let readers = start(vec![reader("first"), reader("second")]).await;
-    readers.service().pause("first").await.unwrap();
-    assert!(!readers.service().is_paused("second").await.unwrap());
+    readers.service().listener("first").unwrap().pause().await.unwrap();
+    assert!(!readers.service().listener("second").unwrap().is_paused().await.unwrap());
 }
 
 #[tokio::test]

@@ -164,12 +164,12 @@ async fn console_shows_and_searches_an_avro_letter_as_json() {
     let client = AdminClient::console(&app);
     app.template().unwrap().convert_and_send_to("orders", &order()).await.unwrap();
     send(&app, "orders", &framed(1, &[0xff])).await;
-    wait_until("both have failed", || client.get("dead-letters/refuse/causes")["count"] == 2).await;
+    wait_until("both have failed", || client.get("causes/refuse")["count"] == 2).await;
 
-    let found = client.get("dead-letters/refuse/search?search=5000000000");
+    let found = client.get("messages/dead?listener=refuse&search=5000000000");
     assert_eq!(found["examined"], 2);
-    let id = found["letters"][0]["id"].as_str().unwrap();
-    let letter = client.get(&format!("dead-letters/refuse/letter?id={id}"));
+    let id = found["messages"][0]["id"].as_str().unwrap();
+    let letter = client.get(&format!("messages/dead/message?listener=refuse&id={id}"));
     let shown = letter["message"]["body"]["text"].as_str().unwrap();
     assert_eq!(serde_json::from_str::<Order>(shown).unwrap(), order());
 }

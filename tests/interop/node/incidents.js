@@ -1,14 +1,14 @@
-// Resolves six incidents of the service in `../incidents.rs` by clicking. Usage: node incidents.js URL CONSOLE_URL DIRECTORY
+// Resolves ten incidents of the service in `../incidents.rs` by clicking. Usage: node incidents.js URL CONSOLE_URL DIRECTORY
 
 const assert = require("node:assert/strict");
 const { existsSync, readFileSync, rmSync, writeFileSync } = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
-const { card, check, click, dialog, drive, follow, open, post, row, see } = require("./service-pages.js");
+const { card, check, checkOnPhone, click, dialog, drive, follow, open, post, row, see } = require("./service-pages.js");
 
 const [base, consoleLink, directory] = process.argv.slice(2);
 
 const range = (first, count) => Array.from({ length: count }, (_, index) => first + index);
-const send = (queue, orders, fields = {}, delayHours = 0) => post(`${base}/send/${queue}/${delayHours}`, orders.map((order) => ({ order, ...fields })));
+const send = (queue, orders, fields = {}, delaySeconds = 0) => post(`${base}/send/${queue}/${delaySeconds}`, orders.map((order) => ({ order, ...fields })));
 const breakDown = (system) => writeFileSync(`${directory}/${system}.broken`, "");
 const repair = (system) => rmSync(`${directory}/${system}.broken`);
 const tile = (page, name) => page.locator(".tile", { hasText: name });
@@ -34,7 +34,7 @@ async function pause(listener) {
 async function resume(listener) {
   await open("Listeners");
   await click("Resume", row(listener));
-  await row(listener).getByText("Paused").waitFor({ state: "detached" });
+  await row(listener).getByText("Paused", { exact: true }).waitFor({ state: "detached" });
 }
 
 async function search(page, text) {
@@ -45,7 +45,7 @@ async function search(page, text) {
 
 async function seeBothWorkers(page) {
   await page.goto(consoleLink);
-  await check("web-idle-flow", "0 of 14");
+  await check("web-idle-flow", "0 of 16");
   await open("Listeners");
   await row("2.4.1").nth(2).waitFor();
   await check("web-idle-listeners", "Idle");
@@ -58,10 +58,12 @@ async function outage() {
   await send("payments", range(1000, 20));
   await open("Dead letters");
   await check("web-dead-letters", "20 dead letters");
+  await checkOnPhone("web-dead-letters", row("gateway returned 503").getByRole("button", { name: "Retry" }));
   await pause("take_payment");
   await send("payments", range(1020, 50));
   await see(/^50$/, row("take_payment"));
-  await check("web-paused", "Paused");
+  await check("web-paused", "Paused by an operator");
+  await checkOnPhone("web-paused", row("take_payment").getByRole("button", { name: "Resume" }), row("send_email").getByRole("button", { name: "Pause" }));
 
   repair("gateway");
   await resume("take_payment");
@@ -108,19 +110,21 @@ async function stuckWorker() {
 }
 
 async function runawayBacklog(page) {
-  await send("emails", range(4710, 3), { template: "reminder" }, 24);
+  await send("emails", range(4710, 3), { template: "reminder" }, 24 * 3600);
   await send("emails", range(5000, 2000), { template: "newsletter" });
   await send("exports", range(8000, 12));
   await open("Flow");
-  await check("web-flow", "4 of 14");
+  await check("web-flow", "4 of 16");
   await open("Messages");
   await see("No consumer", row("exports"));
   await check("web-messages", "Cancel handler");
+  await checkOnPhone("web-messages", row("queue://emails").locator('[data-label="Waiting"]'), row("queue://emails").locator('[data-label="Dead"]'));
   await follow("queue://emails");
   await tile(page, "Running").click();
   await see("Running messages");
   await check("web-running", "Cancel handler");
   await follow("send_email");
+  await see(/[56]\d\d ms/, tile(page, "Median time"));
   await check("web-listener", "Defined at");
 
   await pause("send_email");
@@ -129,9 +133,9 @@ async function runawayBacklog(page) {
   await see(/^0$/, tile(page, "Running"));
   await check("web-waiting", "newsletter");
   const sent = done("emails");
-  await click("Purge waiting");
-  await check("web-purge", "Those in other states stay");
-  await click("Purge permanently");
+  await click("Delete all");
+  await check("web-purge", "Retries and reminders stay");
+  await click("Delete permanently");
   await check("web-purged", "No waiting messages.");
   await see(/^3$/, tile(page, "Scheduled"));
   await resume("send_email");
@@ -171,4 +175,90 @@ async function findLettersOfRemovedListener() {
   await see('"order":7000');
 }
 
-drive([seeBothWorkers, outage, longRetry, stuckWorker, runawayBacklog, findOrder, cancelReminder, findLettersOfRemovedListener]);
+async function runAllRetries(page) {
+  breakDown("partner");
+  await send("webhooks", range(2100, 295), { url: "https://partner.example/hooks" });
+  await open("Listeners");
+  await row("call_webhook").getByRole("link", { name: "300", exact: true }).first().click();
+  repair("partner");
+  await click("Run all now");
+  await check("web-run-all", "300 retrying messages");
+  await checkOnPhone("web-run-all", page.getByRole("button", { name: "Run them now" }));
+  await click("Run them now");
+  await see("Released 300 retrying messages");
+  await expectDone("webhooks", [...range(2000, 6), ...range(2100, 295)]);
+}
+
+async function removeFloodOfOneCustomer(page) {
+  const before = done("payments");
+  const envelope = { about: "a payment that the shop's checkout has asked for, in version 3 of the schema" };
+  await pause("take_payment");
+  await send("payments", range(10_000, 50), { ...envelope, customer: "ada" });
+  await send("payments", range(20_000, 2000), { ...envelope, customer: "acme" });
+  await send("payments", range(10_050, 50), { ...envelope, customer: "bob" });
+  await search(page, "acme");
+  await check("web-flood-search", '"order":20024');
+  await checkOnPhone("web-flood-search", page.getByRole("button", { name: "Delete all matches" }));
+  await click("Delete all matches");
+  await check("web-flood", "2,000 waiting messages");
+  await click("Delete permanently");
+  await see("Deleted 2,000 waiting messages");
+  await resume("take_payment");
+  await expectDone("payments", [...before, ...range(10_000, 100)]);
+}
+
+async function explainLimitedQueue(page) {
+  await open("Messages");
+  await click("Send a message");
+  await page.getByLabel("Destination").selectOption("queue://texts");
+  await page.getByLabel("Payload").fill('{"order": 6000}');
+  await check("web-send", "Send a message");
+  await checkOnPhone("web-send", page.getByRole("button", { name: "Send", exact: true }));
+  await click("Send");
+  await expectDone("texts", [6000]);
+
+  await send("texts", range(6001, 10));
+  const reason = "rate_limit of 1 in 1h, for all instances together";
+  await see(reason, row("queue://texts"));
+  await open("Flow");
+  await check("web-limited-flow", reason);
+  await checkOnPhone("web-limited-flow", card("Held back").getByText(reason));
+  await open("Listeners");
+  await check("web-limited-listeners", reason);
+  await follow("send_text");
+  await see(reason, card("Held back"));
+  await check("web-limited-listener", "Rate limit");
+  await checkOnPhone("web-limited-listener", page.getByRole("button", { name: "Pause" }));
+}
+
+async function purgeWhileOthersComeDue(page) {
+  const before = done("webhooks");
+  breakDown("network");
+  await send("webhooks", range(2500, 20));
+  await open("Listeners");
+  await row("call_webhook").getByRole("link", { name: "20", exact: true }).first().waitFor();
+  await pause("call_webhook");
+  repair("network");
+  await send("webhooks", range(2600, 3), { template: "reminder" }, 2);
+  await send("webhooks", range(30_000, 100));
+  await open("Messages");
+  await follow("queue://webhooks");
+  await see("20 due", tile(page, "Retrying"));
+  await see("3 due", tile(page, "Scheduled"));
+  await tile(page, "Waiting").click();
+  await see("Waiting messages");
+  await check("web-due", "Paused by an operator");
+  await checkOnPhone("web-due", tile(page, "Dead"), page.getByRole("button", { name: "Delete all" }));
+  await click("Delete all");
+  await see("100 waiting messages", dialog());
+  await send("webhooks", range(2700, 7));
+  await click("Delete permanently");
+  await see("Deleted 100 waiting messages");
+  await resume("call_webhook");
+  await expectDone("webhooks", [...before, ...range(2500, 20), ...range(2600, 3), ...range(2700, 7)]);
+}
+
+drive([
+  seeBothWorkers, outage, longRetry, stuckWorker, runawayBacklog, findOrder, cancelReminder, findLettersOfRemovedListener,
+  runAllRetries, removeFloodOfOneCustomer, explainLimitedQueue, purgeWhileOthersComeDue,
+]);

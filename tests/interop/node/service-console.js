@@ -68,7 +68,7 @@ async function seed() {
   await order(70, { payment: "card", millis: 100 });
   await order(30, { customer: ATTACK, [ATTACK]: ATTACK });
   await order(2, { bounces: true });
-  await waitFor("dead-letters/charge_order/causes", (it) => it.count === 100);
+  await waitFor("causes/charge_order", (it) => it.count === 100);
   for (let step = 0; screenshots && step < 240; step++) {
     const count = Math.round(9 + 5 * Math.sin(step / 17) + 2 * Math.sin(step / 5));
     await Promise.all([order(count, { millis: 8 + (step % 7) * 4, mail_millis: 45 }), sleep(250)]);
@@ -99,7 +99,7 @@ async function watchFlow(page) {
   await click("Search");
   await see("onerror", card("Waiting in queue://receipts"));
   await isInert(card("Dead letters of charge_order"));
-  await check("search", "Found 31 among");
+  await check("search", "Found 26 among");
   await open("Listeners");
   await click("Resume");
   await waitFor("listeners/mail_receipt", (it) => it.state === "running");
@@ -118,7 +118,7 @@ async function retryOneCause(page) {
   await click("Retry", gatewayRow());
   await check("confirm", "70 dead letters");
   await click("Cancel");
-  assert.deepEqual((await api("overview")).tasks, []);
+  assert.deepEqual((await api("overview")).actions, []);
   await click("Retry", gatewayRow());
   await click("Retry letters");
   await page.getByRole("progressbar", { name: "Progress" }).waitFor();
@@ -128,7 +128,7 @@ async function retryOneCause(page) {
   await see("30 dead letters");
 
   await waitFor("listeners/charge_order", (it) => it.handled === before.handled + 70);
-  assert.equal((await api("dead-letters/charge_order/causes")).count, 30);
+  assert.equal((await api("causes/charge_order")).count, 30);
   assert.equal((await api("listeners/count_order")).handled, others.handled, "the second subscriber sees nothing again");
 }
 
@@ -151,14 +151,17 @@ async function handleHostileLetters(page) {
   await click("Retry with changes");
   await see("Retried 1 dead letter");
   await see("29 dead letters");
-  await click("Discard", page.getByRole("table"));
-  await click("Discard permanently");
+  await click("Delete", page.getByRole("table"));
+  await click("Delete permanently");
   await see("28 dead letters");
-  await click("Discard all");
+  await click("Retry all");
+  await click("Retry letters");
+  await isInert(page.locator("#action-panels"));
+  await waitFor("overview", (it) => it.actions.every((action) => !action.is_running));
+  await click("Delete all");
   await isInert(dialog());
-  await click("Discard permanently");
-  await see("Discarded 28 dead letters");
-  await isInert(page.locator("#tasks"));
+  await click("Delete permanently");
+  await see("Deleted 28 dead letters");
   await open("Dead letters");
   await see("No dead letters");
 }

@@ -6,6 +6,7 @@ const { chromium } = require("playwright-core");
 
 /** The directory in which `check` saves screenshots, if any. */
 const screenshots = process.env.CONSOLE_SCREENSHOTS;
+const PHONE = { width: 375, height: 740 };
 let page;
 
 async function post(url, body) {
@@ -32,6 +33,18 @@ async function check(name, text) {
   if (screenshots) await page.screenshot({ path: `${screenshots}/${name}.png`, fullPage: (await page.getByRole("dialog").count()) === 0 });
 }
 
+/** Checks that `locators` need no scrolling sideways on a phone, and saves a screenshot if screenshots are enabled. */
+async function checkOnPhone(name, ...locators) {
+  const desktop = page.viewportSize();
+  await page.setViewportSize(PHONE);
+  for (const locator of locators) {
+    const { x, width } = await locator.first().boundingBox();
+    assert.ok(x >= 0 && x + width <= PHONE.width, `${name}: ${locator} is off the screen`);
+  }
+  if (screenshots) await page.screenshot({ path: `${screenshots}/${name}-phone.png`, fullPage: (await page.getByRole("dialog").count()) === 0 });
+  await page.setViewportSize(desktop);
+}
+
 /** Calls each step with the page, and fails if the browser reports an error. */
 async function drive(steps) {
   const executablePath = execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim();
@@ -40,7 +53,7 @@ async function drive(steps) {
   try {
     page = await browser.newPage({ viewport: { width: 1360, height: 780 }, reducedMotion: "reduce" });
     // On a busy machine, the service can keep a count of dead letters for a minute.
-    page.setDefaultTimeout(120_000);
+    page.setDefaultTimeout(+process.env.PT||120_000);
     page.on("pageerror", (error) => errors.push(error.stack));
     page.on("dialog", (popup) => errors.push(`a script opened a ${popup.type()}`));
     page.on("console", (line) => line.type() === "error" && !/status of 40[14]/.test(line.text()) && errors.push(line.text()));
@@ -55,4 +68,4 @@ async function drive(steps) {
   }
 }
 
-module.exports = { card, check, click, dialog, drive, follow, open, post, row, screenshots, see };
+module.exports = { card, check, checkOnPhone, click, dialog, drive, follow, open, post, row, screenshots, see };

@@ -8,9 +8,9 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use corriere::dead_letters::Selection;
 use corriere::listener::ListenerDef;
 use corriere::prelude::*;
+use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::application_helpers::application_builder;
 use corriere_tests::client_helpers::{or_timeout, wait_until};
 use corriere_tests::process::KillOnDrop;
@@ -46,7 +46,7 @@ pub(super) async fn retry_of_one_cause_survives_a_kill(setup: Setup) {
         || [subscribed(billing.listener("billing"), topic), subscribed(audit.listener("audit"), topic)];
     let app = setup.start(listeners()).await;
     setup.send(&app, &to, 0..100).await;
-    let summary = wait_for_count(&app.dead_letters(), "billing", 100).await;
+    let summary = wait_for_count(&app.service(), "billing", 100).await;
     assert_eq!(causes(&summary), [(OUTAGE, 60), ("unknown currency", 40)]);
     wait_until("the second subscriber has all", || audit.handled().len() == 100).await;
     or_timeout(app.stop()).await;
@@ -75,17 +75,17 @@ pub(super) async fn retry_of_one_cause_survives_a_kill(setup: Setup) {
 
     billing.repair();
     let app = setup.start(listeners()).await;
-    let letters = app.dead_letters();
-    let [count, 0, 0] =
-        tally(or_timeout(letters.retry("billing", Selection::cause(OUTAGE)).into_future()).await.unwrap())
+    let letters = app.service();
+    let [count, 0] =
+        tally(or_timeout(letters.dead("billing").cause(OUTAGE).retry().into_future()).await.unwrap())
     else {
         panic!("a letter has failed again");
     };
     assert!((40..=57).contains(&count), "{count} were left");
     handled.extend(billing.handled());
     assert_eq!(BTreeSet::from_iter(handled), (0..100).filter(|number| is_outage(*number)).collect());
-    assert_eq!(causes(&letters.summary("billing").await.unwrap()), [("unknown currency", 40)]);
-    assert_eq!(letters.summary("audit").await.unwrap().count, 0);
+    assert_eq!(causes(&letters.dead("billing").causes().await.unwrap()), [("unknown currency", 40)]);
+    assert_eq!(letters.dead("audit").causes().await.unwrap().messages, 0);
 
     // A copy that the retry had sent would arrive before this message.
     setup.send(&app, &to, [LAST]).await;
@@ -117,6 +117,6 @@ async fn retrying_service() {
         subscribed(ListenerDef::new(id, handler), &topic)
     };
     let app = start(application_builder(&config).listeners([listener("billing"), listener("audit")])).await;
-    let result = app.dead_letters().retry("billing", Selection::cause(OUTAGE)).await;
+    let result = app.service().dead("billing").cause(OUTAGE).retry().await;
     note(Path::new(&record), &format!("{result:?}\nstuck"));
 }

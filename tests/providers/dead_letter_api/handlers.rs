@@ -5,11 +5,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use corriere::dead_letters::{Access, DeadLetterError, Selection};
 use corriere::listener::ListenerDef;
 use corriere::prelude::*;
+use corriere::service::{ServiceError, State};
 use corriere::sql::Inbox;
 use corriere_core::{AcknowledgeMode, SendOptions, dead_letter, identity};
+use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::application_helpers::application_builder;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
 use tokio::sync::Semaphore;
@@ -18,9 +19,9 @@ use super::support::{Handler, Setup, outage, sorted, start, tally, wait_for_coun
 
 /// Makes a copy of the listener's only dead letter, as a crash between a handler and the removal would leave it.
 async fn retry_twice(app: &Application, handler: &Handler, name: &str) {
-    let letters = app.dead_letters();
+    let letters = app.service();
     wait_for_count(&letters, "orders", 1).await;
-    let mut message = letters.list("orders", None, None, 1).await.unwrap().letters.remove(0).message;
+    let mut message = letters.dead("orders").limit(1).list().await.unwrap().messages.remove(0).message;
     identity::keep(&mut message);
     let connection = app.listener_registry().all()[0].settings().factory.create_connection().await.unwrap();
     let cause = corriere_core::provider::Cause::failure("a copy");
@@ -29,7 +30,7 @@ async fn retry_twice(app: &Application, handler: &Handler, name: &str) {
     session.send(&queue(&format!("DLQ.{name}")), &copy, &SendOptions::default()).await.unwrap();
 
     handler.repair();
-    assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [2, 0, 0]);
+    assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [2, 0]);
     assert_eq!(handler.handled(), [7]);
 }
 
@@ -72,7 +73,7 @@ async fn failed_occurrence_of_a_job_runs_again_after_later_ones() {
     });
     let app = setup.start([job.set("every", "1s")]).await;
     wait_until("a later occurrence has run", || times.lock().unwrap().len() >= 2).await;
-    assert_eq!(tally(app.dead_letters().retry("report", Selection::all()).await.unwrap()), [1, 0, 0]);
+    assert_eq!(tally(app.service().dead("report").retry().await.unwrap()), [1, 0]);
     let times = times.lock().unwrap().clone();
     assert_eq!(times.iter().filter(|time| **time == times[0]).count(), 2, "{times:?}");
 }
@@ -97,7 +98,7 @@ impl Tab {
 async fn retry_of_its_dead_letter_lets_a_failing_saga_instance_continue() {
     let (setup, handler) = (Setup::embedded().with_sqlite(), Handler::failing(outage));
     let app = start(application_builder(&setup.config()).listeners(Tab::DEFS).bean(handler.clone())).await;
-    let (template, letters) = (app.template().unwrap(), app.dead_letters());
+    let (template, letters) = (app.template().unwrap(), app.service());
     template.to("tabs.opened").property("tab", 1).convert_and_send("Ada").await.unwrap();
     wait_until("the tab is open", || {
         app.listener_registry().get("tab_opened").unwrap().status().handled == 1
@@ -109,7 +110,7 @@ async fn retry_of_its_dead_letter_lets_a_failing_saga_instance_continue() {
     let failed = or_timeout(async {
         loop {
             for id in &ids {
-                if letters.summary(id).await.unwrap().count == 1 {
+                if letters.dead(id).causes().await.unwrap().messages == 1 {
                     return *id;
                 }
             }
@@ -122,7 +123,7 @@ async fn retry_of_its_dead_letter_lets_a_failing_saga_instance_continue() {
         async || sqlx::query_scalar::<_, String>("SELECT status FROM corriere_saga").fetch_one(&pool).await;
     assert_eq!(status().await.unwrap(), "failing");
     handler.repair();
-    assert_eq!(tally(letters.retry(failed, Selection::all()).await.unwrap()), [1, 0, 0]);
+    assert_eq!(tally(letters.dead(failed).retry().await.unwrap()), [1, 0]);
     assert_eq!((handler.handled(), status().await.unwrap().as_str()), (vec![250], "running"));
     or_timeout(app.stop()).await;
 }
@@ -141,10 +142,10 @@ async fn letters_keep_their_order_and_never_run_beside_a_new_message_of_their_gr
     });
     let app = setup.start([listener.queue(&setup.name).set("concurrency", "8-8")]).await;
     setup.send(&app, &setup.name, 0..90).await;
-    wait_for_count(&app.dead_letters(), "orders", 90).await;
+    wait_for_count(&app.service(), "orders", 90).await;
     handler.repair();
     setup.send(&app, &setup.name, 1_000..1_600).await;
-    assert_eq!(tally(app.dead_letters().retry("orders", Selection::all()).await.unwrap()), [90, 0, 0]);
+    assert_eq!(tally(app.service().dead("orders").retry().await.unwrap()), [90, 0]);
     wait_until("the new messages are handled", || handler.handled().len() == 690).await;
     assert!(!has_overlapped.load(Ordering::Relaxed));
     for group in 0..3 {
@@ -165,10 +166,10 @@ async fn retry_ends_under_a_policy_that_would_wait_for_ever() {
     let listener = listener.set("redelivery.maximum_redeliveries", "-1").set("redelivery.delay", "0ms");
     let app = setup.start([listener.queue(&setup.name)]).await;
     setup.send(&app, &setup.name, [1]).await;
-    wait_for_count(&app.dead_letters(), "orders", 1).await;
-    let retry = app.dead_letters().retry("orders", Selection::all());
-    assert_eq!(tally(or_timeout(retry.into_future()).await.unwrap()), [0, 1, 0]);
-    assert_eq!(app.dead_letters().summary("orders").await.unwrap().groups[0].cause, "down");
+    wait_for_count(&app.service(), "orders", 1).await;
+    let retry = app.service().dead("orders").retry();
+    assert_eq!(tally(or_timeout(retry.into_future()).await.unwrap()), [0, 1]);
+    assert_eq!(app.service().dead("orders").causes().await.unwrap().groups[0].cause, "down");
 }
 
 #[tokio::test]
@@ -185,31 +186,32 @@ async fn pause_and_stop_end_a_retry_without_losing_or_repeating_a_letter() {
         [ListenerDef::new("orders", handle).queue(&setup.name)]
     };
     let app = setup.start(listener()).await;
-    let (letters, registry) = (app.dead_letters(), app.listener_registry());
+    let letters = app.service();
+    let orders = letters.listener("orders").unwrap();
     setup.send(&app, &setup.name, 0..5).await;
     wait_for_count(&letters, "orders", 5).await;
     handler.repair();
 
-    let retry = tokio::spawn(letters.retry("orders", Selection::all()).into_future());
+    let retry = tokio::spawn(letters.dead("orders").retry().into_future());
     wait_until("a letter is in the handler", || started.load(Ordering::Relaxed) == 11).await;
-    let second = letters.discard("orders", Selection::all()).await.unwrap_err();
+    let second = letters.dead("orders").delete().await.unwrap_err();
     assert!(second.to_string().contains("in progress"), "{second}");
-    registry.pause("orders").unwrap();
+    orders.pause().await.unwrap();
     gate.add_permits(1);
-    for refusal in [or_timeout(retry).await.unwrap(), letters.retry("orders", Selection::all()).await] {
+    for refusal in [or_timeout(retry).await.unwrap(), letters.dead("orders").retry().await] {
         assert!(refusal.unwrap_err().to_string().contains("paused"));
     }
-    assert_eq!(letters.summary("orders").await.unwrap().count, 4);
+    assert_eq!(letters.dead("orders").causes().await.unwrap().messages, 4);
 
-    registry.resume("orders").unwrap();
-    let retry = tokio::spawn(letters.retry("orders", Selection::all()).into_future());
+    orders.resume().await.unwrap();
+    let retry = tokio::spawn(letters.dead("orders").retry().into_future());
     wait_until("a letter is in the handler", || started.load(Ordering::Relaxed) == 12).await;
     tokio::join!(app.stop(), async { gate.add_permits(100) });
     assert!(!or_timeout(retry).await.unwrap().is_ok_and(|progress| progress.is_complete));
-    assert!(matches!(letters.summary("orders").await, Err(DeadLetterError::Unavailable { .. })));
+    assert!(matches!(orders.messages(State::Dead).causes().await, Err(ServiceError::Unavailable(_))));
 
     let app = setup.start(listener()).await;
-    assert_eq!(tally(app.dead_letters().retry("orders", Selection::all()).await.unwrap()), [3, 0, 0]);
+    assert_eq!(tally(app.service().dead("orders").retry().await.unwrap()), [3, 0]);
     assert_eq!(sorted(handler.handled()), [0, 1, 2, 3, 4]);
 }
 
@@ -218,15 +220,17 @@ async fn wildcard_listener_is_told_to_name_its_queue() {
     let (setup, handler) = (Setup::embedded().in_memory(), Handler::failing(outage));
     let named = handler.listener("named").topic("prices.*").set("dead_letter_queue", "failed-prices");
     let app = setup.start([handler.listener("unnamed").topic("prices.*"), named]).await;
-    let letters = app.dead_letters();
-    let summary = letters.summary("unnamed").await.unwrap();
-    assert!(summary.access == Access::None && summary.advice.unwrap().contains("dead_letter_queue"));
-    assert!(matches!(letters.summary("other").await, Err(DeadLetterError::UnknownListener { .. })));
+    let letters = app.service();
+    let summary = letters.dead("unnamed").causes().await.unwrap();
+    assert!(
+        !summary.can_list && !summary.is_complete && summary.advice.unwrap().contains("dead_letter_queue")
+    );
+    assert!(matches!(letters.listener("other"), Err(ServiceError::NotFound(_))));
 
     setup.send(&app, "topic://prices.gold", [1]).await;
     wait_for_count(&letters, "named", 1).await;
     wait_until("both have given up", || handler.calls().len() == 4).await;
     handler.repair();
-    assert_eq!(tally(letters.retry("named", Selection::all()).await.unwrap()), [1, 0, 0]);
+    assert_eq!(tally(letters.dead("named").retry().await.unwrap()), [1, 0]);
     assert_eq!(handler.handled(), [1]);
 }

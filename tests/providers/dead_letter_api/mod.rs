@@ -2,14 +2,15 @@
 
 mod crash;
 mod handlers;
+mod in_memory;
 mod scale;
 mod scenarios;
 mod support;
 
 use std::panic::AssertUnwindSafe;
 
-use corriere::dead_letters::Selection;
 use corriere_activemq::backlog::Source;
+use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::artemis::Artemis;
 use corriere_tests::client_helpers::{or_timeout, wait_until};
 use corriere_tests::databases::Database;
@@ -34,8 +35,8 @@ async fn run_all(scenarios: Vec<LocalBoxFuture<'_, ()>>) {
 async fn with_browser(setup: impl Fn() -> Setup) {
     run_all(vec![
         Box::pin(crash::retry_of_one_cause_survives_a_kill(setup())),
-        Box::pin(scenarios::letters_are_listed_edited_and_discarded(setup())),
-        Box::pin(scenarios::letters_are_listed_edited_and_discarded(setup().collecting())),
+        Box::pin(scenarios::letters_are_listed_edited_and_deleted(setup())),
+        Box::pin(scenarios::letters_are_listed_edited_and_deleted(setup().collecting())),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup())),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup().with_named_queue())),
         Box::pin(scenarios::id_and_timestamp_outlast_a_failed_retry(setup())),
@@ -49,10 +50,11 @@ async fn with_browser(setup: impl Fn() -> Setup) {
 async fn without_browser(setup: impl Fn() -> Setup) {
     run_all(vec![
         Box::pin(crash::retry_of_one_cause_survives_a_kill(setup().collecting())),
-        Box::pin(scenarios::letters_are_listed_edited_and_discarded(setup().collecting())),
+        Box::pin(scenarios::letters_are_listed_edited_and_deleted(setup().collecting())),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup())),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup().with_named_queue())),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup().collecting())),
+        Box::pin(in_memory::stuck_message_is_run_dead_lettered_and_deleted(setup())),
         Box::pin(scenarios::without_a_table_letters_are_counted_and_retried_in_order(setup())),
         Box::pin(scenarios::id_and_timestamp_outlast_a_failed_retry(setup())),
         Box::pin(scenarios::reply_is_sent_once_in_each_ack_mode(setup())),
@@ -78,6 +80,12 @@ async fn dead_letters_on_activemq() {
     let peer = Peer::activemq();
     with_browser(|| Setup::remote(peer.url())).await;
     Box::pin(scenarios::actions_reach_beyond_what_a_summary_counts(Setup::remote(peer.url()), 450)).await;
+    let setup = || Setup::remote(peer.url());
+    run_all(vec![
+        Box::pin(in_memory::stuck_message_is_run_dead_lettered_and_deleted(setup())),
+        Box::pin(in_memory::stuck_message_is_run_dead_lettered_and_deleted(setup().without_groups())),
+    ])
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -87,7 +95,7 @@ async fn activemq_gets_no_queue_from_a_summary_and_can_retry_a_letter_that_faile
     let setup = Setup::remote(broker.url());
     let handler = Handler::failing(outage);
     let app = setup.start([handler.listener("orders").queue(&setup.name)]).await;
-    let letters = app.dead_letters();
+    let letters = app.service();
     wait_for_count(&letters, "orders", 0).await;
     let options = app.listener_registry().all()[0].settings().factory.connect_options();
     let survey = Source::new(broker.url(), options).unwrap().survey().await.unwrap().unwrap();
@@ -95,7 +103,7 @@ async fn activemq_gets_no_queue_from_a_summary_and_can_retry_a_letter_that_faile
 
     setup.send(&app, &setup.name, 0..3).await;
     wait_for_count(&letters, "orders", 3).await;
-    assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [0, 3, 0]);
+    assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [0, 3]);
     handler.repair();
     broker.retry_dead_letters(&format!("DLQ.{}", setup.name));
     wait_until("ActiveMQ has retried the letters", || handler.handled().len() == 3).await;
@@ -108,7 +116,7 @@ async fn dead_letters_on_artemis() {
     let server = Artemis::start();
     // The scenarios share one dead-letter queue, in which Artemis gives each group to one consumer at a time.
     with_browser(|| Setup::remote(server.url()).without_groups()).await;
-    Box::pin(scenarios::letters_are_listed_edited_and_discarded(Setup::remote(server.url()))).await;
+    Box::pin(scenarios::letters_are_listed_edited_and_deleted(Setup::remote(server.url()))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -118,10 +126,8 @@ async fn dead_letters_on_postgres() {
     let separator = if database.contains('?') { '&' } else { '?' };
     let url = format!("{database}{separator}postgres.lease=5000");
     with_browser(|| Setup::remote(&url)).await;
-    Box::pin(scenarios::letters_are_listed_edited_and_discarded(
-        Setup::remote(&url).collecting_in(&database),
-    ))
-    .await;
+    Box::pin(scenarios::letters_are_listed_edited_and_deleted(Setup::remote(&url).collecting_in(&database)))
+        .await;
     Box::pin(handlers::inbox_handles_a_retried_letter_once(
         Setup::remote(&database).with_database(&database),
     ))
@@ -132,7 +138,7 @@ async fn dead_letters_on_postgres() {
 #[ignore = "needs MariaDB; run `cargo xtask interop`"]
 async fn dead_letters_in_mariadb() {
     let database = Database::mariadb();
-    Box::pin(scenarios::letters_are_listed_edited_and_discarded(
+    Box::pin(scenarios::letters_are_listed_edited_and_deleted(
         Setup::embedded().collecting_in(&database.url()),
     ))
     .await;
@@ -166,7 +172,7 @@ async fn dead_letters_on_kafka() {
     run_all(vec![
         Box::pin(without_browser(setup)),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(partitioned(3))),
-        Box::pin(scenarios::letters_are_listed_edited_and_discarded(partitioned(3).collecting())),
+        Box::pin(scenarios::letters_are_listed_edited_and_deleted(partitioned(3).collecting())),
         Box::pin(scenarios::raw_headers_outlast_a_failed_retry(setup())),
         Box::pin(scenarios::raw_headers_outlast_a_failed_retry(setup().collecting())),
     ])

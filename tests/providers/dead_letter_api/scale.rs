@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use corriere::dead_letters::Summary;
 use corriere::prelude::*;
+use corriere::service::Causes;
 use corriere_core::provider::Cause;
 use corriere_core::{AcknowledgeMode, Message, SendOptions, dead_letter};
+use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::client_helpers::{or_timeout, queue};
 
 use super::support::{Handler, Setup, outage, wait_for_count};
@@ -13,13 +14,13 @@ use crate::peer::shared_postgres;
 
 const LIMIT: Duration = Duration::from_secs(if cfg!(debug_assertions) { 10 } else { 1 });
 
-async fn first_page(app: &Application, place: &str) -> Summary {
-    let (letters, started_at) = (app.dead_letters(), Instant::now());
-    let summary = letters.summary("orders").await.unwrap();
-    let page = letters.list("orders", Some(&summary.groups[0].cause), None, 50).await.unwrap();
+async fn first_page(app: &Application, place: &str) -> Causes {
+    let (letters, started_at) = (app.service(), Instant::now());
+    let summary = letters.dead("orders").causes().await.unwrap();
+    let page = letters.dead("orders").cause(&summary.groups[0].cause).limit(50).list().await.unwrap();
     let time = started_at.elapsed();
-    println!("{place}: {time:?} for {} counted letters", summary.count);
-    assert_eq!(page.letters.len(), 50);
+    println!("{place}: {time:?} for {} counted letters", summary.messages);
+    assert_eq!(page.messages.len(), 50);
     assert!(time < LIMIT, "{place}: {time:?}");
     summary
 }
@@ -44,7 +45,7 @@ async fn in_a_queue(setup: Setup, place: &str) {
 async fn in_a_table(setup: Setup, place: &str) {
     let app = setup.start([Handler::failing(outage).listener("orders").queue(&setup.name)]).await;
     setup.send(&app, &setup.name, 0..100).await;
-    wait_for_count(&app.dead_letters(), "orders", 100).await;
+    wait_for_count(&app.service(), "orders", 100).await;
     let pool = app.bean::<sqlx::AnyPool>("db").unwrap();
     for _ in 0..10 {
         let double = "INSERT INTO corriere_dead_letters \
@@ -54,7 +55,7 @@ async fn in_a_table(setup: Setup, place: &str) {
         sqlx::query(double).execute(&pool).await.unwrap();
     }
     let summary = first_page(&app, place).await;
-    assert_eq!((summary.count, summary.is_complete), (102_400, true));
+    assert_eq!((summary.messages, summary.is_complete), (102_400, true));
     or_timeout(app.stop()).await;
 }
 

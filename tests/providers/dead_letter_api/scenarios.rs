@@ -5,33 +5,38 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use corriere::core::{Body, NativeRecord, SendOptions};
-use corriere::dead_letters::{Access, DeadLetter, DeadLetterError, Edit, Selection};
 use corriere::listener::ListenerDef;
 use corriere::prelude::*;
+use corriere::service::{Edit, QueuedMessage, ServiceError};
 use corriere_core::{AcknowledgeMode, Message};
+use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until, with_timeout};
 
 use super::support::{Handler, OUTAGE, Setup, causes, outage, sorted, tally, wait_for_count};
 
-fn number_of(letter: &DeadLetter) -> u64 {
+fn number_of(letter: &QueuedMessage) -> u64 {
     letter.message.text().unwrap().parse().unwrap()
 }
 
-pub(super) async fn letters_are_listed_edited_and_discarded(setup: Setup) {
+pub(super) async fn letters_are_listed_edited_and_deleted(setup: Setup) {
     let handler =
         Handler::failing(|number| if number < 5 { outage(number) } else { Some("too\0large".into()) });
     let app = setup.start([handler.listener("orders").queue(&setup.name)]).await;
-    let letters = app.dead_letters();
+    let letters = app.service();
     setup.send(&app, &setup.name, 0..8).await;
     let summary = wait_for_count(&letters, "orders", 8).await;
-    assert_eq!((summary.access, summary.is_complete, summary.advice.as_deref()), (Access::Full, true, None));
+    assert_eq!((summary.can_list, summary.is_complete, summary.advice.as_deref()), (true, true, None));
     assert_eq!(causes(&summary), [(OUTAGE, 5), ("too\0large", 3)]);
 
     let (mut listed, mut cursor) = (Vec::new(), None::<String>);
     loop {
-        let page = letters.list("orders", Some(OUTAGE), cursor.as_deref(), 2).await.unwrap();
-        assert!(page.letters.len() <= 2);
-        listed.extend(page.letters);
+        let two = letters.dead("orders").cause(OUTAGE).limit(2);
+        let page = match &cursor {
+            Some(cursor) => two.list_after(cursor).await.unwrap(),
+            None => two.list().await.unwrap(),
+        };
+        assert!(page.messages.len() <= 2);
+        listed.extend(page.messages);
         cursor = page.next;
         if cursor.is_none() {
             break;
@@ -39,51 +44,51 @@ pub(super) async fn letters_are_listed_edited_and_discarded(setup: Setup) {
     }
     listed.sort_by_key(number_of);
     assert_eq!(Vec::from_iter(listed.iter().map(number_of)), [0, 1, 2, 3, 4]);
-    let letter = letters.get("orders", &listed[3].id).await.unwrap();
-    assert_eq!(
-        (letter.cause.as_str(), &letter.origin),
-        ("payment for order 3 timed out", &queue(&setup.name))
-    );
-    assert_eq!(letter.message.headers().destination.as_ref(), Some(&letter.origin));
+    let letter = letters.dead("orders").get(&listed[3].id).await.unwrap();
+    assert_eq!(letter.last_error.as_deref(), Some("payment for order 3 timed out"));
+    assert_eq!(letter.message.headers().destination.as_ref(), Some(&queue(&setup.name)));
     assert!(letter.message.properties().names().all(|name| !name.starts_with("dlq")), "{letter:?}");
-    let invalid = letters.list("orders", None, Some("x"), 1).await;
-    assert!(matches!(invalid, Err(DeadLetterError::Invalid { .. })), "{invalid:?}");
+    let invalid = letters.dead("orders").list_after("x").await;
+    assert!(matches!(invalid, Err(ServiceError::Invalid(_))), "{invalid:?}");
 
     // They fail again, with fresh attempts and another cause.
     handler.fail(|_| Some("still down".into()));
-    assert_eq!(tally(letters.retry("orders", Selection::cause(OUTAGE)).await.unwrap()), [0, 5, 0]);
+    assert_eq!(tally(letters.dead("orders").cause(OUTAGE).retry().await.unwrap()), [0, 5]);
     let mut calls = handler.calls();
     calls.sort_unstable();
     assert_eq!(calls, Vec::from_iter((0..5).flat_map(|number| [(number, 1), (number, 2)])));
     assert_eq!(causes(&wait_for_count(&letters, "orders", 8).await), [("still down", 5), ("too\0large", 3)]);
 
     handler.fail(|number| (5..100).contains(&number).then(|| "too large".into()));
-    let large = letters.list("orders", Some("too\0large"), None, 10).await.unwrap().letters;
-    let forged =
-        letters.retry_edited("orders", &large[0].id, Edit::default().remove_property("dlqListener")).await;
-    assert!(matches!(forged, Err(DeadLetterError::Invalid { .. })), "{forged:?}");
+    let large = letters.dead("orders").cause("too\0large").limit(10).list().await.unwrap().messages;
+    let forged = letters
+        .dead("orders")
+        .ids([&large[0].id])
+        .retry_edited(Edit::default().remove_property("dlqListener"))
+        .await;
+    assert!(matches!(forged, Err(ServiceError::Invalid(_))), "{forged:?}");
     let edit = Edit::default().body(Body::text("100")).set_property("edited", true);
-    assert_eq!(tally(letters.retry_edited("orders", &large[0].id, edit).await.unwrap()), [1, 0, 0]);
+    assert_eq!(tally(letters.dead("orders").ids([&large[0].id]).retry_edited(edit).await.unwrap()), [1, 0]);
     assert_eq!(handler.handled(), [100]);
-    let gone = letters.retry("orders", Selection::ids([&large[0].id])).await;
-    assert!(matches!(gone, Err(DeadLetterError::UnknownLetter { .. })), "{gone:?}");
+    let gone = letters.dead("orders").ids([&large[0].id]).retry().await;
+    assert!(matches!(gone, Err(ServiceError::NotFound(_))), "{gone:?}");
 
-    assert_eq!(tally(letters.discard("orders", Selection::ids([&large[1].id])).await.unwrap()), [0, 0, 1]);
+    assert_eq!(tally(letters.dead("orders").ids([&large[1].id]).delete().await.unwrap()), [1, 0]);
     let edit = Edit::default().body(Body::text("99")).set_property("edited", true);
-    assert_eq!(tally(letters.retry_edited("orders", &large[2].id, edit).await.unwrap()), [0, 1, 0]);
-    let edited = letters.list("orders", Some("too large"), None, 10).await.unwrap().letters;
+    assert_eq!(tally(letters.dead("orders").ids([&large[2].id]).retry_edited(edit).await.unwrap()), [0, 1]);
+    let edited = letters.dead("orders").cause("too large").limit(10).list().await.unwrap().messages;
     assert_eq!((edited.len(), number_of(&edited[0]), edited[0].attempts), (1, 99, Some(2)));
     assert_eq!(edited[0].message.property::<bool>("edited").unwrap(), Some(true));
-    assert_eq!(tally(letters.discard("orders", Selection::cause("too large")).await.unwrap()), [0, 0, 1]);
+    assert_eq!(tally(letters.dead("orders").search("99").delete().await.unwrap()), [1, 0]);
 
     let reported = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&reported);
-    let retry = letters.retry("orders", Selection::all().limit(2));
-    let retry = retry.on_progress(move |progress| counter.store(progress.handled, Ordering::Relaxed));
-    assert_eq!((tally(retry.await.unwrap()), reported.load(Ordering::Relaxed)), ([2, 0, 0], 2));
-    assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [3, 0, 0]);
+    let retry = letters.dead("orders").limit(2).retry();
+    let retry = retry.on_progress(move |progress| counter.store(progress.succeeded, Ordering::Relaxed));
+    assert_eq!((tally(retry.await.unwrap()), reported.load(Ordering::Relaxed)), ([2, 0], 2));
+    assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [3, 0]);
     assert_eq!(sorted(handler.handled()), [0, 1, 2, 3, 4, 100]);
-    assert_eq!(letters.summary("orders").await.unwrap().count, 0);
+    assert_eq!(letters.dead("orders").causes().await.unwrap().messages, 0);
     or_timeout(app.stop()).await;
 }
 
@@ -101,24 +106,24 @@ pub(super) async fn letters_of_another_service_are_left_alone(setup: Setup) {
     or_timeout(setup.start([subscriber(&ours, "ours")]).await.stop()).await;
     let app = setup.start_without_database([subscriber(&theirs, "theirs")]).await;
     setup.send(&app, &format!("topic://{}", setup.name), 0..6).await;
-    wait_for_count(&app.dead_letters(), "orders", 3).await;
+    wait_for_count(&app.service(), "orders", 3).await;
     wait_until("they have handled the others", || theirs.handled().len() == 3).await;
     or_timeout(app.stop()).await;
 
     let app = setup.start([subscriber(&ours, "ours")]).await;
-    let letters = app.dead_letters();
-    let is_ordered = letters.summary("orders").await.unwrap().access == Access::Ordered;
+    let letters = app.service();
+    let is_ordered = !letters.dead("orders").causes().await.unwrap().can_list;
     wait_for_count(&letters, "orders", if is_ordered { 6 } else { 3 }).await;
     wait_until("we have handled the others", || ours.handled().len() == 3).await;
     ours.repair();
-    assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [3, 0, 0]);
+    assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [3, 0]);
     assert_eq!(sorted(ours.handled()), [0, 1, 2, 3, 4, 5]);
-    assert_eq!(letters.discard("orders", Selection::all()).await.unwrap().discarded, 0);
+    assert_eq!(letters.dead("orders").delete().await.unwrap().succeeded, 0);
     or_timeout(app.stop()).await;
 
     theirs.repair();
     let app = setup.start_without_database([subscriber(&theirs, "theirs")]).await;
-    assert_eq!(app.dead_letters().retry("orders", Selection::all()).await.unwrap().handled, 3);
+    assert_eq!(app.service().dead("orders").retry().await.unwrap().succeeded, 3);
     assert_eq!(sorted(theirs.handled()), [0, 1, 2, 3, 4, 5]);
     or_timeout(app.stop()).await;
 }
@@ -126,28 +131,29 @@ pub(super) async fn letters_of_another_service_are_left_alone(setup: Setup) {
 pub(super) async fn without_a_table_letters_are_counted_and_retried_in_order(setup: Setup) {
     let (setup, handler) = (setup.without_groups(), Handler::failing(outage));
     let app = setup.start([handler.listener("orders").queue(&setup.name)]).await;
-    let letters = app.dead_letters();
-    assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [0, 0, 0]);
+    let letters = app.service();
+    assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [0, 0]);
     setup.send(&app, &setup.name, 0..10).await;
     let summary = wait_for_count(&letters, "orders", 10).await;
-    assert_eq!((summary.access, causes(&summary)), (Access::Ordered, Vec::new()));
+    assert_eq!((summary.can_list, causes(&summary)), (false, Vec::new()));
     assert!(summary.advice.unwrap().contains("collect_dead_letters"));
     for refusal in [
-        letters.list("orders", None, None, 10).await.unwrap_err(),
-        letters.retry("orders", Selection::cause(OUTAGE)).await.unwrap_err(),
-        letters.discard("orders", Selection::ids(["1"])).await.unwrap_err(),
+        letters.dead("orders").limit(10).list().await.unwrap_err(),
+        letters.dead("orders").cause(OUTAGE).retry().await.unwrap_err(),
+        letters.dead("orders").ids(["1"]).delete().await.unwrap_err(),
     ] {
-        assert!(matches!(refusal, DeadLetterError::Refused { .. }), "{refusal}");
+        assert!(matches!(refusal, ServiceError::Refused(_)), "{refusal}");
         assert!(refusal.to_string().contains("collect_dead_letters"), "{refusal}");
     }
 
     handler.repair();
-    assert_eq!(tally(letters.retry("orders", Selection::all().limit(3)).await.unwrap()), [3, 0, 0]);
+    assert_eq!(tally(letters.dead("orders").limit(3).retry().await.unwrap()), [3, 0]);
     assert_eq!(handler.handled(), [0, 1, 2]);
-    assert_eq!(tally(letters.discard("orders", Selection::all().limit(2)).await.unwrap()), [0, 0, 2]);
+    let counted = letters.dead("orders").limit(2).count().await.unwrap();
+    assert_eq!(tally(letters.dead("orders").only(counted).delete().await.unwrap()), [2, 0]);
     handler.fail(|_| Some("still down".into()));
     wait_for_count(&letters, "orders", 5).await;
-    assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [0, 5, 0]);
+    assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [0, 5]);
     assert_eq!(handler.calls().len(), 10);
     wait_for_count(&letters, "orders", 5).await;
     or_timeout(app.stop()).await;
@@ -155,8 +161,8 @@ pub(super) async fn without_a_table_letters_are_counted_and_retried_in_order(set
     // Following the advice also brings in the letters from before.
     let setup = setup.collecting();
     let app = setup.start([handler.listener("orders").queue(&setup.name)]).await;
-    assert_eq!(causes(&wait_for_count(&app.dead_letters(), "orders", 5).await), [("still down", 5)]);
-    let listed = app.dead_letters().list("orders", None, None, 10).await.unwrap().letters;
+    assert_eq!(causes(&wait_for_count(&app.service(), "orders", 5).await), [("still down", 5)]);
+    let listed = app.service().dead("orders").limit(10).list().await.unwrap().messages;
     assert_eq!(sorted(listed.iter().map(number_of).collect()), [5, 6, 7, 8, 9]);
     or_timeout(app.stop()).await;
 }
@@ -184,17 +190,17 @@ pub(super) async fn reply_is_sent_once_in_each_ack_mode(setup: Setup) {
     let listeners =
         MODES.map(forwarder).into_iter().chain([replies.listener("replies").queue(&replies_queue)]);
     let app = setup.start(listeners).await;
-    let letters = app.dead_letters();
+    let letters = app.service();
     for (number, mode) in (0..).zip(MODES) {
         setup.send(&app, &input(mode), [number]).await;
     }
     for mode in MODES {
         wait_for_count(&letters, mode, 1).await;
     }
-    assert_eq!(tally(letters.retry("transacted", Selection::all()).await.unwrap()), [0, 1, 0]);
+    assert_eq!(tally(letters.dead("transacted").retry().await.unwrap()), [0, 1]);
     handler.repair();
     for mode in MODES {
-        assert_eq!(tally(letters.retry(mode, Selection::all()).await.unwrap()), [1, 0, 0], "{mode}");
+        assert_eq!(tally(letters.dead(mode).retry().await.unwrap()), [1, 0], "{mode}");
         wait_for_count(&letters, mode, 0).await;
     }
     wait_until("the replies have arrived", || replies.handled().len() >= MODES.len()).await;
@@ -211,10 +217,10 @@ pub(super) async fn id_and_timestamp_outlast_a_failed_retry(setup: Setup) {
     });
     let app = setup.start([listener.queue(&setup.name)]).await;
     setup.send(&app, &setup.name, [0]).await;
-    let letters = app.dead_letters();
+    let letters = app.service();
     for _ in 0..3 {
         wait_for_count(&letters, "orders", 1).await;
-        assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [0, 1, 0]);
+        assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [0, 1]);
     }
     or_timeout(app.stop()).await;
     let seen = seen.lock().unwrap();
@@ -243,11 +249,11 @@ pub(super) async fn raw_headers_outlast_a_failed_retry(setup: Setup) {
     let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
     session.send(&queue(&setup.name), &message, &SendOptions::default()).await.unwrap();
 
-    let letters = app.dead_letters();
+    let letters = app.service();
     wait_for_count(&letters, "orders", 1).await;
-    assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [0, 1, 0]);
+    assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [0, 1]);
     handler.repair();
-    assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [1, 0, 0]);
+    assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [1, 0]);
     let seen = seen.lock().unwrap().clone();
     assert_eq!(seen.len(), 5);
     for record in seen {
@@ -269,12 +275,12 @@ pub(super) async fn actions_reach_beyond_what_a_summary_counts(setup: Setup, cou
     add_letters(&app, &setup, &setup.name, "old", 0..count - 10).await;
     add_letters(&app, &setup, &setup.name, "new", count - 10..count).await;
 
-    let letters = app.dead_letters();
-    let summary = letters.summary("orders").await.unwrap();
-    assert!(!summary.is_complete && summary.count > 0, "{summary:?}");
+    let letters = app.service();
+    let summary = letters.dead("orders").causes().await.unwrap();
+    assert!(!summary.is_complete && summary.messages > 0, "{summary:?}");
     assert!(summary.advice.unwrap().contains("collect_dead_letters"));
-    assert_eq!(tally(letters.discard("orders", Selection::cause("old")).await.unwrap()), [0, 0, count - 10]);
-    assert_eq!(tally(letters.retry("orders", Selection::cause("new")).await.unwrap()), [10, 0, 0]);
+    assert_eq!(tally(letters.dead("orders").cause("old").delete().await.unwrap()), [count - 10, 0]);
+    assert_eq!(tally(letters.dead("orders").cause("new").retry().await.unwrap()), [10, 0]);
     assert_eq!(handler.handled(), Vec::from_iter(count - 10..count));
     or_timeout(app.stop()).await;
 }
@@ -305,20 +311,20 @@ async fn new_cause_is_shown_behind_ten_thousand_old_letters() {
     let app = setup.start([Handler::failing(outage).listener("orders").queue(&setup.name)]).await;
     add_letters(&app, &setup, &setup.name, "old", 0..10_000).await;
     add_letters(&app, &setup, &setup.name, "new", 0..30).await;
-    assert_eq!(causes(&app.dead_letters().summary("orders").await.unwrap()), [("old", 10_000), ("new", 30)]);
+    assert_eq!(causes(&app.service().dead("orders").causes().await.unwrap()), [("old", 10_000), ("new", 30)]);
 }
 
 pub(super) async fn renamed_listener_keeps_its_letters(setup: Setup) {
     let handler = Handler::failing(outage);
     let app = setup.start([handler.listener("before").queue(&setup.name)]).await;
     setup.send(&app, &setup.name, 0..5).await;
-    wait_for_count(&app.dead_letters(), "before", 5).await;
+    wait_for_count(&app.service(), "before", 5).await;
     or_timeout(app.stop()).await;
 
     handler.repair();
     let app = setup.start([handler.listener("after").queue(&setup.name)]).await;
-    wait_for_count(&app.dead_letters(), "after", 5).await;
-    assert_eq!(tally(app.dead_letters().retry("after", Selection::all()).await.unwrap()), [5, 0, 0]);
+    wait_for_count(&app.service(), "after", 5).await;
+    assert_eq!(tally(app.service().dead("after").retry().await.unwrap()), [5, 0]);
     or_timeout(app.stop()).await;
 }
 
@@ -332,7 +338,7 @@ pub(super) async fn count_is_unknown_behind_many_letters_of_others(setup: Setup)
     let app = setup.start([listener()]).await;
     with_timeout("the summary says why it is incomplete", async {
         loop {
-            let summary = app.dead_letters().summary("orders").await.unwrap();
+            let summary = app.service().dead("orders").causes().await.unwrap();
             let advice = summary.advice.unwrap_or_default();
             // On a busy machine, the collector can run out of time before it has passed 1,000 letters.
             let has_reason = advice.contains("letters of others") || advice.contains("did not respond");

@@ -5,9 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use corriere::ApplicationBuilder;
-use corriere::dead_letters::{DeadLetters, Progress, Summary};
 use corriere::listener::ListenerDef;
 use corriere::prelude::*;
+use corriere::service::{Causes, Progress, Service};
+use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::application_helpers::application_builder;
 use corriere_tests::client_helpers::{or_timeout, with_timeout};
 use tempfile::TempDir;
@@ -93,6 +94,10 @@ impl Setup {
 
     pub(super) async fn start(&self, listeners: impl IntoIterator<Item = ListenerDef>) -> Application {
         start(application_builder(&self.config()).listeners(listeners)).await
+    }
+
+    pub(super) async fn start_web_role(&self, listeners: [ListenerDef; 1]) -> Application {
+        start(application_builder(&self.config()).listeners(listeners).send_only()).await
     }
 
     pub(super) async fn start_without_database(&self, listeners: [ListenerDef; 1]) -> Application {
@@ -185,11 +190,11 @@ pub(super) fn outage(number: u64) -> Option<String> {
 
 pub(super) const OUTAGE: &str = "payment for order # timed out";
 
-pub(super) async fn wait_for_count(letters: &DeadLetters, listener: &str, count: u64) -> Summary {
+pub(super) async fn wait_for_count(letters: &Service, listener: &str, count: u64) -> Causes {
     with_timeout(&format!("`{listener}` has {count} dead letters"), async {
         loop {
-            let summary = letters.summary(listener).await.unwrap();
-            if summary.count == count {
+            let summary = letters.dead(listener).causes().await.unwrap();
+            if summary.messages == count {
                 return summary;
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -198,15 +203,15 @@ pub(super) async fn wait_for_count(letters: &DeadLetters, listener: &str, count:
     .await
 }
 
-pub(super) fn causes(summary: &Summary) -> Vec<(&str, u64)> {
-    summary.groups.iter().map(|group| (group.cause.as_str(), group.count)).collect()
+pub(super) fn causes(summary: &Causes) -> Vec<(&str, u64)> {
+    summary.groups.iter().map(|group| (group.cause.as_str(), group.messages)).collect()
 }
 
-/// Returns the numbers of handled, failed and discarded letters of a complete action.
+/// Returns the numbers of succeeded and failed messages of a complete action.
 #[track_caller]
-pub(super) fn tally(progress: Progress) -> [u64; 3] {
+pub(super) fn tally(progress: Progress) -> [u64; 2] {
     assert!(progress.is_complete, "{progress:?}");
-    [progress.handled, progress.failed, progress.discarded]
+    [progress.succeeded, progress.failed]
 }
 
 pub(super) fn sorted(mut numbers: Vec<u64>) -> Vec<u64> {

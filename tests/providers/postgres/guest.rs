@@ -101,6 +101,10 @@ async fn polling_alone_delivers_and_measures_the_backlog() {
     let listening = "SELECT count(*) FROM pg_stat_activity WHERE query = 'LISTEN \"polling\"'";
     assert_eq!(schema.sql(listening), "0");
 
+    // Only a reader has the queues counted.
+    assert_eq!(schema.sql("SELECT count(*) FROM queue_census"), "0");
+    let factory = corriere_core::ConnectionFactory::from_url(peer.url()).unwrap();
+    corriere_postgres::Queues::of(&factory).unwrap().counts(&[], Duration::ZERO).await.unwrap();
     wait_until("the backlog has been measured", || {
         LagGauge::all().iter().any(|(queue, _, messages)| (queue, *messages) == (&waiting, 3))
             && LagGauge::all_ages().iter().any(|(queue, _, age)| *queue == waiting && age.as_secs() >= 3_600)

@@ -6,11 +6,14 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use corriere_tests::admin_client::AdminClient;
+use corriere_tests::free_port;
 use corriere_tests::kafka::Kafka;
 use corriere_tests::nats::Nats;
 use corriere_tests::process::KillOnDrop;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use serde_json::json;
 
 use crate::peer::{Peer, eventually, shared_postgres};
 
@@ -36,16 +39,36 @@ fn config(broker: &str, url: Option<&str>) -> String {
 struct Run {
     process: KillOnDrop,
     directory: PathBuf,
+    address: String,
 }
 
 impl Run {
-    fn start(directory: &Path, arguments: &str) -> Self {
+    fn start(directory: &Path, prints_letters: &str) -> Self {
+        let address = format!("127.0.0.1:{}", free_port());
         let log = File::create(directory.join("log")).unwrap();
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "tutorial::process::shop", "--nocapture"]).current_dir(directory);
-        command.env(process::ARGUMENTS, arguments).env_remove("RUST_LOG");
+        command
+            .env(process::PRINTS_LETTERS, prints_letters)
+            .env("CORRIERE__MANAGEMENT__LISTEN", &address)
+            .env_remove("RUST_LOG");
         let process = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-        Self { process: KillOnDrop(process), directory: directory.to_owned() }
+        Self { process: KillOnDrop(process), directory: directory.to_owned(), address }
+    }
+
+    /// Does what the page's shell function `order` does, as soon as the service has started.
+    async fn order(&self, id: u64, address: &str) {
+        self.wait_for_log("the console is at", 1).await;
+        let client = AdminClient::at(format!("http://{}/console", self.address));
+        let request =
+            json!({ "destination": "orders", "payload": { "id": id, "address": address } }).to_string();
+        eventually("the service to accept the order", || {
+            let headers =
+                [("authorization", "Bearer only-for-this-tutorial"), ("content-type", "application/json")];
+            let response = client.exchange("POST send", &headers, &request);
+            if response.status() == 200 { Ok(()) } else { Err(response.into_body()) }
+        })
+        .await;
     }
 
     fn log(&self) -> String {
@@ -94,30 +117,30 @@ async fn follow_the_tutorial(broker: &str, url: Option<&str>) {
 
     // Step 1: a valid and an invalid order.
     fs::create_dir(&mail).unwrap();
-    let run = Run::start(shop, "1 ada@example.com");
+    let run = Run::start(shop, "");
+    run.order(1, "ada@example.com").await;
     run.wait_for_email(1).await;
-    run.stop().await;
-    let run = Run::start(shop, "2 nobody");
+    run.order(2, "nobody").await;
     run.wait_for_log("invalid e-mail address", 1).await;
     run.stop().await;
     assert!(!mail.join("2.txt").exists());
 
     // Step 2: an outage of the mail server.
     fs::remove_dir_all(&mail).unwrap();
-    let run = Run::start(shop, "3 ada@example.com");
+    let run = Run::start(shop, "");
+    run.order(3, "ada@example.com").await;
     run.wait_for_log(EMAIL_FAILED, 2).await;
     fs::create_dir(&mail).unwrap();
     run.wait_for_email(3).await;
-    run.stop().await;
 
     // Step 3: `kill -9` while an e-mail waits.
     fs::remove_dir_all(&mail).unwrap();
-    let run = Run::start(shop, "4 ada@example.com");
-    run.wait_for_log("order 4 is placed", 1).await;
-    run.wait_for_log(EMAIL_FAILED, 1).await;
+    let failures = run.log().matches(EMAIL_FAILED).count();
+    run.order(4, "ada@example.com").await;
+    run.wait_for_log(EMAIL_FAILED, failures + 1).await;
     drop(run);
     fs::create_dir(&mail).unwrap();
-    let run = Run::start(shop, "");
+    let run = Run::start(shop, "yes");
     run.wait_for_email(4).await;
     // The log adds the id to a handler's own line.
     run.wait_for_log("order 2 is a dead letter message_id=", 1).await;

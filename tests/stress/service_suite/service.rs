@@ -12,6 +12,7 @@ use std::time::Duration;
 use corriere::observability::{self, HealthStatus};
 use corriere::prelude::*;
 use corriere::sql::sqlx::{self, Postgres};
+use corriere_container::listener_container::Suspend;
 use nix::sys::signal::{Signal, raise};
 use tokio::time::sleep;
 

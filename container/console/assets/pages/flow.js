@@ -1,7 +1,8 @@
 // The start page.
 
 import { diagram } from "../diagram.js";
-import { addAmounts, allInstances, amount, blank, errorText, listenerLink, relativeTime, reviewNote, serviceScope, session, sum } from "../parts.js";
+import { addAmounts, allInstances, amount, blank, errorText, holdNote, listenerLink, relativeTime, reviewNote, serviceScope, session, stateBadge, sum } from "../parts.js";
+import { sendButton } from "../send.js";
 import { exchange, get } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
 import { number, plural, rate } from "../shared/format.js";
@@ -15,6 +16,11 @@ const CAUSE_COLUMNS = [
   { ...column("Cause", causeLink), style: "fill" },
   column("Listener", (it) => it.listener),
   { ...column("Letters", amount), style: "number" },
+];
+const HELD_COLUMNS = [
+  column("Listener", (it) => listenerLink(it.id)),
+  column("State", stateBadge),
+  { ...column("Reason", holdNote), style: "fill" },
 ];
 const ERROR_COLUMNS = [
   column("Listener", (it) => listenerLink(it.listener)),
@@ -49,10 +55,15 @@ function tiles(listeners, overview) {
 
 function causeCard(summaries) {
   const causes = summaries.flatMap(causesOf).sort((a, b) => b.count - a.count);
-  const isUnknown = summaries.some((it) => it.count == null || (it.access !== "ordered" && it.advice));
+  const isUnknown = summaries.some((it) => it.count == null || (it.can_list && it.advice));
   const content = causes.length > 0 ? table(CAUSE_COLUMNS, causes.slice(0, MAX_ROWS)) : empty(isUnknown ? "None found, but not all have been counted." : "No dead letters.");
   const more = causes.length > MAX_ROWS && link(`All ${number(causes.length)} causes`, "dead-letters");
   return card(["Dead letters by cause", allInstances()], more, content);
+}
+
+function heldCard(listeners) {
+  const held = listeners.filter((it) => it.holds.length > 0);
+  return held.length > 0 && card("Held back", null, table(HELD_COLUMNS, held));
 }
 
 function errorCard(listeners) {
@@ -65,17 +76,19 @@ function errorCard(listeners) {
 
 export function flowPage() {
   const [figures, nothing, lists, picture] = [h("div.tiles"), h("div"), h("div.columns.lopsided"), diagram()];
+  const held = h("div");
   const frame = h("section.card", { hidden: true }, picture.element);
   const subtitle = session.isShared
     ? "The listeners' figures cover all instances. Sends are counted in this process."
     : "Rates and totals cover this process. A send from a template appears once it has happened.";
   return {
-    content: [heading("Flow", subtitle, button("Show as Mermaid", showMermaid)), figures, frame, nothing, lists],
+    content: [heading("Flow", subtitle, sendButton(), button("Show as Mermaid", showMermaid)), figures, held, frame, nothing, lists],
     async refresh(overview) {
-      const [flow, summaries] = await Promise.all([get("flow"), get("dead-letters")]);
+      const [flow, summaries] = await Promise.all([get("flow"), get("causes")]);
       frame.hidden = flow.nodes.length === 0;
       patch(nothing, frame.hidden && blank("Nothing flows yet", "Add a ", h("code", "#[jms_listener]"), " function or send a message, and it appears here."));
       patch(figures, tiles(flow.listeners, overview));
+      patch(held, heldCard(flow.listeners));
       if (!frame.hidden) picture.update(flow);
       patch(lists, flow.listeners.length > 0 && [causeCard(summaries), errorCard(flow.listeners)]);
     },

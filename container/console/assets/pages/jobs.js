@@ -1,15 +1,16 @@
 // The recurring jobs.
 
-import { action, blank, capitalize, errorText, listenerLink, relativeTime } from "../parts.js";
+import { action, blank, capitalize, errorText, holdLabel, holdNote, listenerLink, relativeTime } from "../parts.js";
 import { get, path, request } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
 import { latency } from "../shared/format.js";
 import { actionColumn, column, table } from "../shared/table.js";
 import { ask, badge, card, code, heading, toast } from "../shared/widgets.js";
 
-function status({ problem, is_running, state, is_failing }) {
+function status({ problem, is_running, state, is_failing, holds }) {
   if (problem) return badge("Problem", "danger", problem);
   if (is_running) return badge("Running", "success");
+  if (holds.length > 0) return [badge(holdLabel(holds[0]), "warning"), holdNote({ holds })];
   if (state !== "running") return badge(capitalize(state), "warning");
   return is_failing ? badge("Failing", "danger") : badge("Scheduled");
 }

@@ -1,14 +1,15 @@
 // The listeners and the instances of the service, and what each is doing.
 
 import {
-  action, allInstances, amount, blank, errorText, holdLabel, listenerLink, listenerState, messageId, outcomeBadge, relativeTime, reviewNote,
-  serviceScope, session, sparkline, stateBadge, sum, thisProcess,
+  action, allInstances, amount, blank, errorText, holdLabel, holdNote, listenerLink, listenerState, messageId, outcomeBadge, relativeTime, reviewNote,
+  sentence, serviceScope, session, sparkline, stateBadge, sum, thisProcess,
 } from "../parts.js";
 import { runningTable } from "../running.js";
+import { sendButton } from "../send.js";
 import { get, path, request } from "../shared/api.js";
 import { chartPair } from "../shared/charts.js";
 import { h, patch } from "../shared/dom.js";
-import { latency, number, rate } from "../shared/format.js";
+import { duration, latency, number, plural, rate } from "../shared/format.js";
 import { actionColumn, column, liveTable, numberColumn } from "../shared/table.js";
 import { announceChange, card, code, facts, heading, link, tile, toast } from "../shared/widgets.js";
 
@@ -16,6 +17,7 @@ const PAGE_ROWS = 8;
 const HISTORY_MILLIS = 15 * 60_000;
 
 const optionalLatency = (millis) => (millis == null ? "–" : latency(millis));
+const period = (millis) => (millis < 1000 ? latency(millis) : duration(millis / 1000));
 const queueLink = (label, { queue }, state) => (queue ? link(label, "messages", state, queue) : link(label, "messages"));
 
 function pauseButton({ id, state }) {
@@ -33,7 +35,7 @@ function amountColumn(title, value, render = (it) => amount(value(it))) {
 
 const LIST_COLUMNS = [
   column("Listener", (it) => `${it.id} ${it.destination}`, (it) => [listenerLink(it.id), h("small.muted", it.is_job ? "job" : it.destination)]),
-  column("State", (it) => listenerState(it)[0], stateBadge),
+  column("State", (it) => listenerState(it)[0], (it) => [stateBadge(it), holdNote(it)]),
   { ...numberColumn("Handled", (it) => it.handled_per_s), render: (it) => h("span.trend", !it.runs_elsewhere && sparkline(it.trend), h("span", rate(it.handled_per_s))) },
   numberColumn("Median", (it) => it.p50_ms, optionalLatency),
   numberColumn("p99", (it) => it.p99_ms, optionalLatency),
@@ -56,7 +58,7 @@ const INSTANCE_COLUMNS = [
 
 export function listenerListPage({ overview }) {
   const subtitle = session.isShared
-    ? "A pause reaches all instances and outlasts a deployment. Latencies are those of this process."
+    ? "A pause reaches all instances and outlasts a deployment. Latencies are those of the slowest instance."
     : "Without a data source, pausing and all figures cover only this process, except for waiting messages and dead letters.";
   const list = liveTable("All listeners", LIST_COLUMNS, "No listeners.");
   const instances = liveTable("Instances", INSTANCE_COLUMNS, "The instances are unknown.");
@@ -98,9 +100,10 @@ const BACKLOG = {
 };
 const HOLD_COLUMNS = [
   column("Reason", holdLabel),
-  { ...column("Details", (it) => it.description, (it) => h("span.error-text.long", it.description)), style: "fill" },
+  { ...column("Details", (it) => it.description, (it) => h("span.error-text.long", sentence(it.description))), style: "fill" },
+  column("Began", (it) => it.since, (it) => relativeTime(it.since)),
   column("Ends", (it) => it.until, (it) => relativeTime(it.until) ?? h("span.muted", "unknown")),
-  column("Instance", (it) => it.instance),
+  column("Instance", (it) => it.instance ?? (session.isShared ? "all" : session.instance)),
 ];
 const RETRY_COLUMNS = [
   column("Next attempt", (it) => it.due_at, (it) => relativeTime(it.due_at) ?? h("span.muted.whole", "by the broker's policy")),
@@ -126,13 +129,14 @@ function tiles(it) {
   return [
     tile("Handled", rate(it.handled_per_s), `${number(it.handled)} in total`),
     tile("Failed", rate(it.failed_per_s), `${number(it.failed)} in total`),
-    it.runs_here && tile(["Median time", it.runs_elsewhere && thisProcess()], optionalLatency(it.p50_ms), `p99 ${optionalLatency(it.p99_ms)}`),
+    tile("Median time", optionalLatency(it.p50_ms), `p99 ${optionalLatency(it.p99_ms)}`),
     tile(["Backlog", allInstances()], amount(it.backlog), backlogLink(it)),
     tile(["Dead letters", allInstances()], amount(it.dead_letters), reviewNote(it.dead_letters, "dead-letters", it.id)),
   ];
 }
 
-function settingList({ destination, saga, settings }) {
+function settingList({ destination, saga, settings, limits: { rate_limit, shared_concurrency, circuit_breaker } }) {
+  const scope = rate_limit?.shared ? "for all instances together" : "for each instance";
   return facts([
     ["Destination", destination],
     ["Subscription", settings.subscription],
@@ -141,6 +145,9 @@ function settingList({ destination, saga, settings }) {
     ["Saga", saga && link(saga, "sagas")],
     ["Acknowledgement", settings.ack],
     ["Concurrency", settings.concurrency],
+    ["Shared concurrency", shared_concurrency && `${plural(shared_concurrency, "handler")}, for all instances together`],
+    ["Rate limit", rate_limit && `${plural(rate_limit.messages, "message")} in ${period(rate_limit.per_ms)}, ${scope}`],
+    ["Circuit breaker", circuit_breaker && `opens for ${period(circuit_breaker.open_for_ms)} after ${plural(circuit_breaker.failures, "failure")}`],
     ["Timeout", settings.timeout_ms && latency(settings.timeout_ms)],
     ["Defined at", code(settings.location)],
   ]);
@@ -160,7 +167,7 @@ function totalCharts(signal) {
 }
 
 export function listenerPage({ names: [id], signal }) {
-  const [state, control, figures, running, settings] = [h("span"), h("span"), h("div.tiles"), runningTable(), h("div.padded")];
+  const [state, control, figures, running, settings] = [h("span"), h("span.actions"), h("div.tiles"), runningTable(), h("div.padded")];
   const charts = chartPair(RATES, LATENCIES, signal);
   const holds = liveTable("Held back", HOLD_COLUMNS, "Nothing holds the listener back.", null, PAGE_ROWS);
   const retries = liveTable("Waiting for a retry", RETRY_COLUMNS, "No message waits for a retry.", null, PAGE_ROWS);
@@ -181,7 +188,7 @@ export function listenerPage({ names: [id], signal }) {
     async refresh() {
       const listener = await get(path("listeners", id));
       patch(state, stateBadge(listener));
-      patch(control, pauseButton(listener));
+      patch(control, !listener.is_job && sendButton(listener.destination), pauseButton(listener));
       patch(figures, tiles(listener));
       holds.element.hidden = listener.holds.length === 0;
       holds.update(listener.holds);

@@ -1,14 +1,15 @@
 // The queues and their messages by state. The timer refreshes the counts, but messages are read only on request.
 
-import { action, allInstances, amount, blank, capitalize, errorText, listenerLink, pagedList, relativeTime, searchForm, sentence } from "../parts.js";
+import { addAmounts, allInstances, amount, blank, capitalize, listenerLink, listenerWithHold, pagedList, searchForm, sentence } from "../parts.js";
 import { runningTable } from "../running.js";
-import { get, path, request } from "../shared/api.js";
+import { bulkButtons, deadPlace, messageTable, queuePlace, readPage } from "../selection.js";
+import { sendButton } from "../send.js";
+import { get, path } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
-import { dateTime, duration, number, plural } from "../shared/format.js";
-import { showMessage } from "../shared/message.js";
-import { actionColumn, column, liveTable, numberColumn, table } from "../shared/table.js";
-import { announceChange, ask, badge, button, card, closeDialogs, code, empty, heading, link, notice, toast } from "../shared/widgets.js";
-import { letterColumns, unclaimedQueues } from "./dead-letters.js";
+import { duration, number, plural } from "../shared/format.js";
+import { column, liveTable, numberColumn } from "../shared/table.js";
+import { announceChange, badge, button, card, empty, heading, link } from "../shared/widgets.js";
+import { unclaimedQueues } from "./dead-letters.js";
 
 const STATES = ["waiting", "scheduled", "retrying", "running"];
 /** How long a search keeps reading one place without a result, before it asks whether to go on. */
@@ -24,94 +25,42 @@ function stateColumn(state) {
   return { ...numberColumn(capitalize(state), (it) => it[state].amount?.count ?? -1), render };
 }
 
-function consumers({ listeners, is_unconsumed, has_dead_letters }) {
-  if (has_dead_letters) return link("Dead letters", "dead-letters");
-  return [listeners.map((id) => [listenerLink(id), " "]), is_unconsumed && badge("No consumer", "warning")];
+/** Adds to a queue what the API says about its listeners. */
+function withListeners(queue, listeners) {
+  const own = listeners.filter((it) => queue.listeners.includes(it.id));
+  return { ...queue, own, dead: addAmounts(own.map((it) => it.dead_letters)) };
+}
+
+const deadLocation = ({ listeners }) => `#/${listeners.length === 1 ? path("dead-letters", listeners[0]) : "dead-letters"}`;
+
+function consumers({ listeners, own, is_unconsumed, is_dead_letter_queue }) {
+  if (is_dead_letter_queue) return link("Dead letters", "dead-letters");
+  return [listeners.map((id) => listenerWithHold(id, own)), is_unconsumed && badge("No consumer", "warning")];
 }
 
 const QUEUE_COLUMNS = [
   column("Queue", (it) => it.name, (it) => queueLink(it.name, it, STATES.find((state) => hasMessages(it, state)) ?? "waiting")),
   column("Listeners", (it) => it.listeners.join(" "), consumers),
   ...STATES.map(stateColumn),
-  // A scheduled message is not late, however old it is.
-  numberColumn("Oldest", (it) => Math.max(it.waiting.oldest_seconds ?? 0, it.retrying.oldest_seconds ?? 0), (age) => (age > 0 ? duration(age) : "")),
+  { ...numberColumn("Dead", (it) => it.dead?.count ?? -1), render: (it) => (it.dead?.count > 0 ? h("a.alarming", { href: deadLocation(it) }, amount(it.dead)) : h("span.muted", amount(it.dead))) },
+  numberColumn("Longest wait", (it) => Math.max(...STATES.map((state) => it[state].due_seconds ?? 0)), (age) => (age > 0 ? duration(age) : "")),
 ];
 
 export function messageListPage() {
   const [queues, running, notes] = [liveTable("Queues", QUEUE_COLUMNS, "No queues."), runningTable(), h("div.stack")];
   return {
-    content: [heading("Messages", "What has been sent and is not finished yet. A dash means that the broker cannot tell.", searchForm()), queues.element, running.element, notes],
+    content: [heading("Messages", "What has been sent and is not finished yet. A dash means that the broker cannot tell.", sendButton(), searchForm()), queues.element, running.element, notes],
     async refresh() {
       const listeners = await get("listeners");
       running.update(listeners);
       const all = await get("messages");
-      queues.update(all);
+      queues.update(all.map((it) => withListeners(it, listeners)));
       const isEmpty = all.length + listeners.length === 0;
       queues.element.hidden = running.element.hidden = isEmpty;
       const limits = [...Map.groupBy(all.filter((it) => it.advice), (it) => it.advice)].map(([reason, some]) => explain(reason, some.map((it) => it.name)));
       patch(notes, isEmpty && blank("No messages", "Each listener's queue appears here with its messages."), limits.length > 0 && card("What the broker cannot show", null, h("div.padded", limits)));
     },
   };
-}
-
-async function runNow(queue, state, id) {
-  await post(queue, state, "run-now", id);
-  toast("The message is due now.");
-  closeDialogs();
-  announceChange();
-}
-
-function confirmDelete(queue, state, { id, preview }) {
-  ask({
-    title: "Delete this message",
-    content: [h("p", "No listener will get it. This cannot be undone."), preview && h("pre", preview)],
-    confirm: "Delete permanently",
-    style: "destructive",
-    submit: () => post(queue, state, "delete", id).then(() => toast("The message was deleted.")),
-  });
-}
-
-function confirmPurge(queue, state) {
-  const subject = h("strong", `all ${state} messages`);
-  ask({
-    title: `Purge the ${state} messages`,
-    content: h("p", "This deletes ", subject, " of ", h("code", queue.name), `, now ${amount(queue[state].amount)}. Those in other states stay. It cannot be undone.`),
-    confirm: "Purge permanently",
-    style: "destructive",
-    submit: () => post(queue, state, "purge").then(({ deleted }) => toast(deleted == null ? "The purge continues in the background." : `Deleted ${plural(deleted, "message")}.`)),
-  });
-}
-
-function messageButtons(queue, state, message) {
-  return [
-    queue[state].can_run_now && action("Run now", () => runNow(queue, state, message.id)),
-    queue[state].can_delete && action("Delete", () => confirmDelete(queue, state, message), "caution"),
-  ];
-}
-
-async function inspect(queue, state, id) {
-  const found = await get(path("messages", state, "message"), { queue: queue.name, id });
-  showMessage(found.message, {
-    title: `${capitalize(state)} message`,
-    actions: messageButtons(queue, state, found),
-    lead: found.last_error && notice("danger", "Last error", found.last_error),
-    details: [["Due", dateTime(found.due_at)], ["Attempts", found.attempts]],
-  });
-}
-
-/** Leaves out the columns that none of `rows` has a value for. */
-function messageTable(queue, state, rows) {
-  const has = (name) => rows.some((it) => it[name]);
-  const columns = [
-    { ...column("Message", (it) => button(it.preview?.trim() || "(no text)", () => inspect(queue, state, it.id), "preview")), style: "fill" },
-    has("group") && column("Group", (it) => code(it.group)),
-    has("last_error") && { ...column("Last error", (it) => it.last_error && errorText(it.last_error)), style: "fill" },
-    has("attempts") && { ...column("Attempts", (it) => it.attempts), style: "number" },
-    column("Sent", (it) => relativeTime(it.enqueued_at)),
-    has("due_at") && column("Due", (it) => relativeTime(it.due_at)),
-    actionColumn((it) => messageButtons(queue, state, it)),
-  ];
-  return table(columns.filter(Boolean), rows);
 }
 
 async function findQueue(name) {
@@ -125,64 +74,67 @@ function unlisted({ advice, listeners }, state) {
   return empty([sentence(advice ?? `the broker cannot list ${state} messages`), hint]);
 }
 
+function stateTab(queue, state, current) {
+  const { due, oldest_seconds } = queue[state];
+  const note = state !== "waiting" && due > 0 ? `${number(due)} due` : oldest_seconds != null && `oldest ${duration(oldest_seconds)}`;
+  const attributes = { href: `#/${path("messages", state, queue.name)}`, "aria-current": state === current && "page" };
+  return h("a.tile", attributes, h("span", capitalize(state)), h("strong", amount(queue[state].amount)), h("small", note));
+}
+
 function queuePage(state, name) {
-  const [tabs, tools, running] = [h("div.tiles"), h("div.actions"), runningTable()];
+  const [tabs, tools, running] = [h("div.tiles.states"), h("div.actions"), runningTable()];
+  const [consumerList, send] = [h("div"), h("span")];
   const list = pagedList(async (cursor) => {
     const queue = await findQueue(name);
-    if (!queue[state].can_list) return { content: unlisted(queue, state) };
-    const { messages, next } = await get(path("messages", state), { queue: name, cursor });
-    return { content: messages.length > 0 ? messageTable(queue, state, messages) : empty(`No ${state} messages.`), next };
+    const place = queuePlace(queue, state);
+    if (!place.can_list) return { content: unlisted(queue, state) };
+    const { messages, next } = await readPage(place, { cursor });
+    return { content: messages.length > 0 ? messageTable(place, messages) : empty(`No ${state} messages.`), next };
   });
-
-  function tab(queue, it) {
-    const age = queue[it].oldest_seconds;
-    const attributes = { href: `#/${path("messages", it, name)}`, "aria-current": it === state && "page" };
-    return h("a.tile", attributes, h("span", capitalize(it)), h("strong", amount(queue[it].amount)), h("small", age != null && `oldest ${duration(age)}`));
-  }
 
   return {
     content: [
-      heading(name, link("← All queues", "messages"), searchForm()),
+      heading(name, link("← All queues", "messages"), send, searchForm()),
+      consumerList,
       tabs,
       card([`${capitalize(state)} messages`, allInstances()], tools, list.element),
       state === "running" && running.element,
     ],
     reload: list.reload,
     async refresh() {
-      const queue = await findQueue(name);
-      const canPurge = queue[state].can_purge && hasMessages(queue, state);
-      patch(tabs, STATES.map((it) => tab(queue, it)));
-      patch(tools, button("Reload", announceChange), canPurge && action(`Purge ${state}`, () => confirmPurge(queue, state), "caution"));
-      if (state === "running") running.update((await get("listeners")).filter((it) => queue.listeners.includes(it.id)));
+      const queue = withListeners(await findQueue(name), await get("listeners"));
+      const place = queuePlace(queue, state);
+      const mayHaveAny = !place.amount?.is_complete || place.amount.count > 0;
+      const deadTab = h("a.tile", { href: deadLocation(queue) }, h("span", "Dead"), h("strong", amount(queue.dead)), h("small"));
+      patch(send, queue.own.some((it) => !it.is_job) && sendButton(queue.own[0].destination));
+      patch(consumerList, queue.own.length > 0 && ["Consumed by ", consumers(queue)]);
+      patch(tabs, STATES.map((it) => stateTab(queue, it, state)), queue.own.length > 0 && deadTab);
+      patch(tools, button("Reload", announceChange), mayHaveAny && bulkButtons(place, {}, " all"));
+      if (state === "running") running.update(queue.own);
     },
   };
 }
 
-/** Returns everything that can hold a message, each with a function that searches one part of it, or the reason why none can. */
+/** Returns everything that can hold a message, each with the reason if it cannot be searched. */
 async function placesToSearch(search) {
-  const [queues, summaries] = await Promise.all([get("messages"), get("dead-letters")]);
+  const [queues, summaries] = await Promise.all([get("messages"), get("causes")]);
   const ofQueue = (queue, state) => ({
+    ...queuePlace(queue, state),
     title: `${capitalize(state)} in ${queue.name}`,
-    read: (cursor) => get(path("messages", state), { queue: queue.name, search, cursor }),
-    show: (rows) => messageTable(queue, state, rows),
     obstacle: !queue[state].can_list && (queue.advice ?? "the broker cannot list them"),
   });
-  const ofListener = ({ listener }) => ({
-    title: `Dead letters of ${listener}`,
-    read: (cursor) => get(path("dead-letters", listener, "search"), { search, cursor }),
-    show: (rows) => table(letterColumns(listener), rows),
-  });
-  const live = queues.filter((it) => !it.has_dead_letters).flatMap((queue) => STATES.map((state) => ofQueue(queue, state)));
+  const ofListener = ({ listener }) => ({ ...deadPlace(listener), title: `Dead letters of ${listener}` });
+  const live = queues.filter((it) => !it.is_dead_letter_queue).flatMap((queue) => STATES.map((state) => ofQueue(queue, state)));
   const unclaimed = unclaimedQueues(queues, summaries).map((queue) => ofQueue(queue, "waiting"));
-  return [...live, ...summaries.map(ofListener), ...unclaimed].map((place) => ({ ...place, rows: [], examined: 0, isOpen: !place.obstacle }));
+  return [...live, ...summaries.map(ofListener), ...unclaimed].map((place) => ({ ...place, search, rows: [], examined: 0, isOpen: !place.obstacle }));
 }
 
 async function searchFurther(place) {
   const [deadline, before] = [Date.now() + SEARCH_MILLIS, place.rows.length];
   try {
     while (place.isOpen && place.rows.length === before && Date.now() < deadline) {
-      const { messages, letters, examined, next } = await place.read(place.next);
-      Object.assign(place, { rows: place.rows.concat(messages ?? letters), examined: place.examined + examined, next, isOpen: next != null });
+      const { messages, examined, next } = await readPage(place, { search: place.search, cursor: place.next });
+      Object.assign(place, { rows: place.rows.concat(messages), examined: place.examined + examined, next, isOpen: next != null });
     }
   } catch (error) {
     Object.assign(place, { obstacle: error.message, isOpen: false });
@@ -213,7 +165,7 @@ function searchPage(text, signal) {
     patch(
       results,
       isSearching ? card("Searching…") : card(tally, open.length > 0 && button("Search further", () => proceed(places), "primary"), h("p.padded.muted", rest, gaps)),
-      found.map((it) => card(it.title, null, it.show(it.rows))),
+      found.map((it) => card(it.title, h("div.actions", (it.isOpen || it.rows.length > 1) && bulkButtons(it, { search: text }, " all matches")), messageTable(it, it.rows))),
       skipped.length > 0 && card("Not searched", null, h("div.padded", obstacles)),
     );
   }

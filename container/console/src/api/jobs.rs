@@ -11,7 +11,7 @@ use corriere_core::{AcknowledgeMode, Body, Message, SendOptions};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use super::listeners::{Totals, state_name};
+use super::listeners::{Totals, holds, state_name};
 use super::{ListenerPath, WithCaller, WithService};
 use crate::error::{ApiError, ApiResult};
 use crate::meters::millis;
@@ -40,6 +40,7 @@ async fn describe(service: &Service, container: &ListenerContainer, job: &Job) -
         "id": container.listener().id,
         "schedule": job.schedule_text(),
         "state": state_name(fleet.state(container)),
+        "holds": holds(service, &fleet, container),
         "is_running": status.is_running || Totals::of(service, &fleet, container).busy > 0,
         "is_failing": status.is_failing,
         "problem": status.problem.or(outage),

@@ -7,7 +7,9 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use corriere_container::listener_container::inspection::{PendingRetry, RecentFailure};
-use corriere_container::listener_container::{ContainerState, DeliveryOutcome, ListenerContainer};
+use corriere_container::listener_container::{
+    ContainerState, DeliveryOutcome, HoldReason, ListenerContainer,
+};
 use corriere_container::service::Instance;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -40,6 +42,9 @@ pub(super) struct Totals {
     pub(super) failed: u64,
     pub(super) handled_per_s: f64,
     pub(super) failed_per_s: f64,
+    /// The latencies of the slowest instance.
+    p50_ms: Option<f64>,
+    p99_ms: Option<f64>,
 }
 
 impl Totals {
@@ -52,6 +57,8 @@ impl Totals {
             failed: status.failed,
             handled_per_s: current.handled_per_s,
             failed_per_s: current.failed_per_s,
+            p50_ms: current.p50_ms,
+            p99_ms: current.p99_ms,
         };
         for (_, other) in fleet.others(container) {
             totals.workers += other.workers;
@@ -60,6 +67,10 @@ impl Totals {
             totals.failed += other.failed;
             totals.handled_per_s += other.handled_per_s;
             totals.failed_per_s += other.failed_per_s;
+            if let Some([median, p99]) = other.latency {
+                totals.p50_ms = Some(millis(median).max(totals.p50_ms.unwrap_or(0.0)));
+                totals.p99_ms = Some(millis(p99).max(totals.p99_ms.unwrap_or(0.0)));
+            }
         }
         totals
     }
@@ -105,7 +116,7 @@ pub(super) async fn pause(
     Path(ListenerPath { listener: id }): Path<ListenerPath>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("pause listener `{id}`"));
-    service.controls.pause(&id).await?;
+    service.api.listener(&id)?.pause_as(caller.operator().unwrap_or("an operator with the token")).await?;
     service.forget_fleet().await;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -116,7 +127,7 @@ pub(super) async fn resume(
     Path(ListenerPath { listener: id }): Path<ListenerPath>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("resume listener `{id}`"));
-    service.controls.resume(&id).await?;
+    service.api.listener(&id)?.resume().await?;
     service.forget_fleet().await;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -128,7 +139,7 @@ pub(super) async fn cancel(
     Json(RunningId { id }): Json<RunningId>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("cancel the handler of message `{id}` in listener `{listener}`"));
-    service.controls.cancel(&listener, &id).await?;
+    service.api.listener(&listener)?.cancel(&id).await?;
     service.forget_fleet().await;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -141,11 +152,10 @@ pub(super) fn summary(
 ) -> Value {
     let (listener, totals) = (container.listener(), Totals::of(service, fleet, container));
     let count = counts.of(listener.id);
-    let (current, trend) = {
+    let trend: Vec<_> = {
         let meters = service.meters.lock();
         let history = meters.listener(container).into_iter().flat_map(|meter| meter.history.iter().rev());
-        let trend: Vec<_> = history.take(TREND_POINTS).map(|point| point.handled_per_s as f32).collect();
-        (meters.current(container), trend)
+        history.take(TREND_POINTS).map(|point| point.handled_per_s as f32).collect()
     };
     json!({
         "id": listener.id,
@@ -157,14 +167,15 @@ pub(super) fn summary(
         "runs_elsewhere": fleet.runs_elsewhere(container),
         "problem": fleet.problem_of(container),
         "holds": holds(service, fleet, container),
+        "limits": limits(container),
         "workers": totals.workers,
         "busy": totals.busy,
         "handled": totals.handled,
         "failed": totals.failed,
         "handled_per_s": totals.handled_per_s,
         "failed_per_s": totals.failed_per_s,
-        "p50_ms": current.p50_ms,
-        "p99_ms": current.p99_ms,
+        "p50_ms": totals.p50_ms,
+        "p99_ms": totals.p99_ms,
         "trend": trend.into_iter().rev().collect::<Vec<_>>(),
         "retrying": retrying(count.retrying, fleet, container),
         "running": running(service, fleet, container),
@@ -176,9 +187,25 @@ pub(super) fn summary(
     })
 }
 
-/// Returns what holds the listener back in each instance where anything does.
-fn holds(service: &Service, fleet: &Fleet, container: &ListenerContainer) -> Vec<Value> {
+fn limits(container: &ListenerContainer) -> Value {
+    let options = &container.settings().options;
+    let rate_limit = options
+        .rate_limit
+        .map(|it| json!({ "messages": it.messages, "per_ms": millis(it.per), "shared": it.shared }));
+    let breaker = options
+        .circuit_breaker
+        .map(|it| json!({ "failures": it.failures, "open_for_ms": millis(it.open_for) }));
+    json!({ "rate_limit": rate_limit, "shared_concurrency": options.shared_concurrency, "circuit_breaker": breaker })
+}
+
+/// Returns the listener's pause, or else what holds it back in each instance where anything does.
+pub(super) fn holds(service: &Service, fleet: &Fleet, container: &ListenerContainer) -> Vec<Value> {
     let own = container.status().hold;
+    if let Some(pause) =
+        own.as_ref().filter(|hold| hold.reason == HoldReason::Paused).or(fleet.pause_of(container))
+    {
+        return vec![json!(pause)];
+    }
     let others = fleet.others(container).into_iter().map(|(instance, listener)| (instance, &listener.hold));
     let mut holds = Vec::new();
     for (instance, hold) in [(service.instance.as_str(), &own)].into_iter().chain(others) {

@@ -1,162 +1,114 @@
-//! The messages in the service's queues. A queue's name and a message's id can be any text, so neither is a part of the path.
-
-use std::time::Duration;
+//! Lists, counts and shows the messages of the service, in any state.
 
 use axum::extract::{Path, Query};
-use axum::http::StatusCode;
+use axum::http::header;
+use axum::response::IntoResponse;
 use axum::{Extension, Json};
-use corriere_container::dead_letters::is_found_by;
-use corriere_container::messages::{MessagesError, Operation, QueueSummary, QueuedMessage, State};
+use corriere_container::service::{Operation, QueueSummary, QueuedMessage, State};
 use corriere_core::Message;
-use corriere_json::MessageData;
+use corriere_json::{DeadLetterFile, MessageData};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::filter::{Filter, Selected, StatePath};
 use super::{WithCaller, WithService};
+use crate::audit::Kind;
 use crate::error::{ApiError, ApiResult};
-use crate::service::Service;
-use crate::view::{SEARCHED_VIEWS, Viewer, preview};
+use crate::view::previews;
 
-const PAGE_MESSAGES: usize = 25;
-/// How long a request waits for its purge, which then continues by itself.
-const PURGE_WAIT: Duration = Duration::from_secs(20);
-
-#[derive(Deserialize)]
-pub(super) struct StatePath {
-    state: String,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct PageQuery {
-    queue: String,
-    search: Option<String>,
-    cursor: Option<String>,
-    limit: Option<usize>,
-}
+const PAGE_MESSAGES: u64 = 25;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct OneMessage {
-    queue: String,
+    listener: Option<String>,
+    queue: Option<String>,
     id: String,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct OneQueue {
-    queue: String,
+impl OneMessage {
+    fn filter(&self) -> Filter {
+        Filter {
+            listener: self.listener.clone(),
+            queue: self.queue.clone(),
+            ids: Some(vec![self.id.clone()]),
+            ..Filter::default()
+        }
+    }
 }
 
 pub(super) async fn queues(Extension(service): WithService) -> ApiResult<Json<Vec<Value>>> {
-    Ok(Json(service.messages.queues().await?.iter().map(describe_queue).collect()))
+    Ok(Json(service.api.queues().await?.iter().map(describe_queue).collect()))
 }
 
 pub(super) async fn list(
     Extension(service): WithService,
+    Extension(caller): WithCaller,
     Path(path): Path<StatePath>,
-    Query(PageQuery { queue, search, cursor, limit }): Query<PageQuery>,
+    Query(mut filter): Query<Filter>,
 ) -> ApiResult<Json<Value>> {
-    let viewer = viewer_of(&service, &queue).await?;
-    // A search of the stored bytes would miss decoded values, and confirm a guess at a redacted one.
-    let (in_store, in_views, limit) = match search.as_deref() {
-        Some(text) if !viewer.is_verbatim() => (None, Some(text), SEARCHED_VIEWS),
-        text => (text, None, limit.unwrap_or(PAGE_MESSAGES)),
-    };
-    let page = service.messages.list(&queue, path.parse()?, in_store, cursor.as_deref(), limit).await?;
+    filter.limit.get_or_insert(PAGE_MESSAGES);
+    let selected = Selected::new(&service, &path, filter).await?;
+    let page = selected.page(selected.filter.cursor.as_deref()).await?;
+    if !page.messages.is_empty() {
+        caller.audit_as(Kind::Read, format!("list {} of {selected}", page.messages.len()));
+    }
     let mut messages = Vec::new();
-    for queued in &page.messages {
-        let view = viewer.view(&queued.message).await;
-        if in_views.is_none_or(|text| is_found_by(&view, text)) {
-            messages.push(describe_message(queued, &view));
-        }
+    for ((queued, view), preview) in page.messages.iter().zip(&page.views).zip(previews(&page.views)) {
+        messages.push(describe_message(queued, view, preview.as_deref()));
     }
     Ok(Json(json!({ "messages": messages, "examined": page.examined, "next": page.next })))
+}
+
+/// Returns the ids, so that the action that follows can reach any instance, and touches only what was counted.
+pub(super) async fn count(
+    Extension(service): WithService,
+    Path(path): Path<StatePath>,
+    Query(filter): Query<Filter>,
+) -> ApiResult<Json<Value>> {
+    let counted = Selected::new(&service, &path, filter).await?.count().await?;
+    Ok(Json(json!({ "count": counted.messages, "is_complete": counted.is_complete, "ids": counted.ids })))
 }
 
 pub(super) async fn show(
     Extension(service): WithService,
     Extension(caller): WithCaller,
     Path(path): Path<StatePath>,
-    Query(OneMessage { queue, id }): Query<OneMessage>,
+    Query(one): Query<OneMessage>,
 ) -> ApiResult<Json<Value>> {
-    let queued = service.messages.get(&queue, path.parse()?, &id).await?;
-    caller.audit(format!("view message `{id}` of `{queue}`"));
-    let viewer = viewer_of(&service, &queue).await?;
-    let view = viewer.view(&queued.message).await;
-    let mut described = describe_message(&queued, &view);
+    let selected = Selected::new(&service, &path, one.filter()).await?;
+    let queued = selected.selection.get(&one.id).await?;
+    caller.audit_as(Kind::Read, format!("view {selected}"));
+    let view = selected.viewer().view(&queued.message).await;
+    let preview = previews(std::slice::from_ref(&view)).pop().flatten();
+    let mut described = describe_message(&queued, &view, preview.as_deref());
+    described["is_body_verbatim"] = json!(view.body() == queued.message.body());
     described["message"] = json!(MessageData::from(&view));
     Ok(Json(described))
 }
 
-pub(super) async fn run_now(
+/// Returns a message as the file that the test kit's `replay` reads.
+pub(super) async fn file(
     Extension(service): WithService,
     Extension(caller): WithCaller,
     Path(path): Path<StatePath>,
-    Json(OneMessage { queue, id }): Json<OneMessage>,
-) -> ApiResult<StatusCode> {
-    caller.audit(format!("run message `{id}` of `{queue}` now"));
-    service.messages.run_now(&queue, path.parse()?, &id).await?;
-    service.counter.invalidate();
-    Ok(StatusCode::NO_CONTENT)
-}
-
-pub(super) async fn delete(
-    Extension(service): WithService,
-    Extension(caller): WithCaller,
-    Path(path): Path<StatePath>,
-    Json(OneMessage { queue, id }): Json<OneMessage>,
-) -> ApiResult<StatusCode> {
-    caller.audit(format!("delete message `{id}` of `{queue}`"));
-    service.messages.delete(&queue, path.parse()?, &id).await?;
-    service.counter.invalidate();
-    Ok(StatusCode::NO_CONTENT)
-}
-
-pub(super) async fn purge(
-    Extension(service): WithService,
-    Extension(caller): WithCaller,
-    Path(path): Path<StatePath>,
-    Json(OneQueue { queue }): Json<OneQueue>,
-) -> ApiResult<(StatusCode, Json<Value>)> {
-    caller.audit(format!("purge the {} messages of `{queue}`", path.state));
-    let (messages, state) = (service.messages.clone(), path.parse()?);
-    // A long purge must not end halfway when its request times out.
-    let purge = service.runtime.spawn(async move { messages.purge(&queue, state).await });
-    let Ok(ended) = tokio::time::timeout(PURGE_WAIT, purge).await else {
-        return Ok((StatusCode::ACCEPTED, Json(json!({ "deleted": null }))));
+    Query(one): Query<OneMessage>,
+) -> ApiResult<impl IntoResponse> {
+    let selected = Selected::new(&service, &path, one.filter()).await?;
+    let queued = selected.selection.get(&one.id).await?;
+    caller.audit_as(Kind::Read, format!("download {selected}"));
+    let view = selected.viewer().view(&queued.message).await;
+    let file = DeadLetterFile {
+        listener: selected.listener.unwrap_or_default(),
+        cause: queued.last_error.unwrap_or_default(),
+        message: MessageData::from(&view),
     };
-    let deleted = ended.map_err(ApiError::unavailable)??;
-    service.counter.invalidate();
-    Ok((StatusCode::OK, Json(json!({ "deleted": deleted }))))
-}
-
-async fn viewer_of<'a>(service: &'a Service, name: &str) -> ApiResult<Viewer<'a>> {
-    let queues = service.messages.queues().await?;
-    let queue = queues.iter().find(|queue| queue.name == name);
-    Ok(service.viewer(queue.and_then(|queue| queue.listeners.first().copied())))
-}
-
-impl StatePath {
-    fn parse(&self) -> ApiResult<State> {
-        State::ALL.into_iter().find(|state| state.name() == self.state).ok_or_else(|| {
-            let known = State::ALL.map(State::name).join("`, `");
-            ApiError::not_found(format!("unknown state `{}`; expected one of `{known}`", self.state))
-        })
-    }
-}
-
-impl From<MessagesError> for ApiError {
-    fn from(error: MessagesError) -> Self {
-        match error {
-            MessagesError::UnknownQueue { .. } | MessagesError::UnknownMessage { .. } => {
-                Self::not_found(error)
-            }
-            MessagesError::Invalid { .. } => Self::bad_request(error),
-            MessagesError::Refused { .. } => Self::conflict(error),
-            _ => Self::unavailable(error),
-        }
-    }
+    let text = serde_json::to_string_pretty(&file).map_err(ApiError::unavailable)?;
+    let headers = [
+        (header::CONTENT_TYPE, "application/json"),
+        (header::CONTENT_DISPOSITION, "attachment; filename=\"dead-letter.json\""),
+    ];
+    Ok((headers, text + "\n"))
 }
 
 fn describe_queue(queue: &QueueSummary) -> Value {
@@ -164,32 +116,36 @@ fn describe_queue(queue: &QueueSummary) -> Value {
         "name": queue.name,
         "listeners": queue.listeners,
         "is_unconsumed": queue.is_unconsumed,
-        "has_dead_letters": queue.has_dead_letters,
+        "is_dead_letter_queue": queue.is_dead_letter_queue,
         "advice": queue.advice,
     });
-    for state in State::ALL {
+    for state in State::ALL.into_iter().filter(|state| *state != State::Dead) {
         let count = queue.count(state);
         described[state.name()] = json!({
             "amount": count.as_ref().map(|it| json!({ "count": it.messages, "is_complete": it.is_complete })),
             "oldest_seconds": count.and_then(|it| it.oldest).map(|age| age.as_secs()),
+            "due": count.map(|it| it.due),
+            "due_seconds": count.and_then(|it| it.due_for).map(|time| time.as_secs()),
             "can_list": queue.allows(state, Operation::List),
             "can_run_now": queue.allows(state, Operation::RunNow),
             "can_delete": queue.allows(state, Operation::Delete),
-            "can_purge": queue.allows(state, Operation::Purge),
         });
     }
     described
 }
 
-fn describe_message(queued: &QueuedMessage, view: &Message) -> Value {
+fn describe_message(queued: &QueuedMessage, view: &Message, preview: Option<&str>) -> Value {
     json!({
         "id": queued.id,
         "message_id": view.headers().jms_message_id(),
+        "destination": view.headers().destination.as_ref().map(ToString::to_string),
         "group": view.group_id(),
         "attempts": queued.attempts,
         "last_error": queued.last_error,
         "enqueued_at": queued.enqueued_at.map(|time| time.0),
         "due_at": queued.due_at.map(|time| time.0),
-        "preview": preview(view.body()),
+        "failed_at": queued.failed_at.map(|time| time.0),
+        "instance": queued.instance,
+        "preview": preview,
     })
 }

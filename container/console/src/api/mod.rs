@@ -2,7 +2,9 @@
 //!
 //! Times are milliseconds since the Unix epoch, and durations name their unit.
 
-mod dead_letters;
+mod actions;
+mod causes;
+mod filter;
 mod flow;
 mod jobs;
 mod listeners;
@@ -12,6 +14,7 @@ mod outbox;
 mod overview;
 #[cfg(feature = "sql")]
 mod sagas;
+mod send;
 
 use std::sync::Arc;
 
@@ -45,20 +48,18 @@ pub(crate) fn routes() -> Router {
         .route("/messages", get(messages::queues))
         .route("/messages/{state}", get(messages::list))
         .route("/messages/{state}/message", get(messages::show))
-        .route("/messages/{state}/run-now", post(messages::run_now))
-        .route("/messages/{state}/delete", post(messages::delete))
-        .route("/messages/{state}/purge", post(messages::purge))
-        .route("/dead-letters", get(dead_letters::list))
-        .route("/dead-letters/{listener}/causes", get(dead_letters::causes))
-        .route("/dead-letters/{listener}/letters", get(dead_letters::letters))
-        .route("/dead-letters/{listener}/search", get(dead_letters::search))
-        .route("/dead-letters/{listener}/letter", get(dead_letters::letter))
-        .route("/dead-letters/{listener}/file", get(dead_letters::file))
-        .route("/dead-letters/{listener}/retry", post(dead_letters::retry))
-        .route("/dead-letters/{listener}/retry-edited", post(dead_letters::retry_edited))
-        .route("/dead-letters/{listener}/discard", post(dead_letters::discard))
-        .route("/tasks/{task}", get(dead_letters::task))
-        .route("/tasks/{task}/stop", post(dead_letters::stop_task))
+        .route("/messages/{state}/file", get(messages::file))
+        .route("/messages/{state}/count", get(messages::count))
+        .route("/messages/{state}/run-now", post(actions::run_now))
+        .route("/messages/{state}/retry", post(actions::retry))
+        .route("/messages/{state}/retry-edited", post(actions::retry_edited))
+        .route("/messages/{state}/delete", post(actions::delete))
+        .route("/messages/{state}/dead-letter", post(actions::dead_letter))
+        .route("/actions/{action}", get(actions::show))
+        .route("/actions/{action}/stop", post(actions::stop))
+        .route("/causes", get(causes::list))
+        .route("/causes/{listener}", get(causes::show))
+        .route("/send", get(send::destinations).post(send::send))
         .route("/jobs", get(jobs::list))
         .route("/jobs/{listener}/run", post(jobs::run));
     #[cfg(feature = "sql")]

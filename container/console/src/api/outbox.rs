@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{WithCaller, WithService};
+use crate::audit::Kind;
 use crate::error::{ApiError, ApiResult};
 use crate::meters::millis;
 use crate::service::Service;
@@ -51,7 +52,7 @@ pub(super) async fn message(
     Extension(caller): WithCaller,
     Path(RowPath { data_source: name, row }): Path<RowPath>,
 ) -> ApiResult<Json<MessageData>> {
-    caller.audit(format!("view row {row} of outbox `{name}`"));
+    caller.audit_as(Kind::Read, format!("view row {row} of outbox `{name}`"));
     match outbox_of(&service, &name)?.failing_message(row).await.map_err(ApiError::unavailable)? {
         Some(message) => Ok(Json(MessageData::from(&service.viewer(None).view(&message).await))),
         None => {

@@ -2,6 +2,7 @@
 
 use axum::{Extension, Json};
 use corriere_container::listener_container::ListenerContainer;
+use corriere_container::service::ActionsOfService;
 use serde_json::{Value, json};
 
 use super::{WithCaller, WithService};
@@ -29,20 +30,21 @@ pub(super) async fn overview(Extension(service): WithService, Extension(caller):
     Json(json!({
         "service": service.name,
         "instance": service.instance,
-        "is_shared": service.controls.is_shared(),
+        "is_shared": service.api.is_shared(),
         "version": env!("CARGO_PKG_VERSION"),
         "now": service.clock.now().0,
         "uptime_seconds": service.started_at.elapsed().as_secs(),
         "operator": caller.operator(),
         "has_token": caller.has_token(),
         "read_only": caller.is_read_only,
+        "may_send": caller.may_send,
         "listeners": containers.len(),
         "dead_letters": counts.total_dead_letters(),
         "jobs": jobs.len(),
         "failing_jobs": jobs.iter().filter(|job| job.is_failing || job.problem.is_some()).count(),
         "saga_types": sagas,
         "outboxes": outboxes,
-        "tasks": service.tasks.all(),
+        "actions": service.api.actions(&fleet.instances),
         "problems": problems,
     }))
 }

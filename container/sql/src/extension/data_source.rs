@@ -9,11 +9,11 @@ use corriere_container::beans::{
     Bean, BeanBuildError, BeanConstructor, BeanInstance, BeanRequest, CloseKind,
 };
 use corriere_container::controls::ServiceStore;
-use corriere_container::dead_letters::LetterTable;
 use corriere_container::extension::{DataSourceBean, DataSourcePlan};
 use corriere_container::job::JobStores;
 use corriere_container::listener::ListenerDef;
 use corriere_container::retry_table::{RetryTable, needs_retry_table, stores_retries};
+use corriere_container::service::dead_letters::LetterTable;
 use corriere_core::ConnectionFactory;
 use corriere_database::{DataSource, Dialect, SqlError};
 use sqlx::pool::PoolOptions;

@@ -34,7 +34,7 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
         "CREATE TABLE IF NOT EXISTS corriere_service (kind {key} NOT NULL, name {key} NOT NULL, version BIGINT NOT NULL, \
          content {blob} NOT NULL, expires_at BIGINT NOT NULL, PRIMARY KEY (kind, name))",
         "CREATE TABLE IF NOT EXISTS corriere_jobs (job {key} PRIMARY KEY, claimed BIGINT NOT NULL, \
-         completed BIGINT NOT NULL, failed BIGINT NOT NULL)",
+         completed BIGINT NOT NULL, failed BIGINT NOT NULL, next_run BIGINT NOT NULL DEFAULT 0)",
     ]],
     routines: &[],
     oldest_compatible: 1,

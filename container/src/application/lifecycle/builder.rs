@@ -27,15 +27,13 @@ use crate::application::{ConfigNotice, Error, ValidationReport};
 use crate::beans::{Bean, BeanInstance, Beans, Upcast, default_bean_name};
 use crate::config::{ConfigError, ConfigErrors, ConfigValue, Configuration, Document};
 use crate::controls::ServiceStore;
-use crate::dead_letters::RunningService;
 use crate::listener::{BoxFuture, ListenerDef};
 use crate::listener_container::{ContainerSet, DeliveryObserver, WeakContainerSet};
-use crate::messages::RunningMessages;
 use crate::middleware::{ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware};
 use crate::observability::{Components, Monitor, logging};
 use crate::sends::SendTable;
 use crate::sends::unreceived::ReceiverCheck;
-use crate::service::Membership;
+use crate::service::{Membership, RunningService};
 
 /// Builds an application from its configuration and from components registered in code.
 ///
@@ -439,11 +437,7 @@ impl ApplicationBuilder {
             .map(|(_, store)| store.into_arc());
         let containers = ContainerSet::default();
         let launcher = Arc::new(Launcher {
-            membership: Membership::new(
-                store.clone(),
-                &containers,
-                configuration.application.version.clone(),
-            ),
+            membership: Membership::new(store, &containers, configuration.application.version.clone()),
             containers,
             document,
             listener_ids: self.listener_ids(),
@@ -464,23 +458,17 @@ impl ApplicationBuilder {
             return Err(error);
         }
         let containers = launcher.containers.clone();
-        let dead_letters = RunningService::start(WeakContainerSet::new(&containers), &beans);
-        let mut messages = RunningMessages::new(WeakContainerSet::new(&containers), &connection_factories);
+        let service = RunningService::start(&launcher.membership, &beans, &connection_factories);
         let mut receiver_check = None;
         // A test reads the outputs of its listeners from queues that have no consumer.
         if self.harness.is_none() {
             receiver_check = Some(ReceiverCheck::start(sends, WeakContainerSet::new(&containers)));
-            messages.start();
-            // Counting dead letters can burden a broker, so it needs somebody who reads the metrics.
+            service.watch_deleted_retries();
             #[cfg(feature = "metrics")]
-            if configuration.management.listen.is_some() {
-                let are_collected = configuration.data_sources.values().any(|it| it.collect_dead_letters);
-                messages.publish_dead_letters(dead_letters.handle(), are_collected, store);
-            }
+            service.publish_gauges(&monitor.health(), configuration.management.listen.is_some());
         }
         let app = Application {
-            dead_letters,
-            messages,
+            service,
             receiver_check,
             drop_warning: DropWarning { is_due: self.harness.is_none() && !listeners.is_empty() },
             containers,
@@ -493,7 +481,6 @@ impl ApplicationBuilder {
             monitor,
             signals: None,
         };
-        app.dead_letters.join(&app.launcher.membership);
         if app.listeners.is_empty() {
             tracing::info!("no message listeners are registered");
         }

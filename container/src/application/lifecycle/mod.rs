@@ -33,13 +33,11 @@ use super::plan::worker_beans::ConfiguredBean;
 use super::{Error, PlannedListener, ValidationReport};
 use crate::beans::{BeanError, Beans};
 use crate::config::{DEFAULT_TEMPLATE, Destinations, Document, ListenerContainerConfig};
-use crate::dead_letters::{DeadLetters, RunningService};
 use crate::listener_container::{ContainerSet, ListenerContainer, StopReport, WeakContainerSet};
-use crate::messages::{Messages, RunningMessages};
 use crate::observability::{Health, Monitor};
 use crate::sends::SendTable;
 use crate::sends::unreceived::ReceiverCheck;
-use crate::service::Service;
+use crate::service::{RunningService, Service};
 
 /// The phase of the service that [`Application::run_with`] runs. Listeners with a lower phase outlast the service.
 const SERVICE_PHASE: i32 = 0;
@@ -68,8 +66,7 @@ pub struct Application {
     // Field order is drop order: listeners, then the beans they use, then the extensions.
     drop_warning: DropWarning,
     containers: ContainerSet,
-    dead_letters: RunningService,
-    messages: RunningMessages,
+    service: RunningService,
     receiver_check: Option<ReceiverCheck>,
     launcher: Arc<Launcher>,
     listeners: Vec<PlannedListener>,
@@ -256,7 +253,7 @@ impl Application {
         &self.destinations
     }
 
-    /// Returns the handle that lists, controls, adds and removes the listeners of this process.
+    /// Returns the handle that lists, starts, stops, adds and removes the listeners of this process.
     #[must_use]
     pub fn listener_registry(&self) -> ListenerRegistry {
         ListenerRegistry {
@@ -265,22 +262,11 @@ impl Application {
         }
     }
 
-    /// Returns a cloneable handle that counts, lists, retries and discards the dead letters of the listeners.
-    #[must_use]
-    pub fn dead_letters(&self) -> DeadLetters {
-        self.dead_letters.handle()
-    }
-
-    /// Returns a handle that shows and controls all instances of the service.
+    /// Returns the handle for operators: it shows the instances of the service, pauses its listeners, and lists, runs,
+    /// retries and deletes its messages.
     #[must_use]
     pub fn service(&self) -> Service {
-        self.launcher.membership.handle()
-    }
-
-    /// Returns a cloneable handle that counts, searches, runs and deletes the messages in the queues.
-    #[must_use]
-    pub fn messages(&self) -> Messages {
-        self.messages.handle()
+        self.service.handle()
     }
 
     /// Returns the listeners that the application started with, and their effective settings.
@@ -402,18 +388,17 @@ impl Application {
     async fn finish_stop(self, deadline: Deadline, service_ended: CancellationToken) -> StopReport {
         let report = self.stop_listeners(deadline, &service_ended).await;
         service_ended.cancelled().await;
-        drop(self.messages);
         if let Some(check) = self.receiver_check {
             check.stop().await;
         }
-        self.dead_letters.stop(deadline.left_for_closing()).await;
+        self.service.stop(deadline.left_for_closing()).await;
         self.launcher.membership.leave(deadline.left_for_closing()).await;
         self.beans.close(deadline.left_for_closing()).await;
         let templates: Vec<_> = self.beans.all::<JmsTemplate>().collect();
         join_all(templates.iter().map(|template| close_template(template, deadline))).await;
         drop(templates);
-        let Self { containers, dead_letters, launcher, listeners, beans, extensions, monitor, .. } = self;
-        drop((containers, dead_letters, launcher, listeners, beans));
+        let Self { containers, service, launcher, listeners, beans, extensions, monitor, .. } = self;
+        drop((containers, service, launcher, listeners, beans));
         extensions.stop().await;
         drop(monitor);
         tracing::info!("application stopped");
@@ -466,11 +451,7 @@ mod tests {
     async fn failure_of_an_extension_during_shutdown_is_reported() {
         let app = Application {
             containers: ContainerSet::default(),
-            dead_letters: RunningService::start(
-                WeakContainerSet::new(&ContainerSet::default()),
-                &Beans::default(),
-            ),
-            messages: RunningMessages::new(WeakContainerSet::new(&ContainerSet::default()), &[]),
+            service: RunningService::start(&crate::service::Membership::default(), &Beans::default(), &[]),
             receiver_check: None,
             drop_warning: DropWarning { is_due: false },
             launcher: Arc::default(),

@@ -29,8 +29,9 @@ use crate::service::Membership;
 /// How long startup waits for a remote broker that neither accepts nor refuses a subscription.
 const REMOTE_SUBSCRIPTION_WAIT: Duration = Duration::from_secs(5);
 
-/// A cloneable handle that lists, controls, adds and removes the listeners of this process, like Spring's
-/// `JmsListenerEndpointRegistry`. The handle does not keep the application running.
+/// A cloneable handle that lists, starts, stops, adds and removes the listeners of this process, like Spring's
+/// `JmsListenerEndpointRegistry`. It does not keep the application running. To pause a listener, use
+/// the [`Service`](crate::service::Service).
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -40,7 +41,6 @@ const REMOTE_SUBSCRIPTION_WAIT: Duration = Duration::from_secs(5);
 ///     let app = Application::without_config().start().await?;
 ///     let audit = ListenerDef::new("audit", async |line: String| println!("{line}")).queue("audit");
 ///     app.listener_registry().register(audit).await?;
-///     app.listener_registry().pause("audit")?;
 ///     app.listener_registry().unregister("audit").await?;
 ///     Ok(())
 /// }
@@ -80,22 +80,6 @@ impl ListenerRegistry {
     /// Fails if the id is unknown.
     pub async fn stop(&self, id: &str) -> Result<StopReport, ContainerError> {
         Ok(self.get(id)?.stop().await)
-    }
-
-    /// Pauses a listener in this process. `Service::pause` reaches all instances. See [`ListenerContainer::pause`].
-    ///
-    /// # Errors
-    /// Fails if the id is unknown or the listener is stopped.
-    pub fn pause(&self, id: &str) -> Result<(), ContainerError> {
-        self.get(id)?.pause()
-    }
-
-    /// Resumes a paused listener.
-    ///
-    /// # Errors
-    /// Fails if the id is unknown or the listener is stopped.
-    pub fn resume(&self, id: &str) -> Result<(), ContainerError> {
-        self.get(id)?.resume()
     }
 
     /// Validates and starts a listener, unless the listener is disabled in the configuration.

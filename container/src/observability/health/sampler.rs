@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::Components;
 use crate::job::JobStatus;
-use crate::listener_container::{ContainerState, ContainerStatus, Hold, HoldReason, WeakContainerSet};
+use crate::listener_container::{ContainerStatus, HoldReason, WeakContainerSet};
 
 /// The name of a gauge, its description and the function that reads its value.
 type ListenerGauge = (&'static str, &'static str, fn(&ContainerStatus) -> usize);
@@ -30,7 +30,7 @@ const LAG_SECONDS: LagMetric =
     ("corriere_consumer_lag_seconds", "Age of the oldest message that waits at the broker for a consumer.");
 
 const LISTENER_GAUGES: &[ListenerGauge] = &[
-    ("corriere_listener_receiving", "Whether the listener is active.", |status| is_receiving(status).into()),
+    ("corriere_listener_receiving", "Whether the listener is active.", |status| status.is_receiving().into()),
     ("corriere_listener_workers", "Workers of the listener.", |status| status.workers),
     ("corriere_listener_busy_workers", "Workers that are running the handler.", |status| status.busy),
     ("corriere_listener_stalled_workers", "Workers whose handler is stalled.", |status| status.stalled),
@@ -126,14 +126,4 @@ fn sample_job(job: &'static str, status: &JobStatus) {
         // Prometheus reserves the label `job` for the scrape target.
         gauge!(name, "job_id" => job).set(time.unwrap_or_default().0 as f64 / 1_000.0);
     }
-}
-
-fn is_receiving(status: &ContainerStatus) -> bool {
-    // A worker gives up its consumer while middleware pauses it because of a fault.
-    let is_suspension =
-        |hold: &Hold| hold.is_fault && matches!(hold.reason, HoldReason::CircuitBreaker | HoldReason::Other);
-    status.state == ContainerState::Running
-        && status.subscribed > 0
-        && status.connection_error.is_none()
-        && !status.hold.as_ref().is_some_and(is_suspension)
 }

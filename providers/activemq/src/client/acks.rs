@@ -1,7 +1,9 @@
 //! Translates provider acknowledgements into `MessageAck` commands.
 
 use corriere_core::id::SubscriptionId;
-use corriere_core::provider::{Ack, AckKind, Cause, Confirmation, ProviderError, Receipt};
+use corriere_core::provider::{
+    Ack, AckKind, Cause, Confirmation, ProviderError, Receipt, RetryChange, RetryRequest, WaitingRetry,
+};
 use tokio::time::Instant;
 
 use super::commands::done;
@@ -86,6 +88,31 @@ impl State {
         self.refresh_subscription(id);
         self.remove_if_done(id);
         Ok(receipt)
+    }
+
+    /// Returns the messages that await their redelivery in the consumers of a listener, and applies the request's change.
+    pub(super) fn waiting_retries(&mut self, request: &RetryRequest) -> Vec<WaitingRetry> {
+        let now = Instant::now();
+        let mut answers = Vec::new();
+        for subscription in self.subscriptions.values_mut() {
+            if subscription.is_open() && subscription.listener() == Some(&*request.listener) {
+                answers.push((subscription.id, subscription.waiting_retries(request, now)));
+            }
+        }
+        let mut all = Vec::new();
+        for (id, (retries, ranges)) in answers {
+            all.extend(retries);
+            match &request.change {
+                None => continue,
+                Some(RetryChange::RunNow) => {}
+                Some(RetryChange::Delete) => {
+                    drop(self.send_acks(id, &ranges, &AckTemplate::new(AckType::Standard), false));
+                }
+                Some(RetryChange::DeadLetter(cause)) => drop(self.dead_letter(id, &ranges, cause, false)),
+            }
+            self.refresh_subscription(id);
+        }
+        all
     }
 
     fn settle_in_transaction(

@@ -1,11 +1,13 @@
 //! The client's [`ProviderConnection`] implementation.
 
+use std::future::ready;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::Destination;
 use corriere_core::provider::{
-    Capabilities, Command, DeliverySink, ProviderConnection, Receipt, SendMessage,
+    Capabilities, Command, DeliverySink, ProviderConnection, Receipt, RetryRequest, SendMessage, WaitingRetry,
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -73,6 +75,17 @@ impl ProviderConnection for TcpConnection {
         } else {
             None
         }
+    }
+
+    fn waiting_retries(
+        &self,
+        request: RetryRequest,
+    ) -> Pin<Box<dyn Future<Output = Vec<WaitingRetry>> + Send>> {
+        let retries = self.shared.state().waiting_retries(&request);
+        if request.change.is_some() {
+            self.shared.changed.notify_one();
+        }
+        Box::pin(ready(retries))
     }
 
     fn submit(&self, command: Command) -> Receipt {

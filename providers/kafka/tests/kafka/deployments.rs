@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use corriere::dead_letters::Selection;
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
+use corriere::service::State;
 use parking_lot::Mutex;
 use rdkafka::admin::{AdminClient, AdminOptions};
 use rdkafka::mocking::{MockCluster, MockCoordinator};
@@ -48,10 +48,10 @@ async fn removed_letters_stay_removed_after_kafka_has_forgotten_their_group() {
     };
     create_topics(&["quiet", "DLQ.quiet"], 2).await;
     let app = start(&url("&kafka.group.id=quiet"), ListenerDef::new("quiet", handler).queue("quiet")).await;
-    let letters = app.dead_letters();
+    let letters = app.service().listener("quiet").unwrap().messages(State::Dead);
     let admin: AdminClient<_> = native_client("admin").create().unwrap();
     let forget_and_count = async |expected: u64| {
-        while letters.summary("quiet").await.unwrap().count != expected
+        while letters.causes().await.unwrap().messages != expected
             || admin.delete_groups(&["quiet.dlq.quiet"], &AdminOptions::new()).await.unwrap()[0].is_err()
         {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -59,13 +59,13 @@ async fn removed_letters_stay_removed_after_kafka_has_forgotten_their_group() {
     };
     fill("quiet", 0, (0..20).map(|number| (number.to_string(), number)));
     or_timeout(forget_and_count(20)).await;
-    assert_eq!(letters.discard("quiet", Selection::all().limit(5)).await.unwrap().discarded, 5);
+    assert_eq!(letters.clone().limit(5).delete().await.unwrap().succeeded, 5);
     or_timeout(forget_and_count(15)).await;
-    assert_eq!(letters.discard("quiet", Selection::all()).await.unwrap().discarded, 15);
+    assert_eq!(letters.clone().delete().await.unwrap().succeeded, 15);
     fill("quiet", 0, [("new".to_owned(), 20)].into_iter());
     or_timeout(forget_and_count(1)).await;
     IS_REPAIRED.store(true, Ordering::Relaxed);
-    assert_eq!(letters.retry("quiet", Selection::all()).await.unwrap().handled, 1);
+    assert_eq!(letters.clone().retry().await.unwrap().succeeded, 1);
     or_timeout(app.stop()).await;
 
     // An ordinary consumer sees the letters, and none of the bookmarks.

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{
-    Ack, Capability, Command, Confirmation, Confirmer, DeadLetter, ProviderError, Receipt, SubscriptionKind,
+    Ack, Capability, Command, Confirmation, Confirmer, DeadLetter, ProviderError, Receipt, RetryRequest,
+    SubscriptionKind,
 };
 use corriere_core::{Destination, TransactionId};
 use futures_util::future::try_join_all;
@@ -22,7 +23,7 @@ use crate::context::Context;
 use crate::dead_letter;
 use crate::driver::{Browser, Failed, Link};
 use crate::publisher::{Outgoing, Publisher};
-use crate::source::Source;
+use crate::source::{RetrySender, Source};
 
 /// The default for `jms.closeTimeout`.
 const DEFAULT_CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -31,6 +32,7 @@ pub(crate) enum Request<R> {
     Send { message: Outgoing<R>, timeout: Option<Duration>, confirmer: Confirmer },
     TransactedSend { message: Outgoing<R>, timeout: Option<Duration>, transaction: TransactionId },
     Command(Command, Confirmer),
+    WaitingRetries(RetryRequest, RetrySender),
 }
 
 pub(crate) struct Router<L: Link> {
@@ -91,6 +93,11 @@ impl<L: Link> Router<L> {
                     return confirmer.confirm(self.close().await);
                 }
                 Some(Request::Command(command, confirmer)) => self.execute(command, confirmer).await,
+                Some(Request::WaitingRetries(request, answers)) => {
+                    for source in self.subscriptions.sources_of_listener(&request.listener) {
+                        source.waiting_retries(request.clone(), answers.clone());
+                    }
+                }
                 None => return,
             }
         }

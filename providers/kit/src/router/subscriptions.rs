@@ -192,6 +192,14 @@ impl<L: Link> Subscriptions<L> {
         self.routes.values().filter(move |route| route.session == session).map(|route| route.source.clone())
     }
 
+    /// Returns the sources that were started for `listener`, including those that only hold delayed messages.
+    pub(super) fn sources_of_listener(&self, listener: &str) -> impl Iterator<Item = &Source<L::Record>> {
+        let is_its_own = move |first: &Subscribe| {
+            first.redelivery.as_ref().is_some_and(|policy| policy.listener.as_deref() == Some(listener))
+        };
+        self.sources.values().filter(move |(_, first)| is_its_own(first)).map(|(source, _)| source)
+    }
+
     pub(super) fn mark_closed(&mut self, subscription: SubscriptionId) {
         self.routes.entry(subscription).and_modify(|route| route.is_open = false);
     }

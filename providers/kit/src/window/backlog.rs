@@ -26,6 +26,8 @@ pub(crate) struct Entry<T> {
     pub(super) is_revoked: bool,
     /// Whether the message was postponed, and has let other messages pass.
     pub(super) takes_turns: bool,
+    /// Whether its consumer receives nothing else during its delay.
+    pub(super) is_blocking: bool,
     /// The end of its latest delay.
     due: Option<Instant>,
     /// Whether an attempt to send its dead letter has failed.
@@ -101,7 +103,7 @@ pub(crate) struct Backlog<T> {
     /// The messages that wait for a consumer or for their key, by arrival.
     pub(super) ready: BTreeMap<u64, Entry<T>>,
     /// The messages that await redelivery, by due time and arrival.
-    delayed: BTreeMap<(Instant, u64), Entry<T>>,
+    pub(super) delayed: BTreeMap<(Instant, u64), Entry<T>>,
     /// The postponed messages that are due, by due time and arrival. They hold back their keys until they get a turn.
     turns: BTreeMap<(Instant, u64), Entry<T>>,
     /// The number of postponed messages that the consumers have.
@@ -147,6 +149,7 @@ impl<T> Backlog<T> {
             bytes: incoming.message.size(),
             is_revoked: false,
             takes_turns: false,
+            is_blocking: false,
             due: None,
             is_stuck: false,
             place: Place::Outside,

@@ -40,7 +40,7 @@ pub(super) struct Consumer<T> {
     /// Whether the consumer is open, and no other consumer excludes it.
     is_active: bool,
     /// The time until which the consumer receives no messages, because it is waiting out a redelivery delay.
-    blocked_until: Option<Instant>,
+    pub(super) blocked_until: Option<Instant>,
     /// The delayed messages that wait only to slow this consumer down, by due time and arrival.
     throttled: Vec<(Instant, u64)>,
     /// Whether the consumer has been told that retries have filled the window.
@@ -327,11 +327,11 @@ impl<T> Window<T> {
                     // Such a delay belongs to this process, and another one may take the message at once.
                     let is_throttle = matches!(cause.kind, CauseKind::Resource | CauseKind::Overtaken);
                     entry.incoming.retry_at = (!is_throttle).then_some(due);
+                    if cause.kind != CauseKind::Overtaken {
+                        entry.incoming.last_error = Some(Arc::clone(&cause.text));
+                    }
                     let may_wait_at_broker = if self.stores_attempts {
                         entry.incoming.was_in_crash = false;
-                        if cause.kind != CauseKind::Overtaken {
-                            entry.incoming.last_error = Some(Arc::clone(&cause.text));
-                        }
                         self.backlog.unrecorded.push((due, entry.arrival));
                         !is_throttle
                     } else {
@@ -339,6 +339,7 @@ impl<T> Window<T> {
                     };
                     let blocks = consumer.policy.blocks_consumer(cause.kind, has_key);
                     entry.takes_turns = cause.kind == CauseKind::Postponed && !blocks;
+                    entry.is_blocking = blocks;
                     if blocks {
                         consumer.blocked_until = consumer.blocked_until.max(Some(due));
                         if is_throttle {
@@ -456,7 +457,7 @@ impl<T> Window<T> {
         }
     }
 
-    pub(super) fn assign(&mut self, subscription: SubscriptionId, entry: Entry<T>) {
+    pub(super) fn assign(&mut self, subscription: SubscriptionId, mut entry: Entry<T>) {
         let consumer = self.consumers.get_mut(&subscription).expect("the consumer was just chosen");
         let failures = entry.attempts.failures();
         if consumer.policy.is_exhausted(entry.incoming.failures) {
@@ -477,7 +478,8 @@ impl<T> Window<T> {
         // The message has failed in another receiver, and this consumer inherits the rest of its delay.
         if let Some(due) = entry.incoming.retry_at {
             let cause = if failures == 0 { CauseKind::Postponed } else { CauseKind::Failure };
-            if consumer.policy.blocks_consumer(cause, entry.incoming.key.is_some()) {
+            entry.is_blocking = consumer.policy.blocks_consumer(cause, entry.incoming.key.is_some());
+            if entry.is_blocking {
                 consumer.blocked_until = consumer.blocked_until.max(Some(due));
                 if consumer.policy.orders_ungrouped() {
                     self.ordered_retry_at = self.ordered_retry_at.max(Some(due));

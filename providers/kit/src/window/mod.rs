@@ -4,6 +4,7 @@ mod backlog;
 mod dispatcher;
 #[cfg(test)]
 mod tests;
+mod waiting_retries;
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -47,7 +48,7 @@ pub struct Incoming<T> {
     /// The end of the message's redelivery delay. A receiver that can should pass it on to the message's next consumer.
     /// Default: none.
     pub retry_at: Option<Instant>,
-    /// The error of the latest attempt in this process, for a receiver that stores attempts. The kit sets it.
+    /// The error of the latest attempt in this process. The kit sets it.
     pub last_error: Option<Arc<str>>,
     /// The ordering key. Messages with the same key go to one consumer at a time, in the order of their arrival. They
     /// wait while one of them awaits redelivery or is being dead-lettered. Default: none.

@@ -2,6 +2,7 @@
 
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
+use corriere::service::State;
 use corriere_core::Message;
 
 use crate::server::Nats;
@@ -19,7 +20,10 @@ async fn deleted_queue_is_left_to_its_owner_but_a_dead_letter_queue_returns() {
     let app = start(&nats.url(), [ListenerDef::new("q", rejects).queue("q")]).await;
     let template = app.template().unwrap();
     template.to("q").convert_and_send(&1).await.unwrap();
-    wait_until(async || app.dead_letters().summary("q").await.unwrap().count == 1).await;
+    wait_until(async || {
+        app.service().listener("q").unwrap().messages(State::Dead).causes().await.unwrap().messages == 1
+    })
+    .await;
     jetstream.delete_stream(jetstream.stream_by_subject("DLQ.q").await.unwrap()).await.unwrap();
 
     let config = jetstream.get_stream("corriere-queue-q").await.unwrap().cached_info().config.clone();
@@ -51,7 +55,10 @@ async fn answer_to_a_missing_queue_is_dropped_and_creates_nothing() {
         send(&session, "questions", &request).await.unwrap();
     }
     assert_eq!(next_text(&answers).await, "2");
-    assert_eq!(app.dead_letters().summary("echo").await.unwrap().count, 0);
+    assert_eq!(
+        app.service().listener("echo").unwrap().messages(State::Dead).causes().await.unwrap().messages,
+        0
+    );
     for subject in ["gone", "DLQ.questions"] {
         assert!(native(&nats).await.stream_by_subject(subject).await.is_err(), "{subject}");
     }

@@ -77,6 +77,7 @@ BEGIN
         UPDATE corriere.queue_messages
         SET state = v_change.state, failures = v_change.failures, flags = v_change.flags,
             last_error = coalesce(corriere.queue_error_text(v_change.error), last_error),
+            delayed_as = CASE WHEN v_change.delay_ms IS NOT NULL OR v_change.failures > 0 THEN 'retrying' ELSE delayed_as END,
             consumer = CASE WHEN v_change.state = 'claimed' THEN p_consumer END,
             due_at = clock_timestamp() + v_change.delay_ms * interval '1 millisecond'
         WHERE id = v_change.id AND consumer = p_consumer;

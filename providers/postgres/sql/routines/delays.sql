@@ -85,7 +85,8 @@ BEGIN
             replaced := replaced + cardinality(corriere.queue_drop_replaced(ARRAY[v_message.id]));
         END IF;
         UPDATE corriere.queue_messages
-        SET id = DEFAULT, state = 'ready', enqueued_at = due_at, due_at = NULL, scheduled_for = NULL, job_id = NULL
+        SET id = DEFAULT, state = 'ready', delayed_as = 'scheduled', enqueued_at = due_at, due_at = NULL,
+            scheduled_for = NULL, job_id = NULL
         WHERE id = v_message.id;
     END LOOP;
     next_ms := corriere.queue_next_delay_ms(p_queue);

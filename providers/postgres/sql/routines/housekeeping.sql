@@ -47,7 +47,7 @@ BEGIN
     LOOP
         DELETE FROM corriere.queue_messages WHERE id = v_message.id;
         PERFORM corriere.queue_fan_out(
-            v_message.scheduled_for, v_message.headers, v_message.body, v_message.priority, v_message.group_key
+            v_message.scheduled_for, v_message.headers, v_message.body, v_message.priority, v_message.group_key, 'scheduled'
         );
         RETURN NEXT v_message.scheduled_for;
     END LOOP;

@@ -1,5 +1,10 @@
 -- WHAT AN OPERATOR SEES AND CHANGES
 
+-- Returns the name that a listener has given to a subscription, or null if it has none.
+CREATE OR REPLACE FUNCTION corriere.queue_subscription_name(p_name text) RETURNS text LANGUAGE sql IMMUTABLE AS $$
+    SELECT substring(p_name FROM '^(?:shared|shared-durable|durable/[^/]*)/(.*)')
+$$;
+
 -- Returns the single workers that wait for a retry beyond `p_until`, and so start none of the messages that they have.
 CREATE OR REPLACE FUNCTION corriere.queue_held_up(p_until timestamptz) RETURNS bigint[] LANGUAGE sql STABLE AS $$
     SELECT ARRAY (
@@ -10,91 +15,114 @@ CREATE OR REPLACE FUNCTION corriere.queue_held_up(p_until timestamptz) RETURNS b
     )
 $$;
 
--- Returns `waiting`, `scheduled`, `retrying` or `running`. Only a consumer ends a delay, and a single worker keeps its
--- message until the retry, so the time says more than the row's state.
-CREATE OR REPLACE FUNCTION corriere.queue_shown_state(p_state corriere.queue_state, p_due_at timestamptz, p_is_held_up boolean)
-RETURNS text LANGUAGE sql STABLE AS $$
+-- Returns `waiting`, `scheduled`, `retrying` or `running`. The end of a delay does not change it, so that an action on one
+-- state never meets the messages of another. A single worker keeps its message until the retry.
+CREATE OR REPLACE FUNCTION corriere.queue_shown_state(
+    p_state corriere.queue_state, p_delayed_as corriere.queue_state, p_due_at timestamptz, p_is_held_up boolean
+) RETURNS text LANGUAGE sql STABLE AS $$
     SELECT CASE
-        WHEN p_due_at > now() AND p_state = 'scheduled' THEN 'scheduled'
-        WHEN p_due_at > now() THEN 'retrying'
+        WHEN p_state = 'scheduled' THEN 'scheduled'
+        WHEN p_state = 'retrying' OR p_due_at > now() THEN 'retrying'
         WHEN p_state = 'claimed' AND NOT p_is_held_up THEN 'running'
-        ELSE 'waiting'
+        ELSE coalesce(p_delayed_as::text, 'waiting')
     END
 $$;
 
--- Returns all messages through the indexes, because the table stays large after a backlog.
-CREATE OR REPLACE FUNCTION corriere.queue_all() RETURNS SETOF corriere.queue_messages LANGUAGE sql STABLE AS $$
-    SELECT * FROM corriere.queue_messages WHERE state = 'ready'
-    UNION ALL
-    SELECT * FROM corriere.queue_messages WHERE state = 'parked'
-    UNION ALL
-    SELECT * FROM corriere.queue_messages WHERE state = 'claimed'
-    UNION ALL
-    SELECT * FROM corriere.queue_messages WHERE state IN ('scheduled', 'retrying')
-$$;
-
--- Returns the census, which the first caller renews when it is too old. Somebody who `p_is_watching` never waits for more
--- than 10,000 messages to be counted. If there are more and no instance has counted them lately, the result is incomplete.
-CREATE OR REPLACE FUNCTION corriere.queue_count(p_is_watching boolean, OUT parts jsonb, OUT is_complete boolean)
-LANGUAGE plpgsql AS $$
+-- Returns the queues that have messages. Each costs one look into each index, however many messages it has.
+CREATE OR REPLACE FUNCTION corriere.queue_names() RETURNS SETOF text LANGUAGE plpgsql STABLE AS $$
 DECLARE
-    v_limit integer := CASE WHEN p_is_watching THEN 10000 END;
+    v_queue text COLLATE "C" := '';
+BEGIN
+    LOOP
+        v_queue := least(
+            (SELECT queue FROM corriere.queue_messages WHERE state = 'ready' AND queue > v_queue ORDER BY queue LIMIT 1),
+            (SELECT queue FROM corriere.queue_messages WHERE state = 'parked' AND queue > v_queue ORDER BY queue LIMIT 1),
+            (SELECT queue FROM corriere.queue_messages WHERE state IN ('claimed', 'retrying') AND queue > v_queue ORDER BY queue LIMIT 1),
+            (SELECT queue FROM corriere.queue_messages WHERE state IN ('scheduled', 'retrying') AND queue > v_queue ORDER BY queue LIMIT 1)
+        );
+        EXIT WHEN v_queue IS NULL;
+        RETURN NEXT v_queue;
+    END LOOP;
+END $$;
+
+-- Returns the census, which the first caller renews when it is older than `p_max_age` and than 20 times what it took.
+-- It reads at most 50,000 messages of a queue from each index, so that a backlog neither slows it nor hides other queues.
+CREATE OR REPLACE FUNCTION corriere.queue_count(p_max_age interval) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+    v_limit constant integer := 50000;
     v_census corriere.queue_census;
-    v_max_age interval;
-    v_total bigint;
     v_held_up bigint[];
+    v_counts jsonb;
 BEGIN
     SELECT * INTO v_census FROM corriere.queue_census WHERE id = 1;
-    parts := v_census.counts;
-    is_complete := true;
-    v_max_age := greatest(interval '10 s', 20 * v_census.took);
-    IF p_is_watching THEN
-        IF v_census.total >= v_limit AND EXISTS (SELECT FROM corriere.queue_all() OFFSET v_limit - 1) THEN
-            v_max_age := v_max_age + interval '45 s';
-        ELSE
-            v_max_age := CASE WHEN v_census.is_outdated THEN interval '0' ELSE interval '1 s' END;
-        END IF;
+    IF v_census.counted_at BETWEEN now() - greatest(p_max_age, 20 * v_census.took) AND clock_timestamp()
+        AND NOT v_census.is_outdated
+    THEN
+        RETURN v_census.counts;
     END IF;
-    IF v_census.counted_at BETWEEN now() - v_max_age AND clock_timestamp() THEN
-        RETURN;
-    END IF;
-    IF NOT p_is_watching AND NOT pg_try_advisory_xact_lock(corriere.queue_lock_key('census')) AND parts IS NOT NULL THEN
-        RETURN;
+    IF NOT pg_try_advisory_xact_lock(corriere.queue_lock_key('census')) AND v_census.counts IS NOT NULL THEN
+        RETURN v_census.counts;
     END IF;
 
     v_held_up := corriere.queue_held_up(now());
-    SELECT coalesce(jsonb_agg(counted), '[]'), coalesce(sum(messages), 0) INTO parts, v_total FROM (
-        SELECT queue, corriere.queue_shown_state(state, due_at, consumer = ANY (v_held_up)) AS state, count(*) AS messages,
-            min(CASE WHEN state = 'scheduled' AND due_at <= now() THEN due_at ELSE enqueued_at END) AS oldest
-        FROM (SELECT queue, state, due_at, consumer, enqueued_at FROM corriere.queue_all() LIMIT v_limit) AS message
-        GROUP BY 1, 2
+    SELECT coalesce(jsonb_agg(counted), '[]') INTO v_counts FROM corriere.queue_names() AS name, LATERAL (
+        SELECT name AS queue, state, count(*) FILTER (WHERE is_counted) AS messages, count(*) < v_limit AS is_complete,
+            min(enqueued_at) FILTER (WHERE is_counted) AS oldest,
+            count(*) FILTER (WHERE is_counted AND state <> 'running' AND (due_at > now()) IS NOT TRUE) AS due_messages,
+            -- A retry that a consumer has given back no longer knows since when it is due.
+            min(coalesce(due_at, CASE WHEN state <> 'retrying' THEN enqueued_at END))
+                FILTER (WHERE is_counted AND state <> 'running') AS first_due
+        FROM (
+            -- The ready messages that have been delayed use up the limit here, but are counted below.
+            SELECT 'waiting' AS state, delayed_as IS NULL AS is_counted, enqueued_at, NULL::timestamptz AS due_at FROM (
+                (SELECT delayed_as, enqueued_at FROM corriere.queue_messages WHERE queue = name AND state = 'ready' LIMIT v_limit)
+                UNION ALL
+                (SELECT delayed_as, enqueued_at FROM corriere.queue_messages WHERE queue = name AND state = 'parked' LIMIT v_limit)
+            ) AS waiting
+            UNION ALL
+            SELECT kind::text, true, enqueued_at, due_at
+            FROM unnest('{scheduled,retrying}'::corriere.queue_state[]) AS kind, LATERAL (
+                (
+                    SELECT enqueued_at, due_at FROM corriere.queue_messages
+                    WHERE delayed_as = kind AND queue >= name AND queue <= name AND state IN ('ready', 'parked')
+                    ORDER BY queue, id LIMIT v_limit
+                )
+                UNION ALL
+                (
+                    SELECT enqueued_at, due_at FROM corriere.queue_messages
+                    WHERE queue = name AND state = kind AND state IN ('scheduled', 'retrying') ORDER BY due_at LIMIT v_limit
+                )
+            ) AS delayed
+            UNION ALL
+            SELECT corriere.queue_shown_state(state, delayed_as, due_at, consumer = ANY (v_held_up)), true, enqueued_at, due_at
+            FROM corriere.queue_messages WHERE queue = name AND state = 'claimed'
+        ) AS message
+        GROUP BY state
     ) AS counted;
-    is_complete := v_total IS DISTINCT FROM v_limit;
-    IF is_complete THEN
-        INSERT INTO corriere.queue_census VALUES (1, now(), clock_timestamp() - now(), false, v_total, parts)
-        ON CONFLICT (id) DO UPDATE SET counted_at = now(), took = excluded.took, is_outdated = false, total = v_total, counts = parts;
-    END IF;
+    INSERT INTO corriere.queue_census VALUES (1, now(), clock_timestamp() - now(), false, v_counts)
+    ON CONFLICT (id) DO UPDATE SET counted_at = now(), took = excluded.took, is_outdated = false, counts = v_counts;
+    RETURN v_counts;
 END $$;
 
--- Describes the queues `p_expected`, and all that have a message, a consumer or a subscription.
-CREATE OR REPLACE FUNCTION corriere.queue_overview(p_expected text[], p_is_watching boolean)
+-- Describes the queues `p_expected`, and all that have a message, a consumer or a subscription. A queue has a row for each
+-- state in which it has messages, or else one without a state.
+CREATE OR REPLACE FUNCTION corriere.queue_overview(p_expected text[], p_max_age_ms bigint)
 RETURNS TABLE (
-    queue text, topic text, subscription text, is_consumed boolean, states text[], counts bigint[], ages_ms bigint[], is_complete boolean
+    queue text, topic text, subscription text, is_consumed boolean,
+    state text, messages bigint, is_complete boolean, age_ms bigint, due_messages bigint, due_for_ms bigint
 ) LANGUAGE sql SET jit = off AS $$
-    WITH census AS (
-        SELECT * FROM corriere.queue_count(p_is_watching)
-    ), counted AS (
-        SELECT queue, array_agg(state) AS states, array_agg(messages) AS counts,
-            array_agg(-corriere.queue_ms_until(oldest)) AS ages_ms
-        FROM census, jsonb_to_recordset(parts) AS part (queue text, state text, messages bigint, oldest timestamptz)
-        GROUP BY queue
+    WITH counted AS (
+        SELECT * FROM jsonb_to_recordset(corriere.queue_count(p_max_age_ms * interval '1 millisecond')) AS part (
+            queue text, state text, messages bigint, is_complete boolean, oldest timestamptz, due_messages bigint, first_due timestamptz
+        )
     ), known AS (
         SELECT queue FROM corriere.queue_consumers UNION SELECT queue FROM corriere.queue_subscriptions
         UNION SELECT queue FROM counted UNION SELECT unnest(p_expected)
     )
-    SELECT queue, topic, substring(name FROM '^(?:shared|shared-durable|durable/[^/]*)/(.*)'),
+    SELECT queue, topic, corriere.queue_subscription_name(name),
         queue = 'topics' OR queue IN (SELECT queue FROM corriere.queue_consumers),
-        coalesce(states, '{}'), coalesce(counts, '{}'), coalesce(ages_ms, '{}'), (SELECT is_complete FROM census)
+        state, messages, is_complete, -corriere.queue_ms_until(oldest),
+        due_messages, CASE WHEN first_due <= now() THEN -corriere.queue_ms_until(first_due) END
     FROM known LEFT JOIN counted USING (queue) LEFT JOIN corriere.queue_subscriptions USING (queue)
     WHERE coalesce(topic, queue) NOT LIKE 'temp-%' ORDER BY queue
 $$;
@@ -104,36 +132,45 @@ CREATE OR REPLACE FUNCTION corriere.queue_in_state(p_queue text, p_state text, p
 RETURNS bigint[] LANGUAGE plpgsql AS $$
 DECLARE
     v_held_up bigint[] := corriere.queue_held_up(now());
+    v_delayed_as corriere.queue_state;
 BEGIN
+    IF p_state IN ('scheduled', 'retrying') THEN
+        v_delayed_as := p_state;
+    END IF;
     RETURN ARRAY (
         SELECT id FROM (
-            -- The few ready messages that wait for a retry are among the oldest.
-            SELECT ready.* FROM generate_series(0, 9) AS level, LATERAL (
-                SELECT id, state, due_at, consumer FROM corriere.queue_messages
+            SELECT ready.id FROM generate_series(0, 9) AS level, LATERAL (
+                SELECT id FROM corriere.queue_messages
                 WHERE queue = p_queue AND state = 'ready' AND (priority, id) > (level, p_after) AND priority <= level
-                ORDER BY priority, id LIMIT p_count + 1000
+                    AND delayed_as IS NULL
+                ORDER BY priority, id LIMIT p_count
             ) AS ready
-            WHERE p_state IN ('waiting', 'retrying')
+            WHERE p_state = 'waiting'
             UNION ALL
-            SELECT id, state, due_at, consumer FROM corriere.queue_messages
-            WHERE p_state = 'waiting' AND queue = p_queue AND state = 'parked'
+            SELECT id FROM corriere.queue_messages
+            WHERE p_state = 'waiting' AND queue = p_queue AND state = 'parked' AND delayed_as IS NULL
             UNION ALL
-            SELECT id, state, due_at, consumer FROM corriere.queue_messages
-            WHERE p_state <> 'scheduled' AND queue = p_queue AND state = 'claimed'
+            (
+                SELECT id FROM corriere.queue_messages
+                WHERE delayed_as = v_delayed_as AND (queue, id) > (p_queue, p_after) AND queue <= p_queue AND state IN ('ready', 'parked')
+                ORDER BY queue, id LIMIT p_count
+            )
             UNION ALL
-            SELECT id, state, due_at, consumer FROM corriere.queue_messages
-            WHERE p_state <> 'running' AND queue = p_queue AND state IN ('scheduled', 'retrying')
-                AND due_at <= CASE WHEN p_state = 'waiting' THEN now() ELSE 'infinity' END
+            SELECT id FROM corriere.queue_messages
+            WHERE queue = p_queue AND state = v_delayed_as AND state IN ('scheduled', 'retrying')
+            UNION ALL
+            SELECT id FROM corriere.queue_messages
+            WHERE queue = p_queue AND state = 'claimed'
+                AND corriere.queue_shown_state(state, delayed_as, due_at, consumer = ANY (v_held_up)) = p_state
         ) AS message
-        WHERE id + 0 > p_after AND corriere.queue_shown_state(state, due_at, consumer = ANY (v_held_up)) = p_state
-        ORDER BY id + 0 LIMIT p_count
+        WHERE id + 0 > p_after ORDER BY id + 0 LIMIT p_count
     );
 END $$;
 
--- Finds up to `p_limit` messages or 8 MiB that have `p_search` as a header or in their payload. It examines up to 50,000
--- or 256 MiB. `next` is the last id that it has examined, if there are more.
+-- Finds up to `p_limit` messages or `p_max_bytes` that have `p_search` as a header or in their payload. It examines up to
+-- 50,000 or 256 MiB. `next` is the last id that it has examined, if there are more.
 CREATE OR REPLACE FUNCTION corriere.queue_search(
-    p_queue text, p_state text, p_search text, p_after bigint, p_limit integer,
+    p_queue text, p_state text, p_search text, p_after bigint, p_limit integer, p_max_bytes bigint,
     OUT ids bigint[], OUT examined bigint, OUT next bigint
 ) LANGUAGE plpgsql AS $$
 DECLARE
@@ -148,7 +185,7 @@ BEGIN
     ids := '{}';
     examined := 0;
     FOR v_message IN SELECT id, headers, body FROM corriere.queue_messages WHERE id = ANY (v_ids[:v_count]) ORDER BY id LOOP
-        IF cardinality(ids) = p_limit OR v_found_bytes >= 8 * 1024 * 1024 OR v_examined_bytes >= 256 * 1024 * 1024 THEN
+        IF cardinality(ids) = p_limit OR v_found_bytes >= p_max_bytes OR v_examined_bytes >= 256 * 1024 * 1024 THEN
             RETURN;
         END IF;
         next := v_message.id;
@@ -165,7 +202,7 @@ END $$;
 -- Locks and returns those of `p_ids` that are still in the queue and the shown state, and that no consumer is about to
 -- start. A consumer that waits for a retry learns of the change from its next poll, for which the margin leaves time.
 CREATE OR REPLACE FUNCTION corriere.queue_changeable(p_queue text, p_state text, p_ids bigint[])
-RETURNS bigint[] LANGUAGE plpgsql AS $$
+RETURNS bigint[] LANGUAGE plpgsql SET lock_timeout = '3s' AS $$
 DECLARE
     v_margin timestamptz;
     v_held_up bigint[];
@@ -179,7 +216,7 @@ BEGIN
     INTO v_ids, v_is_awaited FROM (
         SELECT id, state, due_at FROM corriere.queue_messages
         WHERE id = ANY (p_ids) AND queue = p_queue
-            AND corriere.queue_shown_state(state, due_at, consumer = ANY (v_held_up)) = p_state
+            AND corriere.queue_shown_state(state, delayed_as, due_at, consumer = ANY (v_held_up)) = p_state
             AND (consumer IS NULL OR consumer = ANY (v_held_up) OR due_at > v_margin)
         FOR UPDATE SKIP LOCKED
     ) AS message;
@@ -190,13 +227,13 @@ BEGIN
     RETURN v_ids;
 END $$;
 
--- Ends a delay, and returns whether it did.
-CREATE OR REPLACE FUNCTION corriere.queue_run_now(p_queue text, p_state text, p_id bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+-- Ends the delays of messages, and returns their number. One that is due already keeps its place.
+CREATE OR REPLACE FUNCTION corriere.queue_run_now(p_queue text, p_state text, p_ids bigint[]) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
-    v_ids bigint[] := corriere.queue_changeable(p_queue, p_state, ARRAY [p_id]);
+    v_ids bigint[] := corriere.queue_changeable(p_queue, p_state, p_ids);
 BEGIN
-    UPDATE corriere.queue_messages SET due_at = now() WHERE id = ANY (v_ids);
-    RETURN FOUND;
+    UPDATE corriere.queue_messages SET due_at = now() WHERE id = ANY (v_ids) AND due_at > now();
+    RETURN cardinality(v_ids);
 END $$;
 
 -- Deletes messages, lets their groups continue, and returns their number.
@@ -211,18 +248,49 @@ BEGIN
     RETURN cardinality(v_ids);
 END $$;
 
--- Counts up to `up_to` messages of a queue that need a worker now. It is documented, and stays compatible. It only reads,
--- and needs no running instance.
-CREATE OR REPLACE FUNCTION corriere.queue_demand(queue_name text, up_to integer DEFAULT 10000) RETURNS bigint LANGUAGE plpgsql STABLE AS $$
+-- Counts up to `up_to` messages that are running or that a new worker could run. `destination` is a queue or a topic, whose
+-- subscriptions are added up unless one is named. It is documented, and stays compatible. It only reads, and needs no
+-- running instance.
+CREATE OR REPLACE FUNCTION corriere.queue_demand(destination text, up_to integer DEFAULT 10000, subscription text DEFAULT NULL)
+RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 DECLARE
-    v_queue text := 'queue://' || queue_name;
+    v_destination text := CASE WHEN destination LIKE '%://%' THEN destination ELSE 'queue://' || destination END;
+    -- A data source with this schema has the pauses and the jobs.
+    v_has_data_source boolean := to_regclass('corriere.corriere_service') IS NOT NULL;
+    v_queue text;
+    v_subscription text;
+    v_demand bigint := 0;
 BEGIN
-    RETURN count(*) FROM (
-        SELECT FROM corriere.queue_messages WHERE queue = v_queue AND state = 'claimed'
+    FOR v_queue, v_subscription IN
+        SELECT v_destination, NULL WHERE v_destination LIKE 'queue:%'
         UNION ALL
-        SELECT FROM corriere.queue_messages WHERE queue = v_queue AND state = 'ready'
-        UNION ALL
-        SELECT FROM corriere.queue_messages WHERE queue = v_queue AND state IN ('scheduled', 'retrying') AND due_at <= now()
-        LIMIT up_to
-    ) AS due;
+        SELECT queue, corriere.queue_subscription_name(name) FROM corriere.queue_subscriptions WHERE topic = v_destination
+    LOOP
+        CONTINUE WHEN subscription IS NOT NULL AND subscription IS DISTINCT FROM v_subscription;
+        IF v_has_data_source THEN
+            CONTINUE WHEN EXISTS (
+                SELECT FROM corriere.corriere_service WHERE kind = 'pause' AND corriere.json_or_null(content) -> 'database_queue'
+                    = jsonb_build_object('destination', v_destination, 'subscription', v_subscription)
+            );
+            -- Only a worker sends the occurrence of a job.
+            v_demand := v_demand + count(*) FROM corriere.corriere_jobs
+            WHERE 'queue://' || job = v_queue AND next_run BETWEEN 1 AND extract(epoch FROM now()) * 1000;
+        END IF;
+        v_demand := v_demand + count(*) FROM (
+            SELECT FROM corriere.queue_messages WHERE queue = v_queue AND state = 'claimed'
+            UNION ALL
+            SELECT FROM corriere.queue_messages WHERE queue = v_queue AND state = 'ready'
+            UNION ALL
+            SELECT FROM corriere.queue_messages WHERE queue = v_queue AND state IN ('scheduled', 'retrying') AND due_at <= now()
+            LIMIT up_to
+        ) AS due;
+    END LOOP;
+    IF v_destination LIKE 'topic:%' THEN
+        -- Only a running instance passes a delayed message on to the subscriptions.
+        v_demand := v_demand + count(*) FROM (
+            SELECT FROM corriere.queue_messages
+            WHERE queue = 'topics' AND state = 'scheduled' AND due_at <= now() AND scheduled_for = v_destination LIMIT up_to
+        ) AS due;
+    END IF;
+    RETURN least(v_demand, up_to);
 END $$;

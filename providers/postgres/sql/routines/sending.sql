@@ -51,7 +51,7 @@ BEGIN
             coalesce(v_place, nextval('corriere.queue_message_ids')), p_destination, 'ready', p_priority,
             nullif(p_group_key, 0), nullif(p_replace_key, ''), v_revision, p_headers, p_body
         );
-    ELSIF NOT corriere.queue_fan_out(p_destination, p_headers, p_body, p_priority, nullif(p_group_key, 0)) THEN
+    ELSIF NOT corriere.queue_fan_out(p_destination, p_headers, p_body, p_priority, nullif(p_group_key, 0), NULL) THEN
         v_outcome := 'no_subscriber';
     END IF;
     RETURN v_outcome;
@@ -71,11 +71,11 @@ CREATE OR REPLACE FUNCTION corriere.queue_has_receiver(p_destination text) RETUR
 $$;
 
 CREATE OR REPLACE FUNCTION corriere.queue_fan_out(
-    p_topic text, p_headers text, p_body bytea, p_priority bigint, p_group_key bigint
+    p_topic text, p_headers text, p_body bytea, p_priority bigint, p_group_key bigint, p_delayed_as corriere.queue_state
 ) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-    INSERT INTO corriere.queue_messages (queue, state, priority, group_key, headers, body)
-    SELECT queue, 'ready', p_priority, p_group_key, p_headers, p_body FROM (
+    INSERT INTO corriere.queue_messages (queue, state, delayed_as, priority, group_key, headers, body)
+    SELECT queue, 'ready', p_delayed_as, p_priority, p_group_key, p_headers, p_body FROM (
         SELECT queue FROM corriere.queue_subscriptions WHERE topic = p_topic
         UNION ALL
         SELECT queue FROM corriere.queue_subscriptions WHERE pattern IS NOT NULL AND p_topic ~ pattern

@@ -96,6 +96,9 @@ CREATE TABLE corriere.queue_messages (
     -- keeps it when its retry has had its turn.
     due_at timestamptz,
     state corriere.queue_state NOT NULL,
+    -- `scheduled` or `retrying`, if the message has been that. To an operator it stays so until it runs, and so a purge
+    -- of the waiting messages spares it.
+    delayed_as corriere.queue_state,
     failures integer NOT NULL DEFAULT 0,
     priority smallint NOT NULL,
     -- 1: redelivered. 2: has failed a conversion. 4: was held by a process that died. 8: a handler has it.
@@ -136,6 +139,8 @@ CREATE INDEX queue_messages_held ON corriere.queue_messages (queue, group_key, c
     WHERE state IN ('claimed', 'retrying');
 CREATE INDEX queue_messages_due ON corriere.queue_messages (queue, state, due_at, id)
     WHERE state IN ('scheduled', 'retrying');
+CREATE INDEX queue_messages_no_longer_delayed ON corriere.queue_messages (delayed_as, queue, id)
+    WHERE state IN ('ready', 'parked') AND delayed_as IS NOT NULL;
 CREATE INDEX queue_messages_replaceable ON corriere.queue_messages (replace_key) WHERE replace_key IS NOT NULL;
 CREATE INDEX queue_messages_job ON corriere.queue_messages USING hash (job_id) WHERE job_id IS NOT NULL;
 
@@ -167,7 +172,6 @@ CREATE TABLE corriere.queue_census (
     took interval NOT NULL,
     -- Whether an operator has changed messages since.
     is_outdated boolean NOT NULL,
-    total bigint NOT NULL,
     counts jsonb NOT NULL
 );
 

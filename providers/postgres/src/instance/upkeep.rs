@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Instance;
 use super::renewer::keep_renewing;
-use crate::census;
+use crate::census::QueueCounts;
 use crate::failure::Failure;
 use crate::record::duration;
 
@@ -23,8 +23,6 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Such polls pause for at least this multiple of their own duration, so that they do not burden a slow database.
 const FAST_POLL_PAUSE_FACTOR: u32 = 10;
-/// The time between two looks at the census.
-const MEASURE_INTERVAL: Duration = Duration::from_secs(15);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// The queue in which the scheduled messages of all topics wait.
 const SCHEDULED_TOPICS: &str = "topics";
@@ -40,7 +38,6 @@ impl Instance {
                 }
             }
             _ = Box::pin(self.keep_polling()) => {}
-            _ = Box::pin(self.keep_measuring()) => {}
             _ = Box::pin(self.keep_listening()), if self.settings().listens => {}
         }
     }
@@ -134,25 +131,14 @@ impl Instance {
         Ok(())
     }
 
-    /// Counting a large backlog must not delay the polls.
-    async fn keep_measuring(&self) -> Infallible {
-        sleep(2 * self.settings().poll_interval()).await;
-        loop {
-            if let Err(failure) = self.measure().await {
-                tracing::debug!(%failure, "cannot count the messages");
-            }
-            sleep(MEASURE_INTERVAL).await;
-        }
-    }
-
-    async fn measure(&self) -> Result<(), Failure> {
-        let queues = census::read(&self.database, &[], false).await?;
+    /// Passes a census on to the lag gauges of the consumers. Nothing is counted for those alone.
+    pub(crate) fn update_lags(&self, queues: &[QueueCounts]) {
         for watch in self.watches() {
             let Some(counts) = queues.iter().find(|counts| counts.queue == watch.queue) else { continue };
-            let (messages, oldest) = counts.states.get("waiting").copied().unwrap_or_default();
-            watch.lag.set(messages);
-            watch.lag.set_oldest(oldest);
+            watch.lag.set(counts.states.values().map(|count| count.due).sum());
+            watch.lag.set_oldest(
+                counts.states.values().filter_map(|count| count.due_for).max().unwrap_or_default(),
+            );
         }
-        Ok(())
     }
 }

@@ -23,6 +23,8 @@ pub(super) struct UnackedMessage {
     pub(super) is_last_attempt: bool,
     /// The earliest time for redelivery.
     pub(super) not_before: Option<Instant>,
+    /// The error of the latest attempt, unless that was only back pressure or an earlier message's failure.
+    pub(super) last_error: Option<Arc<str>>,
     /// Whether all later messages wait until `not_before`.
     pub(super) blocks_consumer: bool,
     /// When the message is or was due, if it has been postponed and lets other messages pass.
@@ -47,6 +49,7 @@ impl UnackedMessage {
             attempts,
             is_last_attempt,
             not_before: None,
+            last_error: None,
             blocks_consumer: false,
             postponed_until: None,
             number: 0,
@@ -74,6 +77,8 @@ impl UnackedMessage {
             }
             _ => None,
         };
+        let is_throttle = matches!(cause.kind, CauseKind::Resource | CauseKind::Overtaken);
+        self.last_error = (!is_throttle).then(|| Arc::clone(&cause.text));
         self.is_spared = self.earlier_failures > 0 && self.attempts.failures() == self.earlier_failures;
         self.blocks_consumer = policy.blocks_consumer(cause.kind, is_grouped);
         let takes_turns = cause.kind == CauseKind::Postponed && !self.blocks_consumer;

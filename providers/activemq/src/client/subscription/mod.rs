@@ -21,7 +21,7 @@ use std::time::Duration;
 use corriere_core::attempts::FailureOutcome;
 use corriere_core::dead_letter::Subscriber;
 use corriere_core::id::{SessionId, SubscriptionId};
-use corriere_core::provider::{Cause, Confirmer, Dispatch};
+use corriere_core::provider::{Cause, Confirmer, Dispatch, RetryChange, RetryRequest, WaitingRetry};
 use corriere_core::redelivery::RetryScope;
 use corriere_core::{Message, RedeliveryPolicy};
 use tokio::time::Instant;
@@ -551,6 +551,55 @@ impl Subscription {
         self.untrack(&ready);
         self.untrack(failed);
         Some(AckRange { first, last, count: failed.len() })
+    }
+
+    /// Returns the delayed messages that `request` selects, and applies its change to them. Also returns the ranges to
+    /// acknowledge, or for the broker to dead-letter.
+    pub(super) fn waiting_retries(
+        &mut self,
+        request: &RetryRequest,
+        now: Instant,
+    ) -> (Vec<WaitingRetry>, Vec<AckRange>) {
+        let mut retries = Vec::new();
+        let mut arrivals = Vec::new();
+        for (arrival, entry) in self.unacked.iter() {
+            if let Some(due) = entry.not_before
+                && due > now
+                && entry.last_error.is_some()
+                && request.selects(&entry.message)
+            {
+                retries.push(WaitingRetry {
+                    message: Arc::clone(&entry.message),
+                    failures: entry.attempts.failures(),
+                    last_error: entry.last_error.clone(),
+                    delay: due - now,
+                });
+                arrivals.push(arrival);
+            }
+        }
+        let Some(change) = &request.change else { return (retries, Vec::new()) };
+        for &arrival in &arrivals {
+            self.end_delay(arrival, now);
+            if !matches!(change, RetryChange::RunNow) {
+                self.ready.remove(&arrival);
+            }
+        }
+        let ranges = match change {
+            RetryChange::RunNow => Vec::new(),
+            RetryChange::Delete => self.untrack(&arrivals),
+            RetryChange::DeadLetter(_) => self.give_up(arrivals),
+        };
+        (retries, ranges)
+    }
+
+    /// Makes a delayed message ready.
+    fn end_delay(&mut self, arrival: u64, now: Instant) {
+        let Some(entry) = self.unacked.get_mut(arrival) else { return };
+        let Some(due) = entry.not_before.take() else { return };
+        if let Some(postponed_until) = &mut entry.postponed_until {
+            *postponed_until = now;
+        }
+        self.retries.end_delay(due, arrival, &mut self.ready);
     }
 
     /// Closes the subscription and discards prefetched messages that have not reached the application.

@@ -107,6 +107,13 @@ impl Retries {
         }
     }
 
+    /// Moves one message to `ready` before it is `due`. Does nothing unless it waits here.
+    pub(super) fn end_delay(&mut self, due: Instant, arrival: u64, ready: &mut BTreeSet<u64>) {
+        if let Some(delayed) = self.delayed.remove(&(due, arrival)) {
+            self.end_wait(arrival, delayed, ready);
+        }
+    }
+
     /// Moves the postponed message that has been due the longest to `ready`, if one is due.
     pub(super) fn give_turn(&mut self, ready: &mut BTreeSet<u64>) {
         let Some(((_, arrival), delayed)) = self.turns.pop_first() else { return };

@@ -1,0 +1,140 @@
+// Shows messages in any state, and acts on one or on many. A `place` has the `state`, either the `listener` or the `queue`,
+// and what can be done there. A `filter` can add a `search` or a `cause`.
+
+import { nounOf, track } from "./actions.js";
+import { action, capitalize, errorText, relativeTime } from "./parts.js";
+import { exchange, get, path, request, withQuery } from "./shared/api.js";
+import { h } from "./shared/dom.js";
+import { dateTime, plural } from "./shared/format.js";
+import { askForEdit, showMessage } from "./shared/message.js";
+import { actionColumn, column, table } from "./shared/table.js";
+import { announceChange, ask, button, closeDialogs, code, field, notice, toast } from "./shared/widgets.js";
+
+export const deadPlace = (listener) => ({ state: "dead", listener, can_list: true, can_retry: true, can_delete: true });
+export const queuePlace = (queue, state) => ({ state, queue: queue.name, ...queue[state] });
+
+const scope = ({ listener, queue }) => ({ listener, queue });
+const url = (place, ...rest) => path("messages", place.state, ...rest);
+const begin = async (place, operation, body) => track(await request("POST", url(place, operation), { ...scope(place), ...body }));
+
+/** Reads a page. `query` is a filter with an optional `cursor`. */
+export const readPage = (place, query) => get(url(place), { ...scope(place), ...query });
+
+const DIALOGS = {
+  "run-now": { title: "Run", confirm: "Run them now", lead: "This ends the delays of ", tail: "They keep their attempts." },
+  retry: { title: "Retry", confirm: "Retry letters", lead: "The listener gets another try at ", tail: "A letter that fails again stays." },
+  delete: { title: "Delete", confirm: "Delete permanently", lead: "This deletes ", tail: "It cannot be undone.", style: "destructive" },
+};
+
+/** Counts the selected messages, and asks before an action on them. */
+async function confirmMany(place, operation, filter) {
+  const { title, confirm, lead, tail, style } = DIALOGS[operation];
+  const { count, is_complete, ids } = await get(url(place, "count"), { ...scope(place), ...filter });
+  if (count === 0) return toast(`There are no such ${nounOf(place.state)}s now.`, "warning");
+  const isDestructive = operation === "delete";
+  const spared = place.state === "waiting" ? "Retries and reminders stay, also those that are due. So does whatever arrives" : "Whatever arrives";
+  ask({
+    title: `${title} ${nounOf(place.state)}s`,
+    content: [
+      h("p", lead, h("strong", plural(count, nounOf(place.state))), " of ", h("code", place.listener ?? place.queue), filter.search && [" that contain ", h("code", filter.search)], ". ", tail),
+      isDestructive && h("p", spared, place.state === "waiting" ? " from now on." : " from now on stays."),
+      !is_complete && h("p", isDestructive ? "These are the oldest. There may be more, so repeat this afterwards." : "There may be more, which this also reaches."),
+      ids == null && h("p", "The broker cannot list them, so the count can include the letters of other listeners. Those stay."),
+      filter.cause != null && notice("danger", "Cause", filter.cause),
+      field("Limit to the oldest (optional)", "limit", { type: "number", min: 1, placeholder: "No limit" }),
+    ],
+    confirm,
+    style,
+    submit(values) {
+      const limit = Math.min(Number(values.limit) || Infinity, is_complete || isDestructive ? count : Infinity);
+      // Only what has been counted may be deleted. A retry repeats its filter instead, because it may go to another instance.
+      if (ids != null && (isDestructive || (is_complete && filter.search))) return begin(place, operation, { ids: ids.slice(0, limit) });
+      return begin(place, operation, { ...filter, all: filter.search == null && filter.cause == null, limit: limit < Infinity ? limit : null });
+    },
+  });
+}
+
+/** Creates the buttons that act on all messages which `filter` selects. `suffix` completes their labels. */
+export function bulkButtons(place, filter, suffix, style) {
+  return [
+    place.can_run_now && action(`Run${suffix} now`, () => confirmMany(place, "run-now", filter), style),
+    place.can_retry && action(`Retry${suffix}`, () => confirmMany(place, "retry", filter), style),
+    place.can_delete && action(`Delete${suffix}`, () => confirmMany(place, "delete", filter), "caution"),
+  ];
+}
+
+async function actAtOnce(place, operation, id) {
+  await begin(place, operation, { ids: [id] });
+  closeDialogs();
+  announceChange();
+}
+
+function confirmDelete(place, { id, preview }) {
+  ask({
+    title: `Delete this ${nounOf(place.state)}`,
+    content: [h("p", "No listener will get it. This cannot be undone."), preview && h("pre", preview)],
+    confirm: "Delete permanently",
+    style: "destructive",
+    submit: () => begin(place, "delete", { ids: [id] }),
+  });
+}
+
+function confirmDeadLetter(place, { id, preview }) {
+  ask({
+    title: "Give up on this message",
+    content: [h("p", "It becomes a dead letter, which you can retry later. The messages behind it continue."), preview && h("pre", preview)],
+    confirm: "Make it a dead letter",
+    style: "destructive",
+    submit: () => begin(place, "dead-letter", { ids: [id] }),
+  });
+}
+
+function messageButtons(place, message, style) {
+  return [
+    place.can_run_now && action("Run now", () => actAtOnce(place, "run-now", message.id), style),
+    place.can_retry && action("Retry", () => actAtOnce(place, "retry", message.id), style),
+    message.instance && action("Dead-letter", () => confirmDeadLetter(place, message), "caution"),
+    place.can_delete && action("Delete", () => confirmDelete(place, message), "caution"),
+  ];
+}
+
+async function download(place, id) {
+  const href = URL.createObjectURL(await (await exchange("GET", withQuery(url(place, "file"), { ...scope(place), id }))).blob());
+  h("a", { href, download: `${place.listener}-dead-letter.json` }).click();
+  URL.revokeObjectURL(href);
+}
+
+async function inspect(place, id) {
+  const found = await get(url(place, "message"), { ...scope(place), id });
+  const isDead = place.state === "dead";
+  // A redacted or decoded body must not replace the stored one.
+  const editable = found.is_body_verbatim ? found.message : { ...found.message, body: "empty" };
+  const edit = () => askForEdit(editable, "You can still change its properties.", (changes) => begin(place, "retry-edited", { id, ...changes }));
+  showMessage(found.message, {
+    title: capitalize(nounOf(place.state)),
+    actions: [messageButtons(place, found, "primary"), isDead && [action("Edit", edit), button("Download", () => download(place, id))]],
+    lead: [
+      found.last_error && notice("danger", isDead ? "Cause" : "Last error", found.last_error),
+      !found.is_body_verbatim && h("p.hint", "The body is shown redacted, or decoded with its schema. The listener gets the stored one."),
+      isDead && h("p.hint", "To reproduce it in a test, download it and call ", h("code", `app.replay("${place.listener}-dead-letter.json").await`), "."),
+    ],
+    details: [["Due", dateTime(found.due_at)], ["Failed", dateTime(found.failed_at)], ["Attempts", found.attempts], ["Waits in", found.instance]],
+  });
+}
+
+/** Leaves out the columns that none of `rows` has a value for. */
+export function messageTable(place, rows) {
+  const has = (name) => rows.some((it) => it[name]);
+  const isDead = place.state === "dead";
+  const columns = [
+    { ...column("Message", (it) => button(it.preview?.trim() || "(no text)", () => inspect(place, it.id), "preview")), style: "fill" },
+    has("group") && column("Group", (it) => code(it.group)),
+    has("last_error") && { ...column(isDead ? "Cause" : "Last error", (it) => it.last_error && errorText(it.last_error)), style: "fill" },
+    has("attempts") && { ...column("Attempts", (it) => it.attempts), style: "number" },
+    isDead ? column("Failed", (it) => relativeTime(it.failed_at)) : column("Sent", (it) => relativeTime(it.enqueued_at)),
+    has("due_at") && column("Due", (it) => relativeTime(it.due_at)),
+    has("instance") && column("Waits in", (it) => it.instance),
+    actionColumn((it) => messageButtons(place, it)),
+  ];
+  return table(columns.filter(Boolean), rows);
+}

@@ -1,0 +1,121 @@
+//! Sends JSON to a destination that the service listens to.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use axum::{Extension, Json};
+use corriere_container::listener_container::{ContainerSettings, ListenerContainer};
+use corriere_core::{Destination, JmsError};
+use corriere_json::TypedValue;
+use corriere_templates::{JmsTemplate, TemplateError};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{WithCaller, WithService};
+use crate::error::{ApiError, ApiResult};
+use crate::service::Service;
+
+/// The beginnings of the properties that could repeat a message without end, replace another one, or forge its sender.
+const RESERVED_PREFIXES: [&str; 6] = ["JMS", "AMQ_", "_AMQ", "scheduledJobId", "corriere", "dlq"];
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SendRequest {
+    destination: String,
+    payload: Value,
+    group: Option<String>,
+    #[serde(default)]
+    properties: BTreeMap<String, TypedValue>,
+}
+
+/// Returns the destinations that the form offers.
+pub(super) async fn destinations(Extension(service): WithService) -> Json<Vec<Value>> {
+    let mut destinations = BTreeMap::new();
+    for container in receivers(&service) {
+        let settings = container.settings();
+        for destination in settings.destination.members().filter(Destination::is_physical) {
+            destinations.insert(destination.to_string(), reaches_others(settings, &destination));
+        }
+    }
+    let describe = |(name, reaches_others)| json!({ "destination": name, "reaches_others": reaches_others });
+    Json(destinations.into_iter().map(describe).collect())
+}
+
+pub(super) async fn send(
+    Extension(service): WithService,
+    Extension(caller): WithCaller,
+    Json(request): Json<SendRequest>,
+) -> ApiResult<Json<Value>> {
+    if !caller.may_send {
+        return Err(ApiError::forbidden(
+            "this operator may not send; the application must admit them with `Operator::may_send`",
+        ));
+    }
+    let destination: Destination = request.destination.parse().map_err(ApiError::bad_request)?;
+    let listens = |container: &ListenerContainer| {
+        destination.is_physical() && container.settings().destination.includes(&destination)
+    };
+    let Some(container) = receivers(&service).find(listens) else {
+        return Err(ApiError::not_found(format!(
+            "no listener of this service receives from `{destination}`; a topic has the form `topic://events`"
+        )));
+    };
+    let names = Vec::from_iter(request.properties.keys());
+    if let Some(name) =
+        names.iter().find(|name| RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
+    {
+        return Err(ApiError::bad_request(format!(
+            "property `{}` controls the broker or Corriere, so the console does not send it",
+            name.escape_debug()
+        )));
+    }
+    caller.audit(format!(
+        "send a message to `{destination}`, with group {:?} and the properties {names:?}",
+        request.group
+    ));
+    let template = template_for(&service, container.settings()).map_err(ApiError::unavailable)?;
+    let mut send = template.to(&destination);
+    if let Some(group) = &request.group {
+        send = send.group(group);
+    }
+    for (name, TypedValue(value)) in &request.properties {
+        send = send.property(name, value.clone());
+    }
+    let id = send.convert_and_send(&request.payload).await.map_err(|error| match error {
+        TemplateError::Client(cause @ JmsError::Message(_)) => ApiError::bad_request(cause),
+        TemplateError::Client(cause) => ApiError::unavailable(cause),
+        error => ApiError::bad_request(error),
+    })?;
+    caller.audit(format!("sent message {id} to `{destination}`"));
+    service.counter.invalidate();
+    Ok(Json(json!({ "message_id": id.to_string() })))
+}
+
+/// Returns the listeners that take messages from senders. A job only takes its own.
+fn receivers(service: &Service) -> impl Iterator<Item = ListenerContainer> {
+    service.registry.all().into_iter().filter(|container| container.settings().job.is_none())
+}
+
+/// Returns whether other services can get their own copy: the subscribers of a topic, or the other groups on Kafka.
+fn reaches_others(settings: &ContainerSettings, destination: &Destination) -> bool {
+    let ContainerSettings { factory, subscription, cursor, .. } = settings;
+    let group = factory
+        .provider()
+        .ok()
+        .and_then(|it| it.consumer_group(destination, subscription, factory.client_id(), cursor));
+    destination.is_topic() || group.is_some()
+}
+
+/// Returns the application's template for the broker of a listener, with the converter that the listener reads with.
+fn template_for(service: &Service, listener: &ContainerSettings) -> Result<JmsTemplate, TemplateError> {
+    let mut templates = service.templates.iter().filter_map(Weak::upgrade);
+    let template = match templates.find(|template| template.connection_factory().is_same(&listener.factory)) {
+        Some(template) => JmsTemplate::clone(&template),
+        None => {
+            // A client id is exclusive, so this connection must not compete with the listener's.
+            let factory = listener.factory.clone().without_client_id();
+            JmsTemplate::builder(factory).send_chain(listener.send_chain.clone()).build()?
+        }
+    };
+    Ok(template.with_message_converter(Arc::clone(&listener.converter)))
+}

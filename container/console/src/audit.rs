@@ -1,0 +1,70 @@
+//! Writes the audit trail, under the target `corriere::audit`.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use corriere_core::text::Escaped;
+use parking_lot::Mutex;
+
+/// The time after which the counts of [`Kind::Read`] and [`Kind::Refusal`] start again.
+const WINDOW: Duration = Duration::from_secs(60);
+
+/// What a line records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Kind {
+    /// An action, or its result.
+    Change,
+    /// A request that has shown payloads.
+    Read,
+    /// A wrong token, or an action that has failed.
+    Refusal,
+}
+
+impl Kind {
+    /// Returns how many lines a user gets in one window. After those, only every power of two is written.
+    fn full_lines(self) -> u64 {
+        match self {
+            Self::Change => u64::MAX,
+            Self::Read => 64,
+            Self::Refusal => 4,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct AuditLog(Mutex<Window>);
+
+#[derive(Debug, Default)]
+struct Window {
+    started_at: Option<Instant>,
+    counts: HashMap<(Kind, String), u64>,
+}
+
+impl AuditLog {
+    /// Writes a line, unless `user` floods the log. Changes and refusals are warnings, so that a quiet log has them too.
+    pub(crate) fn write(&self, kind: Kind, user: &str, peer: Option<SocketAddr>, action: &str) {
+        let count = self.count(kind, user);
+        let is_flood = count > kind.full_lines();
+        if is_flood && !count.is_power_of_two() {
+            return;
+        }
+        let user = Escaped(user);
+        let peer = peer.map(tracing::field::display);
+        let action = Escaped(format!("{action:.2000}"));
+        let similar_this_minute = is_flood.then_some(count);
+        if kind == Kind::Read {
+            tracing::info!(target: "corriere::audit", %user, peer, %action, similar_this_minute, "console action");
+        } else {
+            tracing::warn!(target: "corriere::audit", %user, peer, %action, similar_this_minute, "console action");
+        }
+    }
+
+    fn count(&self, kind: Kind, user: &str) -> u64 {
+        let mut window = self.0.lock();
+        if window.started_at.is_none_or(|time| time.elapsed() >= WINDOW) {
+            *window = Window { started_at: Some(Instant::now()), counts: HashMap::new() };
+        }
+        *window.counts.entry((kind, user.to_owned())).and_modify(|count| *count += 1).or_insert(1)
+    }
+}

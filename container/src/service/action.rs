@@ -1,0 +1,245 @@
+//! Carries out an action on selected messages, in bounded steps.
+
+use std::collections::HashSet;
+use std::fmt;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Arc, Weak};
+
+use futures_core::future::BoxFuture;
+use futures_util::future::try_join_all;
+use tokio_util::sync::CancellationToken;
+
+use super::criteria::Criteria;
+use super::dead_letters::{Edit, Filter, LetterAction, LetterSelection, Verb, remote};
+use super::error::{Result, ServiceError, unavailable};
+use super::instances::{ActionSummary, LoggedAction};
+use super::model::{Operation, Progress, State};
+use super::parts::Parts;
+
+type Report = Box<dyn Fn(Progress) + Send + Sync>;
+
+/// A change to the messages of a [`Selection`](super::Selection), which starts when it is awaited.
+///
+/// The output is the final [`Progress`]. Dropping the future ends the action after its current step, or when the running
+/// handlers have returned. After an error, the messages that were not dealt with are still there. The console of every
+/// instance shows the action, and can stop it.
+///
+/// It fails with [`ServiceError::Refused`] if the broker cannot do this, and with [`ServiceError::NotFound`] if the
+/// selection is one id that does not exist. A listener's dead letters have one action at a time in each process, and with a
+/// table or on PostgreSQL in all.
+#[must_use = "an action does nothing until it is awaited"]
+pub struct Action {
+    parts: Weak<Parts>,
+    id: u64,
+    criteria: Criteria,
+    operation: Operation,
+    edit: Edit,
+    report: Option<Report>,
+    stop_signal: BoxFuture<'static, ()>,
+}
+
+impl Action {
+    pub(super) fn new(parts: Weak<Parts>, criteria: Criteria, operation: Operation, edit: Edit) -> Self {
+        let id = RandomState::new().hash_one(std::process::id()) % 1_000_000_000_000;
+        Self {
+            parts,
+            id,
+            criteria,
+            operation,
+            edit,
+            report: None,
+            stop_signal: Box::pin(std::future::pending()),
+        }
+    }
+
+    /// Calls `report` after each dead letter, or after each step of other messages. It must not block.
+    pub fn on_progress(self, report: impl Fn(Progress) + Send + Sync + 'static) -> Self {
+        Self { report: Some(Box::new(report)), ..self }
+    }
+
+    /// Ends the action early when `signal` completes. Unlike dropping its future, this waits for the running handlers, so
+    /// the output counts them.
+    pub fn stop_on(self, signal: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self { stop_signal: Box::pin(signal), ..self }
+    }
+
+    /// Returns the number under which the log and the console show the action.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    fn summary(&self) -> ActionSummary {
+        let Criteria { scope, state, cause, ids, limit, .. } = &self.criteria;
+        ActionSummary {
+            id: self.id,
+            operation: self.operation,
+            state: *state,
+            subject: scope.name().to_owned(),
+            cause: cause.clone(),
+            total: ids.iter().map(|ids| ids.len() as u64).chain(*limit).min(),
+            progress: Progress::default(),
+            is_running: true,
+            is_stopped: false,
+            error: None,
+        }
+    }
+}
+
+impl IntoFuture for Action {
+    type Output = Result<Progress>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let parts = Parts::of(&self.parts)?;
+            let stop = parts.stopping.child_token();
+            let _stop_when_dropped = stop.clone().drop_guard();
+            let logged = parts.member.actions.add(self.summary(), stop.clone());
+            let Self { criteria, operation, edit, report, stop_signal, .. } = self;
+            let run =
+                Run { parts: Arc::clone(&parts), criteria, operation, logged: Arc::clone(&logged), stop };
+            // In a task, so that a letter whose handler is running is still removed if the caller goes away.
+            let mut task = parts.tasks.spawn(run.execute(edit, report));
+            drop(parts);
+            let ended = tokio::select! {
+                ended = &mut task => ended,
+                () = stop_signal => {
+                    logged.stop();
+                    task.await
+                }
+            };
+            ended.map_err(unavailable)?
+        })
+    }
+}
+
+impl fmt::Debug for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Action")
+            .field("operation", &self.operation)
+            .field("criteria", &self.criteria)
+            .finish_non_exhaustive()
+    }
+}
+
+/// An action that has begun.
+struct Run {
+    parts: Arc<Parts>,
+    criteria: Criteria,
+    operation: Operation,
+    logged: Arc<LoggedAction>,
+    stop: CancellationToken,
+}
+
+impl Run {
+    async fn execute(self, edit: Edit, callback: Option<Report>) -> Result<Progress> {
+        let action = self.logged.summary.lock().id;
+        let Criteria { scope, state, .. } = &self.criteria;
+        tracing::info!(action, operation = %self.operation, %state, of = %scope, "started an action on messages");
+        self.parts.member.state_changed.notify_one();
+        let logged = Arc::clone(&self.logged);
+        let report = Box::new(move |progress| {
+            logged.summary.lock().progress = progress;
+            if let Some(callback) = &callback {
+                callback(progress);
+            }
+        });
+        let result = match (state, self.operation) {
+            (State::Dead, Operation::Retry) => self.take_letters(Verb::Retry(edit), report).await,
+            (State::Dead, Operation::Delete) => self.take_letters(Verb::Delete, report).await,
+            _ => self.change_messages(report).await,
+        };
+        if let Ok(progress) = result {
+            self.logged.summary.lock().progress = progress;
+        }
+        if self.stop.is_cancelled() && result.as_ref().is_ok_and(|progress| !progress.is_complete) {
+            self.logged.stop();
+        }
+        let error = result.as_ref().err().map(ToString::to_string);
+        let Progress { succeeded, failed, skipped, is_complete } = self.logged.summary.lock().progress;
+        tracing::info!(action, succeeded, failed, skipped, is_complete, error, "ended an action on messages");
+        self.logged.end(error);
+        self.parts.member.state_changed.notify_one();
+        result
+    }
+
+    async fn take_letters(&self, verb: Verb, report: Report) -> Result<Progress> {
+        let Self { parts, criteria, .. } = self;
+        let listener = criteria.listener(parts).await?;
+        let mut ids = criteria.ids.clone();
+        let mut has_found_all = true;
+        if criteria.needs_reading() {
+            let (found, is_complete) =
+                criteria.count(parts, &criteria.sources(parts, Operation::List).await?).await?;
+            ids = Some(found);
+            has_found_all = is_complete;
+        }
+        let mut limit = criteria.limit.unwrap_or(u64::MAX);
+        if let Some(ids) = &ids {
+            // The limit ends the search as soon as all have been found.
+            limit = limit.min(ids.len() as u64);
+        }
+        let filter = Filter::new(ids.map(HashSet::from_iter), criteria.cause.clone());
+        let order = LetterAction { listener, verb, selection: LetterSelection { filter, limit }, report };
+        let mut progress = remote::run_anywhere(&parts.letters, order, self.stop.clone()).await?;
+        progress.is_complete &= has_found_all;
+        Ok(progress)
+    }
+
+    async fn change_messages(&self, report: Report) -> Result<Progress> {
+        let Self { parts, criteria, operation, .. } = self;
+        let sources = criteria.sources(parts, *operation).await?;
+        // The messages are found first, so the action ends even beside a sender that never stops.
+        let (ids, has_found_all) = match &criteria.ids {
+            Some(ids) if !criteria.needs_reading() && criteria.limit.is_none() => (ids.clone(), true),
+            _ => criteria.count(parts, &sources).await?,
+        };
+        self.logged.summary.lock().total = Some(ids.len() as u64);
+        let step_size = sources.values().map(|source| source.step_size()).min().unwrap_or(1);
+        let mut progress = Progress::default();
+        for step in ids.chunks(step_size) {
+            if self.stop.is_cancelled() {
+                return Ok(progress);
+            }
+            let changes = sources.values().map(|source| {
+                let source = Arc::clone(source);
+                let operation = *operation;
+                let step = step.to_vec();
+                parts.locks.run(source.backend(), async move { source.apply(operation, &step).await })
+            });
+            let changed: u64 = try_join_all(changes).await.map_err(unavailable)?.into_iter().sum();
+            progress.succeeded += changed;
+            progress.skipped += (step.len() as u64).saturating_sub(changed);
+            report(progress);
+        }
+        if let Some([only]) = criteria.ids.as_deref()
+            && !criteria.is_counted
+            && progress.succeeded == 0
+        {
+            return Err(self.explain(only).await);
+        }
+        Ok(Progress { is_complete: has_found_all && progress.skipped == 0, ..progress })
+    }
+
+    /// Returns why the one selected message could not be changed.
+    async fn explain(&self, id: &str) -> ServiceError {
+        let Criteria { scope, state, .. } = &self.criteria;
+        let reason = match self.operation {
+            Operation::DeadLetter => {
+                "only a retry that waits in a process can be dead-lettered; run it now, or delete it"
+            }
+            _ => {
+                "a worker is about to run it, so pause the listener first; Corriere's broker and ActiveMQ also withhold a \
+                 message that waits for a retry or behind its group, which only the broker's own tools can delete"
+            }
+        };
+        match self.criteria.list(&self.parts, None).await {
+            Ok(page) if page.messages.is_empty() => self.criteria.not_found(id),
+            Ok(_) => {
+                ServiceError::Refused(format!("{state} message `{}` of {scope}: {reason}", id.escape_debug()))
+            }
+            Err(error) => error,
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Moves the dead letters of the application's listeners from the broker into the data source.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::time::{Instant, sleep};
+
+use super::error::{Problem, Result};
+use super::letters::{Letters, NO_QUEUE};
+use super::model::{Access, Filter};
+use super::owner::Owner;
+use super::source::{Held, LetterSource, Reader};
+use super::table::LetterTable;
+use crate::service::error::in_time;
+
+const HIDDEN: &str =
+    "the broker shows only the head of the queue, which has the letters of others; set `dead_letter_queue`";
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause after a round is at least this multiple of the time for counting, which a shared queue can make long.
+const PAUSE_FACTOR: u32 = 10;
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// The first pause after a [`Setback`]. Each further one is four times as long.
+const SETBACK_PAUSE: Duration = Duration::from_secs(30);
+/// How often the table is checked for letters under a listener's former id, which an old instance may still be adding.
+const ADOPTION_INTERVAL: Duration = Duration::from_secs(60);
+const PAGE_LETTERS: usize = 250;
+/// How often an idle consumer group on Kafka is joined. Kafka forgets its position after a week without members.
+const REJOIN_INTERVAL: Duration = Duration::from_hours(12);
+
+/// Collects until the future is dropped. One listener at a time, so that two with one queue do not hide each other's letters.
+pub(in crate::service) async fn collect(letters: &Letters, table: &dyn LetterTable) {
+    let mut collectors = HashMap::<&'static str, Collector>::new();
+    let mut next_adoption = Instant::now();
+    loop {
+        if Instant::now() >= next_adoption {
+            match in_time(adopt_former_letters(letters, table)).await {
+                Ok(()) => next_adoption = Instant::now() + ADOPTION_INTERVAL,
+                Err(problem) => {
+                    tracing::debug!(?problem, "cannot look for the dead letters of renamed listeners");
+                }
+            }
+        }
+        let ids: Vec<_> =
+            letters.member.listeners.all().iter().map(|container| container.listener().id).collect();
+        collectors.retain(|id, _| ids.contains(id));
+        let mut counting_time = Duration::ZERO;
+        for id in ids {
+            let Ok(owner) = letters.owner(id) else { continue };
+            let collector = collectors.entry(id).or_default();
+            let mut result = Box::pin(collector.poll(letters, table, &owner)).await;
+            if result.is_ok() && collector.is_obstructed {
+                result = Err(Problem::Refused(HIDDEN.to_owned()));
+            }
+            counting_time += std::mem::take(&mut collector.counting_time);
+            report(letters, id, result);
+        }
+        sleep((counting_time * PAUSE_FACTOR).clamp(POLL_INTERVAL, MAX_PAUSE)).await;
+    }
+}
+
+async fn adopt_former_letters(letters: &Letters, table: &dyn LetterTable) -> Result<()> {
+    let keys = table.owners().await?;
+    let owners: Vec<_> =
+        letters.member.listeners.all().iter().filter_map(|it| letters.owner(it.listener().id).ok()).collect();
+    for owner in owners {
+        for key in &keys {
+            if owner.had_key(key) {
+                table.transfer(key, &owner.key()).await?;
+                letters.forget_causes(owner.id);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn report(letters: &Letters, listener: &'static str, result: Result<()>) {
+    let mut errors = letters.collector_errors.lock();
+    match result {
+        // Another instance is collecting.
+        Ok(()) | Err(Problem::Busy) => _ = errors.remove(listener),
+        Err(problem) => {
+            let error = problem.of(listener);
+            if errors.insert(listener, format!("new letters are not being collected: {error}")).is_none() {
+                tracing::warn!(listener, %error, "cannot collect dead letters (`collect_dead_letters`); retrying");
+            }
+        }
+    }
+}
+
+/// What is remembered about one listener's queue.
+#[derive(Default)]
+struct Collector {
+    /// Set while the queue seems to have only the letters of others, which each pass must receive and give back.
+    lull: Option<Lull>,
+    setback: Option<Setback>,
+    /// Whether the latest pass has ended at the letters of others, so that ours cannot be counted.
+    is_obstructed: bool,
+    passed_at: Option<Instant>,
+    counting_time: Duration,
+}
+
+/// A failed pass that has given letters back to a queue with a delivery limit. Quick repetitions would use that up.
+struct Setback {
+    problem: Problem,
+    since: Instant,
+    pause: Duration,
+}
+
+struct Lull {
+    count: u64,
+    since: Instant,
+    length: Duration,
+}
+
+impl Collector {
+    async fn poll(&mut self, letters: &Letters, table: &dyn LetterTable, owner: &Arc<Owner>) -> Result<()> {
+        if let Some(setback) = &self.setback
+            && setback.since.elapsed() < setback.pause
+        {
+            return Err(setback.problem.clone());
+        }
+        let source = in_time(letters.broker_source(owner)).await?;
+        let source = source.ok_or_else(|| Problem::Refused(NO_QUEUE.to_owned()))?;
+        let started_at = Instant::now();
+        let census = in_time(source.census()).await?;
+        // The first request for a count can have to connect.
+        if source.access() == Access::Full {
+            self.counting_time = started_at.elapsed();
+        }
+        self.is_obstructed &= census.count > 0;
+        let is_quiet =
+            self.lull.as_ref().is_some_and(|it| it.count == census.count && it.since.elapsed() < it.length);
+        let must_rejoin =
+            owner.log_group.is_some() && self.passed_at.is_none_or(|time| time.elapsed() >= REJOIN_INTERVAL);
+        if is_quiet || (census.count == 0 && census.is_complete && !must_rejoin) {
+            return Ok(());
+        }
+        if census.count == 0 && must_rejoin {
+            in_time(source.keep_position()).await?;
+            self.passed_at = Some(Instant::now());
+            return Ok(());
+        }
+        // Take no letter while the database is away.
+        in_time(table.last_id(&owner.key())).await?;
+        let mut reader = in_time(source.open(Filter::All, "")).await?;
+        let moved = move_all(&mut *reader, table, owner).await;
+        match &moved {
+            Ok(_) => self.setback = None,
+            Err(problem) if reader.has_limited_returns() => {
+                let pause = self.setback.as_ref().map_or(SETBACK_PAUSE, |last| last.pause.saturating_mul(4));
+                self.setback = Some(Setback { problem: problem.clone(), since: Instant::now(), pause });
+            }
+            Err(_) => {}
+        }
+        let leftovers = in_time(async { anyhow::Ok(reader.close().await) }).await?;
+        self.is_obstructed = leftovers.is_obstructed;
+        letters.forget_causes(owner.id);
+        let moved = moved?;
+        self.passed_at = Some(Instant::now());
+        if moved == 0 && leftovers.has_unseen && source.access() == Access::Full {
+            return Err(Problem::Refused(HIDDEN.to_owned()));
+        }
+        if leftovers.has_returned_foreign {
+            self.begin_lull(&*source, owner, moved).await
+        } else {
+            self.lull = None;
+            Ok(())
+        }
+    }
+
+    /// Waits for the count to change. Another collector may have been holding our letters, so it also tries again, ever
+    /// more rarely.
+    async fn begin_lull(&mut self, source: &dyn LetterSource, owner: &Owner, moved: u64) -> Result<()> {
+        let length = match &self.lull {
+            Some(previous) if moved == 0 => previous.length.saturating_mul(4),
+            Some(_) => first_lull(),
+            None => {
+                tracing::warn!(
+                    listener = owner.id,
+                    "the dead-letter queue is shared with other listeners, whose letters each collection has to receive and \
+                     give back; set `dead_letter_queue`"
+                );
+                first_lull()
+            }
+        };
+        let count = in_time(source.census()).await?.count;
+        self.lull = Some(Lull { count, since: Instant::now(), length });
+        Ok(())
+    }
+}
+
+/// Returns 2 to 6 s, at random, so that two collectors do not keep meeting.
+fn first_lull() -> Duration {
+    POLL_INTERVAL + Duration::from_millis(RandomState::new().hash_one(()) % 4_000)
+}
+
+/// Stores each letter before it removes it from the broker. Returns their number.
+async fn move_all(reader: &mut dyn Reader, table: &dyn LetterTable, owner: &Owner) -> Result<u64> {
+    let (key, mut moved, mut refusal) = (owner.key(), 0, None);
+    loop {
+        let page = in_time(reader.take(PAGE_LETTERS)).await?;
+        if page.is_empty() {
+            return refusal.map_or(Ok(moved), Err);
+        }
+        if move_page(&page, table, &key).await.is_ok() {
+            moved += page.len() as u64;
+            continue;
+        }
+        // One letter that the database refuses, such as a large one, must not keep the others in the broker.
+        for held in &page {
+            if let Err(problem) = move_page(std::slice::from_ref(held), table, &key).await {
+                // This fails if the reason is an outage.
+                in_time(table.last_id(&key)).await?;
+                refusal = Some(problem);
+            } else {
+                moved += 1;
+            }
+        }
+    }
+}
+
+async fn move_page(page: &[Box<dyn Held>], table: &dyn LetterTable, key: &str) -> Result<()> {
+    let letters: Vec<_> = page.iter().map(|held| held.letter()).collect();
+    in_time(table.add(key, letters)).await?;
+    let removals: Vec<_> = page.iter().map(|held| held.remove()).collect();
+    in_time(try_join_all(removals)).await.map(drop)
+}

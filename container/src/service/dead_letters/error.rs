@@ -1,0 +1,55 @@
+//! The errors of dead letters, before they are given their listener.
+
+use corriere_core::Destination;
+
+use crate::service::error::ServiceError;
+
+#[derive(Clone, Debug)]
+pub(super) enum Problem {
+    UnknownLetter(String),
+    Invalid(String),
+    Refused(String),
+    /// Reading the queue could make the broker drop the letters of others.
+    Shared(Destination),
+    /// Another process is working on the letters.
+    Busy,
+    Unavailable(String),
+}
+
+pub(super) type Result<T> = std::result::Result<T, Problem>;
+
+impl Problem {
+    pub(super) fn of(self, listener: &str) -> ServiceError {
+        let about = |reason: &str| format!("dead letters of listener `{listener}`: {reason}");
+        match self {
+            Self::UnknownLetter(id) => ServiceError::NotFound(format!(
+                "listener `{listener}` has no dead letter `{}`",
+                id.escape_debug()
+            )),
+            Self::Invalid(reason) => ServiceError::Invalid(about(&reason)),
+            Self::Refused(reason) => ServiceError::Refused(about(&reason)),
+            Self::Shared(queue) => ServiceError::Refused(about(&format!(
+                "`{queue}` can have the letters of others, and reading past them would use up their delivery limit; \
+                 give the listener a `dead_letter_queue` of its own, and set `owns_dead_letter_queue = true`"
+            ))),
+            Self::Busy => {
+                ServiceError::Refused(about("another retry or deletion is in progress; wait for its end"))
+            }
+            Self::Unavailable(reason) => ServiceError::Unavailable(format!(
+                "dead letters of listener `{listener}` are unavailable: {reason}"
+            )),
+        }
+    }
+}
+
+impl From<corriere_core::JmsError> for Problem {
+    fn from(error: corriere_core::JmsError) -> Self {
+        Self::Unavailable(error.to_string())
+    }
+}
+
+impl From<anyhow::Error> for Problem {
+    fn from(error: anyhow::Error) -> Self {
+        Self::Unavailable(error.to_string())
+    }
+}

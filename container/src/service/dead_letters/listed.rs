@@ -1,0 +1,50 @@
+//! Makes dead letters a source like those of the other states, so that they share one search and one paging.
+
+use std::fmt;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+
+use super::model::Filter;
+use super::owner::Owner;
+use super::source;
+use crate::service::model::Operation;
+use crate::service::source::Backend;
+use crate::service::source::{Listing, ListingBuilder, MAX_PAGE_BYTES, Query, Source};
+
+pub(super) struct Listed {
+    pub(super) owner: Arc<Owner>,
+    pub(super) letters: Box<dyn source::LetterSource>,
+    pub(super) backend: Backend,
+}
+
+#[async_trait]
+impl Source for Listed {
+    fn backend(&self) -> Backend {
+        self.backend
+    }
+
+    fn operations(&self) -> &'static [Operation] {
+        &[Operation::List]
+    }
+
+    async fn list(&self, query: &Query) -> anyhow::Result<Listing> {
+        let filter = Filter::new(query.ids.clone(), query.cause.clone());
+        let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
+        let mut examine =
+            |position, id, letter: &_| builder.examine(position, self.owner.describe(id, letter));
+        let visited = self.letters.visit(&filter, query.after, &mut examine).await;
+        let is_truncated = visited.map_err(|problem| problem.of(self.owner.id))?;
+        Ok(Listing { is_truncated, ..builder.finish() })
+    }
+
+    async fn apply(&self, operation: Operation, _ids: &[String]) -> anyhow::Result<u64> {
+        anyhow::bail!("`{operation}` must take the dead letters, so that no other action gets them")
+    }
+}
+
+impl fmt::Debug for Listed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Listed").field(&self.owner.id).finish()
+    }
+}

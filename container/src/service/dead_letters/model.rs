@@ -1,0 +1,150 @@
+//! What is known about dead letters, and what an action on them takes.
+
+use std::collections::HashSet;
+
+use corriere_core::message::{amqp_sections, set_amqp_sections};
+use corriere_core::{Body, Destination, Message, Timestamp, Value};
+
+use super::error::{Problem, Result};
+
+/// A listener's dead letters, counted and grouped by their cause.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Causes {
+    /// The number of letters. Unless they [can be listed](Self::can_list), it includes those of other listeners in the same queue.
+    pub messages: u64,
+    /// Whether all letters have been examined. If not, `messages` and `groups` are lower bounds.
+    pub is_complete: bool,
+    /// Up to 100 causes, the most frequent first. Empty unless the letters can be listed.
+    pub groups: Vec<CauseGroup>,
+    /// Whether the letters can be listed, searched and selected. If not, an action can only take them from the oldest on.
+    pub can_list: bool,
+    /// The dead-letter queues in which they are sought.
+    pub queues: Vec<Destination>,
+    /// Whether the application moves them from there into its data source.
+    pub is_collected: bool,
+    /// What to configure or repair in order to see or do more.
+    pub advice: Option<String>,
+}
+
+/// What can be done with the letters of a source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Access {
+    /// Everything.
+    Full,
+    /// The broker cannot be browsed. The letters can be counted, and retried or deleted from the oldest on.
+    Ordered,
+}
+
+/// The dead letters of one listener that have the same cause.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct CauseGroup {
+    /// The first line of the error, with `#` in the place of each number or id.
+    pub cause: String,
+    /// The number of letters.
+    pub messages: u64,
+    /// The time of the latest failure, unless the broker does not record it.
+    pub last_failed_at: Option<Timestamp>,
+}
+
+impl CauseGroup {
+    /// The most groups that [`Causes`] has.
+    #[doc(hidden)]
+    pub const LIMIT: usize = 100;
+
+    /// Creates a group.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(cause: String, messages: u64, last_failed_at: Option<Timestamp>) -> Self {
+        Self { cause, messages, last_failed_at }
+    }
+}
+
+/// The result of counting dead letters.
+#[derive(Clone, Debug, Default)]
+pub struct Census {
+    /// The number of letters that were examined.
+    pub count: u64,
+    /// Whether there are no others.
+    pub is_complete: bool,
+    /// The most frequent causes, in descending order.
+    pub groups: Vec<CauseGroup>,
+}
+
+/// The dead letters that an action applies to.
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+pub(in crate::service) struct LetterSelection {
+    pub(in crate::service) filter: Filter,
+    /// The action takes only so many, from the oldest on.
+    pub(in crate::service) limit: u64,
+}
+
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+pub(in crate::service) enum Filter {
+    All,
+    Cause(String),
+    Ids(HashSet<String>),
+}
+
+impl Filter {
+    /// Returns the narrowest filter. With `ids`, the caller checks the cause itself.
+    pub(in crate::service) fn new(ids: Option<HashSet<String>>, cause: Option<String>) -> Self {
+        match (ids, cause) {
+            (Some(ids), _) => Self::Ids(ids),
+            (None, Some(cause)) => Self::Cause(cause),
+            (None, None) => Self::All,
+        }
+    }
+}
+
+/// Changes to a dead letter before its retry. Whatever is not named stays as it is.
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct Edit {
+    pub(super) body: Option<Body>,
+    /// The new value of each property, or `None` to remove it.
+    pub(super) properties: Vec<(String, Option<Value>)>,
+}
+
+impl Edit {
+    /// Replaces the body.
+    pub fn body(self, body: Body) -> Self {
+        Self { body: Some(body), ..self }
+    }
+
+    /// Adds or replaces a property.
+    pub fn set_property(mut self, name: &str, value: impl Into<Value>) -> Self {
+        self.properties.push((name.to_owned(), Some(value.into())));
+        self
+    }
+
+    /// Removes a property.
+    pub fn remove_property(mut self, name: &str) -> Self {
+        self.properties.push((name.to_owned(), None));
+        self
+    }
+
+    /// Changes `letter`, which must be writable.
+    pub(super) fn apply(&self, letter: &mut Message) -> Result<()> {
+        let invalid = |error: corriere_core::MessageError| Problem::Invalid(error.to_string());
+        if amqp_sections(letter).is_some() && (self.body.is_some() || !self.properties.is_empty()) {
+            // An AMQP consumer would get the message as it was before the edit.
+            set_amqp_sections(letter, None);
+        }
+        if let Some(body) = &self.body {
+            *letter.body_mut().map_err(invalid)? = body.clone();
+        }
+        for (name, value) in &self.properties {
+            // The first say whose letter it is, and the listener may trust the broker to have set the last.
+            if name.starts_with("dlq") || name == "JMSXUserID" {
+                return Err(Problem::Invalid(format!("property `{}` cannot be edited", name.escape_debug())));
+            }
+            match value {
+                Some(value) => _ = letter.set_header(name, value.clone()).map_err(invalid)?,
+                None => _ = letter.properties_mut_unchecked().remove(name),
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,243 @@
+//! Dead letters in queues that can only be consumed: on Kafka, NATS and RabbitMQ.
+//!
+//! Such a queue can also have the letters of other listeners. On Kafka each listener reads it with a consumer group of
+//! its own, and passes over those. Elsewhere it must hold them unacknowledged, and give them back at the end.
+//! RabbitMQ can drop a message that is given back too often, so a queue with such a limit must be the listener's own.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use corriere_core::provider::{Cursor, ProviderError, StartPosition};
+use corriere_core::{
+    AcknowledgeMode, Connection, Consumer, Destination, JmsError, Message, Timestamp, dead_letter,
+};
+use parking_lot::Mutex;
+
+use super::error::{Problem, Result};
+use super::model::{Access, Census, Filter};
+use super::owner::Owner;
+use super::source::{Held, Leftovers, LetterSource, Reader, Visitor, consumer_options};
+use crate::service::source::MAX_PAGE_BYTES;
+
+pub(super) const ADVICE: &str = "the broker cannot be browsed, so the letters can only be counted, and retried or deleted \
+    from the oldest on; to list, group and edit them, set `collect_dead_letters = true` in `[data_sources.NAME]`";
+
+/// The most letters that are held back in order to reach those behind them.
+const MAX_PASSED_LETTERS: usize = 1_000;
+const MAX_PASSED_BYTES: usize = 64 << 20;
+
+/// The queues that a listener has found unsafe to read. It does not try again, because each try can cost a return.
+pub(super) type SharedQueues = Arc<Mutex<HashSet<(&'static str, Destination)>>>;
+
+pub(super) struct Ordered {
+    pub(super) owner: Arc<Owner>,
+    pub(super) connection: Connection,
+    pub(super) shared_queues: SharedQueues,
+}
+
+impl Ordered {
+    /// Returns the consumer group that reads the letters. It begins like the listener's own, which a prefixed ACL covers.
+    fn group(&self) -> Option<Arc<str>> {
+        let group = self.owner.log_group.as_ref()?;
+        Some(format!("{group}.dlq.{}", self.owner.id).into())
+    }
+
+    async fn count(&self, queue: &Destination, group: Option<Arc<str>>) -> Result<u64> {
+        Ok(self.connection.count(queue, group).await?)
+    }
+
+    fn reader(&self, action: &str) -> Result<OrderedReader> {
+        // These brokers have no composite destinations.
+        let [queue] = self.owner.queues.as_slice() else {
+            return Err(Problem::Refused(
+                "the letters are not in one queue; set `dead_letter_queue`".to_owned(),
+            ));
+        };
+        if self.shared_queues.lock().contains(&(self.owner.id, queue.clone())) {
+            return Err(Problem::Shared(queue.clone()));
+        }
+        let mut cursor = Cursor::default();
+        if let Some(group) = self.group() {
+            cursor = cursor.with_group(group).with_start(StartPosition::Earliest);
+            cursor.is_permanent = true;
+        }
+        Ok(OrderedReader {
+            owner: Arc::clone(&self.owner),
+            action: action.to_owned(),
+            queue: queue.clone(),
+            cursor,
+            consumer: None,
+            unread: 0,
+            started_at: None,
+            passed: 0,
+            passed_bytes: 0,
+            has_foreign: false,
+            has_limited_returns: false,
+            shared_queues: Arc::clone(&self.shared_queues),
+        })
+    }
+}
+
+#[async_trait]
+impl LetterSource for Ordered {
+    fn access(&self) -> Access {
+        Access::Ordered
+    }
+
+    async fn census(&self) -> Result<Census> {
+        let mut count = 0;
+        for queue in &self.owner.queues {
+            count += self.count(queue, self.group()).await?;
+        }
+        Ok(Census { count, is_complete: true, groups: Vec::new() })
+    }
+
+    async fn visit(&self, _filter: &Filter, _after: u64, _visit: &mut Visitor<'_>) -> Result<bool> {
+        Err(Problem::Refused(ADVICE.to_owned()))
+    }
+
+    async fn open(&self, filter: Filter, action: &str) -> Result<Box<dyn Reader>> {
+        let Filter::All = filter else { return Err(Problem::Refused(ADVICE.to_owned())) };
+        let mut reader = self.reader(action)?;
+        reader.unread = self.count(&reader.queue, self.group()).await?;
+        reader.started_at = reader.has_own_group().then(|| self.owner.clock.now());
+        Ok(Box::new(reader))
+    }
+
+    async fn keep_position(&self) -> Result<()> {
+        let mut reader = self.reader("")?;
+        // Without a group, every record counts. A missing topic must not be created, and has no position to keep.
+        if self.count(&reader.queue, None).await? > 0 {
+            let consumer = reader.subscribe().await?;
+            // A receive waits until the consumer has joined its group.
+            consumer.receive_unacked_timeout(Duration::ZERO).await?;
+            consumer.session().connection().close().await?;
+        }
+        Ok(())
+    }
+}
+
+struct OrderedReader {
+    owner: Arc<Owner>,
+    action: String,
+    queue: Destination,
+    cursor: Cursor,
+    /// Opened only if there are letters, because that can create the queue.
+    consumer: Option<Consumer>,
+    /// How many of the letters that the queue had at the start are still to come.
+    unread: u64,
+    /// Set if the queue has partitions, whose new letters can come before the old ones of another.
+    started_at: Option<Timestamp>,
+    /// The number of letters that are held back.
+    passed: usize,
+    passed_bytes: usize,
+    has_foreign: bool,
+    has_limited_returns: bool,
+    shared_queues: SharedQueues,
+}
+
+impl OrderedReader {
+    fn can_pass_more(&self) -> bool {
+        self.passed < MAX_PASSED_LETTERS && self.passed_bytes < MAX_PASSED_BYTES
+    }
+
+    fn has_own_group(&self) -> bool {
+        self.cursor.group.is_some()
+    }
+
+    async fn subscribe(&mut self) -> Result<Consumer> {
+        let connection = self.owner.factory.create_connection().await?;
+        connection.start()?;
+        let session = connection.create_session(AcknowledgeMode::Individual).await?;
+        let options = consumer_options().with_cursor(self.cursor.clone());
+        if self.owner.factory.profile().limits_returns {
+            let mut harmless = options.clone();
+            harmless.subscription.needs_free_returns = true;
+            match session.create_consumer_with(&self.queue, &harmless).await {
+                Err(JmsError::Provider(ProviderError::InvalidDestination { .. })) => {}
+                opened => return Ok(opened?),
+            }
+            if !self.owner.owns_queues {
+                return Err(self.refuse_queue());
+            }
+            self.has_limited_returns = true;
+        }
+        Ok(session.create_consumer_with(&self.queue, &options).await?)
+    }
+
+    fn refuse_queue(&self) -> Problem {
+        self.shared_queues.lock().insert((self.owner.id, self.queue.clone()));
+        Problem::Shared(self.queue.clone())
+    }
+
+    fn owns(&self, letter: &Message) -> bool {
+        if self.owner.claims_queues && !self.has_own_group() {
+            return true;
+        }
+        // A letter that is too large for its description, or that the broker has moved itself, names no origin.
+        let is_from_own_queue = !self.has_own_group()
+            && !self.owner.destination.is_topic()
+            && letter.original_destination().is_none()
+            && self.owner.destination.default_dead_letter_queue().is_ok_and(|queue| queue == self.queue);
+        is_from_own_queue || self.owner.owns(letter)
+    }
+}
+
+#[async_trait]
+impl Reader for OrderedReader {
+    async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn Held>>> {
+        if self.consumer.is_none() && self.unread > 0 {
+            self.consumer = Some(self.subscribe().await?);
+        }
+        let (mut page, mut bytes) = (Vec::<Box<dyn Held>>::new(), 0);
+        while let Some(consumer) = &self.consumer
+            && self.unread > 0
+            && page.len() < limit
+            && bytes < MAX_PAGE_BYTES
+            && self.can_pass_more()
+        {
+            let Some(delivery) = consumer.receive_unacked_timeout(Duration::ZERO).await? else { break };
+            let is_new = dead_letter::is_from(&delivery, &self.action)
+                || self.started_at.is_some_and(|start| dead_letter::failed_at(&delivery) > Some(start));
+            if !is_new {
+                self.unread -= 1;
+                if self.owns(&delivery) {
+                    bytes += delivery.size();
+                    page.push(Box::new(delivery));
+                    continue;
+                }
+                if self.has_own_group() {
+                    delivery.acknowledge().await?;
+                    continue;
+                }
+                if self.has_limited_returns {
+                    return Err(self.refuse_queue());
+                }
+                self.has_foreign = true;
+            }
+            self.passed += 1;
+            self.passed_bytes += delivery.size();
+        }
+        Ok(page)
+    }
+
+    fn has_limited_returns(&self) -> bool {
+        self.has_limited_returns
+    }
+
+    async fn close(self: Box<Self>) -> Leftovers {
+        if let Some(consumer) = &self.consumer
+            && let Err(error) = consumer.session().connection().close().await
+        {
+            tracing::warn!(%error, "cannot close the consumer of a dead-letter queue; its letters may return");
+        }
+        Leftovers {
+            skipped: 0,
+            has_unseen: self.unread > 0,
+            has_returned_foreign: self.has_foreign,
+            is_obstructed: self.unread > 0 && !self.can_pass_more(),
+        }
+    }
+}

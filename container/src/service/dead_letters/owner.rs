@@ -1,0 +1,161 @@
+//! Knows where a listener's dead letters are, and tells them from those of others.
+
+use corriere_core::dead_letter::{self, Subscriber};
+use corriere_core::{
+    Clock, Connection, ConnectionFactory, Destination, JmsError, Message, RedeliveryPolicy, Selector, Value,
+};
+
+use crate::listener_container::{ContainerSettings, ListenerContainer};
+use crate::service::model::QueuedMessage;
+
+/// A listener, as far as its dead letters are concerned.
+#[derive(Debug)]
+pub(super) struct Owner {
+    pub(super) id: &'static str,
+    /// The listener's factory, without its client id.
+    pub(super) factory: ConnectionFactory,
+    pub(super) destination: Destination,
+    selector: Option<Selector>,
+    pub(super) subscriber: Subscriber,
+    /// The consumer group, if the dead-letter queue is a log that each group reads for itself.
+    pub(super) log_group: Option<String>,
+    /// The queues that can have the letters. Those of a wildcard are wildcards too.
+    pub(super) queues: Vec<Destination>,
+    /// Whether the listener has a `dead_letter_queue`, of its own choice or for a wildcard.
+    has_named_queue: bool,
+    /// Whether those queues are said to have nobody else's letters.
+    pub(super) owns_queues: bool,
+    /// Whether the configuration says so, and not only their names.
+    pub(super) claims_queues: bool,
+    /// Whether the listener also answers for the letters that name another id, as it must after it has been renamed. It
+    /// does if it is the application's only consumer of its queue or subscription, and so would get their messages now.
+    is_successor: bool,
+    pub(super) policy: RedeliveryPolicy,
+    pub(super) clock: Clock,
+}
+
+impl Owner {
+    pub(super) fn of(container: &ListenerContainer, all: &[ListenerContainer]) -> Result<Self, JmsError> {
+        let settings = container.settings();
+        let ContainerSettings { factory, destination, subscription, cursor, .. } = settings;
+        let provider = factory.provider()?;
+        let log_group = provider.consumer_group(destination, subscription, factory.client_id(), cursor);
+        let mut queues = Vec::from_iter(settings.dead_letter_queue.clone());
+        if queues.is_empty() && !settings.uses_dead_letter_exchange() {
+            for queue in destination.members().flat_map(|source| provider.dead_letter_queues(&source)) {
+                if !queues.contains(&queue) {
+                    queues.push(queue);
+                }
+            }
+        }
+        let is_named_after_source = !destination.is_topic()
+            && queues.iter().all(|queue| is_named_after(queue.name(), destination.name()));
+        let is_rival = |other: &ListenerContainer| {
+            let theirs = other.settings();
+            other.listener().id != container.listener().id
+                && theirs.destination.overlaps(destination)
+                && theirs.subscription.name() == subscription.name()
+                && theirs.cursor.group == cursor.group
+        };
+        let is_successor = (!destination.is_topic() || subscription.name().is_some())
+            && settings.selector.is_none()
+            && !all.iter().any(is_rival);
+        Ok(Self {
+            id: container.listener().id,
+            factory: factory.clone().without_client_id(),
+            destination: destination.clone(),
+            selector: settings.selector.clone(),
+            subscriber: settings.subscriber(),
+            log_group,
+            queues,
+            has_named_queue: settings.dead_letter_queue.is_some(),
+            owns_queues: settings.options.owns_dead_letter_queue.unwrap_or(is_named_after_source),
+            claims_queues: settings.options.owns_dead_letter_queue == Some(true),
+            is_successor,
+            policy: settings.effective_redelivery().0,
+            clock: settings.clock.clone(),
+        })
+    }
+
+    /// Returns the queues that can have the letters on the broker of `connection`.
+    pub(super) fn queues_on(&self, connection: &Connection) -> Vec<Destination> {
+        match connection.dead_letter_queue() {
+            Some(queue) if !self.has_named_queue => vec![queue],
+            _ => self.queues.clone(),
+        }
+    }
+
+    /// Returns a name that also differs between services whose listeners have the same id.
+    pub(super) fn key(&self) -> String {
+        let (parts, destination) =
+            (self.subscriber.properties().map(|(_, value)| value), self.destination.to_string());
+        Vec::from_iter([self.id, &*destination].into_iter().chain(parts)).join(" ")
+    }
+
+    /// Returns whether `key` is the [`Self::key`] that this listener had under another id.
+    pub(super) fn had_key(&self, key: &str) -> bool {
+        let own = self.key();
+        self.is_successor && key != own && key.ends_with(&own[self.id.len()..])
+    }
+
+    /// Returns whether the listener takes the letters of its former ids from the broker. A log also keeps those that have
+    /// been dealt with, which only the former id's consumer group knows.
+    pub(super) fn takes_former_letters(&self) -> bool {
+        self.is_successor && self.log_group.is_none()
+    }
+
+    /// Returns whether this listener's consumer has given up on `letter`.
+    pub(super) fn owns(&self, letter: &Message) -> bool {
+        let Some(origin) = letter.original_destination() else { return false };
+        if !self.destination.includes(&origin) || !self.subscriber.is_named_by(letter) {
+            return false;
+        }
+        match letter.properties().get(dead_letter::LISTENER).and_then(Value::as_str) {
+            Some(listener) => listener == self.id || self.takes_former_letters(),
+            // The message has expired, or the broker has counted its crashes. It belongs to whoever would have got it.
+            None if origin.is_topic() => self.subscriber.has_subscription(),
+            None => self.selector.as_ref().is_none_or(|selector| selector.matches(letter)),
+        }
+    }
+
+    /// Returns the message that has become `letter`.
+    pub(super) fn restore(&self, letter: &Message) -> Message {
+        dead_letter::restore(letter, &self.origin_of(letter))
+    }
+
+    pub(super) fn describe(&self, id: String, letter: &Message) -> QueuedMessage {
+        QueuedMessage {
+            attempts: dead_letter::attempts(letter),
+            last_error: Some(dead_letter::cause(letter).to_owned()),
+            failed_at: dead_letter::failed_at(letter),
+            ..QueuedMessage::new(id, self.restore(letter))
+        }
+    }
+
+    fn origin_of(&self, letter: &Message) -> Destination {
+        letter.original_destination().unwrap_or_else(|| self.destination.clone())
+    }
+}
+
+/// Returns whether `queue` is `source` with one word before or after it, such as `DLQ.orders` or `orders-failed`.
+fn is_named_after(queue: &str, source: &str) -> bool {
+    const SEPARATORS: [char; 3] = ['.', '-', '_'];
+    let before = queue.strip_suffix(source).and_then(|rest| rest.strip_suffix(SEPARATORS));
+    let after = queue.strip_prefix(source).and_then(|rest| rest.strip_prefix(SEPARATORS));
+    before.or(after).is_some_and(|word| !word.contains(SEPARATORS))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queue_is_named_after_its_source_only_with_one_further_word() {
+        for queue in ["DLQ.order", "order-failed"] {
+            assert!(is_named_after(queue, "order"), "{queue}");
+        }
+        for queue in ["orders.dlq", "DLQ.reorder", "order.created.dlq"] {
+            assert!(!is_named_after(queue, "order"), "{queue}");
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Has another instance retry the letters of a listener that this process does not run.
+
+use std::sync::Weak;
+
+use async_trait::async_trait;
+use corriere_core::Message;
+use corriere_core::codec::message::{decode_message, encode_message};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::error::Problem;
+use super::letters::Letters;
+use super::model::{Edit, LetterSelection};
+use super::run::{self, LetterAction, Verb};
+use crate::listener_container::ContainerState;
+use crate::service::error::Result;
+use crate::service::instances::{Command, RetryExecutor};
+use crate::service::model::Progress;
+
+#[derive(Serialize, Deserialize)]
+struct Request {
+    selection: LetterSelection,
+    /// An encoded message with the edit's body and values, whose types JSON would lose.
+    carrier: Vec<u8>,
+    has_body: bool,
+    /// The edited properties. Those that the carrier lacks are removed.
+    properties: Vec<String>,
+}
+
+impl Request {
+    fn new(selection: &LetterSelection, edit: &Edit) -> Option<Self> {
+        let mut message = Message::new(edit.body.clone().unwrap_or(corriere_core::Body::Empty));
+        for (name, value) in &edit.properties {
+            let properties = message.properties_mut_unchecked();
+            match value {
+                Some(value) => properties.set_unchecked(name.as_str(), value.clone()),
+                None => _ = properties.remove(name),
+            }
+        }
+        let mut carrier = Vec::new();
+        encode_message(&mut carrier, &message)?;
+        let properties = edit.properties.iter().map(|(name, _)| name.clone()).collect();
+        Some(Self { selection: selection.clone(), carrier, has_body: edit.body.is_some(), properties })
+    }
+
+    fn decode(request: Value) -> Option<(LetterSelection, Edit)> {
+        let Self { selection, carrier, has_body, properties } = serde_json::from_value(request).ok()?;
+        let message = decode_message(&carrier.into())?;
+        let properties =
+            properties.iter().map(|name| (name.clone(), message.properties().get(name.as_str()).cloned()));
+        Some((
+            selection,
+            Edit { body: has_body.then(|| message.body().clone()), properties: properties.collect() },
+        ))
+    }
+}
+
+/// Runs `order` in this process, unless it is a retry and only another instance runs the listener.
+pub(in crate::service) async fn run_anywhere(
+    letters: &Letters,
+    order: LetterAction,
+    stop: CancellationToken,
+) -> Result<Progress> {
+    let is_stopped = letters.member.listeners.get(&order.listener)?.status().state == ContainerState::Stopped;
+    if is_stopped && let Verb::Retry(edit) = &order.verb {
+        let answer = retry_elsewhere(letters, &order, edit, &stop).await;
+        letters.forget_causes(&order.listener);
+        if let Some(result) = answer.map_err(|problem| problem.of(&order.listener))? {
+            return result;
+        }
+    }
+    run::run(letters, order, stop).await
+}
+
+/// Returns the result of an instance that runs the listener, or `None` if there is none.
+async fn retry_elsewhere(
+    letters: &Letters,
+    order: &LetterAction,
+    edit: &Edit,
+    stop: &CancellationToken,
+) -> super::error::Result<Option<Result<Progress>>> {
+    let request = Request::new(&order.selection, edit)
+        .ok_or_else(|| Problem::Invalid("the edit is too large".to_owned()))?;
+    let report = |progress: Value| {
+        if let Ok(progress) = serde_json::from_value(progress) {
+            (order.report)(progress);
+        }
+    };
+    // An instance that has crashed stays listed for a while.
+    while let Some(other) =
+        letters.member.find_other(&order.listener, |it| it.state == ContainerState::Running).await?
+    {
+        let command = Command::RetryDeadLetters { listener: other.listener, request: json!(request) };
+        if let Some(answer) = letters.member.send_order(&other.instance, command, &report, stop).await? {
+            return Ok(Some(serde_json::from_value(answer).map_err(anyhow::Error::from)?));
+        }
+    }
+    Ok(None)
+}
+
+/// Retries letters for the other instances.
+#[derive(Debug)]
+pub(in crate::service) struct Executor {
+    pub(in crate::service) letters: Weak<Letters>,
+    /// The application waits for these tasks when it stops, so that a letter whose handler has succeeded is removed.
+    pub(in crate::service) tasks: TaskTracker,
+    pub(in crate::service) stopping: CancellationToken,
+}
+
+#[async_trait]
+impl RetryExecutor for Executor {
+    async fn execute(
+        &self,
+        listener: &str,
+        request: Value,
+        progress: watch::Sender<Value>,
+        stop: CancellationToken,
+    ) -> Value {
+        let refuse =
+            |reason: &str| json!(Result::<Progress>::Err(Problem::Refused(reason.to_owned()).of(listener)));
+        let Some((selection, edit)) = Request::decode(request) else {
+            return refuse("the instance that runs the listener has an older release");
+        };
+        let Some(letters) = self.letters.upgrade() else {
+            return refuse("the instance that runs the listener has stopped");
+        };
+        let report = Box::new(move |so_far| _ = progress.send_replace(json!(so_far)));
+        let order =
+            LetterAction { listener: listener.to_owned(), verb: Verb::Retry(edit), selection, report };
+        let own_stop = self.stopping.child_token();
+        let _stop_when_dropped = own_stop.clone().drop_guard();
+        let task_stop = own_stop.clone();
+        let mut task = self.tasks.spawn(async move { run::run(&letters, order, task_stop).await });
+        let ended = match stop.run_until_cancelled(&mut task).await {
+            Some(ended) => ended,
+            None => {
+                own_stop.cancel();
+                task.await
+            }
+        };
+        ended.map_or_else(|error| refuse(&error.to_string()), |result| json!(result))
+    }
+}

@@ -1,0 +1,106 @@
+//! The interface of the places that can hold dead letters.
+
+use async_trait::async_trait;
+use corriere_core::{
+    ConsumerOptions, Delivery, Message, RedeliveryOverrides, SendOptions, Session, dead_letter, identity,
+};
+
+use super::error::{Problem, Result};
+use super::model::{Access, Census, Filter};
+
+/// The dead letters of one listener.
+#[async_trait]
+pub(super) trait LetterSource: Send + Sync {
+    fn access(&self) -> Access;
+
+    /// Counts the letters, or as many as can be examined quickly.
+    async fn census(&self) -> Result<Census>;
+
+    /// Passes the letters that `filter` selects after the position `after` to `visit`, until that returns `false`. Returns
+    /// whether the broker may have ended the list early.
+    async fn visit(&self, filter: &Filter, after: u64, visit: &mut Visitor<'_>) -> Result<bool>;
+
+    /// Begins to take the letters that exist now, except those that fail again in `action`.
+    async fn open(&self, filter: Filter, action: &str) -> Result<Box<dyn Reader>>;
+
+    /// Keeps the broker from forgetting which letters have been removed.
+    async fn keep_position(&self) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// Takes the position and the id of a letter, and the letter.
+pub(super) type Visitor<'a> = dyn FnMut(u64, String, &Message) -> bool + Send + 'a;
+
+/// Takes letters for an action, so that no other action gets them. Dropping it leaves them where they are.
+#[async_trait]
+pub(super) trait Reader: Send {
+    /// Returns up to `limit` further letters, oldest first, or none at the end. The caller is done with the previous ones.
+    async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn Held>>>;
+
+    /// Returns whether the broker may drop a letter that is given back too often.
+    fn has_limited_returns(&self) -> bool {
+        false
+    }
+
+    /// Gives back what has not been removed.
+    async fn close(self: Box<Self>) -> Leftovers;
+}
+
+/// What a [`Reader`] could not take.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Leftovers {
+    /// The number of selected letters that another consumer had.
+    pub(super) skipped: u64,
+    /// Whether there can be selected letters that it has not seen.
+    pub(super) has_unseen: bool,
+    /// Whether it had to receive and return the letters of other listeners.
+    pub(super) has_returned_foreign: bool,
+    /// Whether it has given up, because there were too many of those to hold.
+    pub(super) is_obstructed: bool,
+}
+
+/// A letter that a [`Reader`] has taken.
+#[async_trait]
+pub(super) trait Held: Send + Sync {
+    fn letter(&self) -> &Message;
+
+    async fn remove(&self) -> Result<()>;
+
+    /// Stores `letter` and removes this one. A crash in between leaves both.
+    async fn replace(&self, letter: Message) -> Result<()>;
+}
+
+#[async_trait]
+impl Held for Delivery {
+    fn letter(&self) -> &Message {
+        self.message()
+    }
+
+    async fn remove(&self) -> Result<()> {
+        Ok(self.acknowledge().await?)
+    }
+
+    async fn replace(&self, letter: Message) -> Result<()> {
+        send_back(self.session(), letter).await?;
+        self.remove().await
+    }
+}
+
+/// Appends `letter` to the dead-letter queue that it was read from.
+pub(super) async fn send_back(session: &Session, mut letter: Message) -> Result<()> {
+    let Some(queue) = letter.headers().destination.clone() else {
+        return Err(Problem::Unavailable("the broker has delivered a letter without its queue".to_owned()));
+    };
+    identity::keep(&mut letter);
+    dead_letter::prepare_return(&mut letter);
+    let options = SendOptions::default().with_priority(letter.headers().priority);
+    session.send_owned(&queue, letter, &options).await?;
+    Ok(())
+}
+
+/// Returns the options of a consumer that gets only what it asks for, and never dead-letters what it gives back.
+pub(super) fn consumer_options() -> ConsumerOptions {
+    let unlimited = RedeliveryOverrides::default().with_maximum_redeliveries(None);
+    ConsumerOptions::default().with_prefetch(0).with_redelivery(unlimited)
+}

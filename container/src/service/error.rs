@@ -1,0 +1,53 @@
+//! The one error of the operators' API.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::listener_container::ContainerError;
+
+/// The reason why the service or its messages could not be shown or controlled. Each text names the object and the condition.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ServiceError {
+    /// The listener, the queue or the message does not exist. A message may have been handled, or be in another state.
+    #[error("{0}")]
+    NotFound(String),
+    /// A cursor, a search or an edit is not valid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The broker cannot do this, or it is not possible now. The text says what to do instead.
+    #[error("{0}")]
+    Refused(String),
+    /// The broker, the data source or another instance has failed or does not answer, or the application has stopped.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+pub(super) type Result<T> = std::result::Result<T, ServiceError>;
+
+impl From<ContainerError> for ServiceError {
+    fn from(error: ContainerError) -> Self {
+        match error {
+            ContainerError::Unknown { .. } => Self::NotFound(error.to_string()),
+            _ => Self::Refused(error.to_string()),
+        }
+    }
+}
+
+pub(super) fn unavailable(reason: impl Display) -> ServiceError {
+    ServiceError::Unavailable(reason.to_string())
+}
+
+/// Fails if a request hangs, as one through `failover:` does during an outage.
+pub(super) async fn in_time<T, E: From<anyhow::Error>>(
+    request: impl Future<Output = std::result::Result<T, E>>,
+) -> std::result::Result<T, E> {
+    /// Long enough to join a Kafka group whose previous member has crashed.
+    const LIMIT: Duration = Duration::from_secs(60);
+    match tokio::time::timeout(LIMIT, request).await {
+        Ok(result) => result,
+        Err(_) => Err(anyhow::anyhow!("the broker or the database did not respond within {LIMIT:?}").into()),
+    }
+}

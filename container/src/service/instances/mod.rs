@@ -1,0 +1,370 @@
+//! This process's part in the service: it follows the pauses, publishes its summary, and sends and carries out orders.
+//!
+//! The instances meet only in the [`ServiceStore`]. Without one, this process is the whole service.
+
+mod actions;
+mod local_retries;
+mod orders;
+mod stranded;
+mod summary;
+
+use std::collections::HashMap;
+use std::fmt::Debug;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use async_trait::async_trait;
+use corriere_core::{ConnectionId, Timestamp};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use self::actions::ActionLog;
+pub use self::actions::ActionSummary;
+pub(super) use self::actions::LoggedAction;
+pub(super) use self::local_retries::EncodedListing;
+pub(super) use self::orders::Command;
+use self::orders::Order;
+use self::stranded::StrandedRetries;
+use self::summary::Summarizer;
+pub use self::summary::{Instance, ListenerSummary, RecentError, RunningMessage};
+use crate::controls::{Kind, ServiceStore, service_of};
+use crate::hold::Hold;
+use crate::listener_container::{ListenerContainer, WeakContainerSet};
+use crate::observability::HealthIndicator;
+
+/// How often the pauses and the orders are read.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a summary that changes is published.
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a summary that has not changed is published.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+const SUMMARY_LIFETIME: Duration = Duration::from_secs(15);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
+/// How long a summary waits for a connection to count its retries. One that is subscribing does not answer.
+const RETRY_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Retries dead letters for another instance. The values are the implementation's own.
+#[async_trait]
+pub(super) trait RetryExecutor: Debug + Send + Sync {
+    async fn execute(
+        &self,
+        listener: &str,
+        request: Value,
+        progress: watch::Sender<Value>,
+        stop: CancellationToken,
+    ) -> Value;
+}
+
+/// The content of a [`Kind::Pause`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct StoredPause {
+    pub(super) key: String,
+    /// The id and the [service](service_of) of the listener that was paused.
+    pub(super) listener: String,
+    pub(super) service: String,
+    #[serde(default)]
+    pub(super) author: String,
+    #[serde(default)]
+    pub(super) since: Timestamp,
+    /// The destination and the subscription, if the pause stops all work on a queue in PostgreSQL. The function
+    /// `queue_demand` reads it.
+    #[serde(default)]
+    pub(super) database_queue: Option<Value>,
+}
+
+/// A listener in another instance.
+pub(super) struct Counterpart {
+    pub(super) instance: String,
+    /// The listener's id there.
+    pub(super) listener: String,
+}
+
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) id: String,
+    pub(super) name: String,
+    version: Option<String>,
+    pub(super) store: Option<Arc<dyn ServiceStore>>,
+    pub(super) listeners: WeakContainerSet,
+    pub(super) retries: OnceLock<Box<dyn RetryExecutor>>,
+    pub(super) actions: ActionLog,
+    stranded_retries: Arc<StrandedRetries>,
+    /// The pauses of all services in the data source.
+    pauses: Mutex<Vec<StoredPause>>,
+    /// Keeps an older reading from being applied after a newer one.
+    refreshing: tokio::sync::Mutex<()>,
+    summarizer: Mutex<Summarizer>,
+    /// Has the summary published at once.
+    pub(super) state_changed: Notify,
+}
+
+/// Returns the [`Instance::name`] of this process.
+#[must_use]
+pub fn instance_name() -> String {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
+        .ok()
+        .or_else(|| ["HOSTNAME", "COMPUTERNAME"].into_iter().find_map(|name| std::env::var(name).ok()));
+    format!("{}:{}", host.as_deref().map_or("localhost", str::trim), std::process::id())
+}
+
+impl Member {
+    pub(super) fn new(
+        store: Option<Arc<dyn ServiceStore>>,
+        listeners: WeakContainerSet,
+        version: Option<String>,
+    ) -> Self {
+        Self {
+            id: ConnectionId::unique().to_string(),
+            name: instance_name(),
+            version,
+            store,
+            listeners,
+            retries: OnceLock::new(),
+            actions: ActionLog::default(),
+            stranded_retries: Arc::default(),
+            pauses: Mutex::default(),
+            refreshing: tokio::sync::Mutex::default(),
+            summarizer: Mutex::default(),
+            state_changed: Notify::new(),
+        }
+    }
+
+    /// Returns the check for stored retries that no listener will run.
+    pub(super) fn health_indicator(&self) -> Arc<dyn HealthIndicator> {
+        Arc::clone(&self.stranded_retries) as _
+    }
+
+    /// Returns the pause that was stored under `key` at the latest look.
+    pub(super) fn pause_of(&self, key: &str) -> Option<Hold> {
+        let pauses = self.pauses.lock();
+        let pause = pauses.iter().find(|pause| pause.key == key)?;
+        Some(Hold::paused_by(&pause.author, pause.since))
+    }
+
+    pub(super) fn report_unmatched_pauses(&self) {
+        let containers = self.listeners.all();
+        for StoredPause { key, listener, service, .. } in &*self.pauses.lock() {
+            let is_own = containers.iter().any(|it| service_of(it.listener()) == service);
+            let mut controls = containers.iter().filter_map(|it| it.settings().controls.as_ref());
+            if is_own && !controls.any(|controls| controls.key == *key) {
+                tracing::warn!(
+                    listener,
+                    key,
+                    "a stored pause matches no listener of this process, because none consumes what the paused one did; \
+                     pause its successor if it should wait, and delete the pause's row from `corriere_service`"
+                );
+            }
+        }
+    }
+
+    async fn summary(&self) -> Instance {
+        let containers = self.listeners.all();
+        let retries = join_all(containers.iter().map(count_waiting_retries)).await;
+        let mut summarizer = self.summarizer.lock();
+        let listeners =
+            containers.iter().zip(retries).map(|(container, count)| summarizer.summarize(container, count));
+        Instance {
+            id: self.id.clone(),
+            name: self.name.clone(),
+            version: self.version.clone(),
+            is_current: true,
+            listeners: listeners.collect(),
+            actions: self.actions.summaries(),
+        }
+    }
+
+    /// Returns this instance and those that have a listener in common with it, ordered by name.
+    pub(super) async fn instances(&self) -> Result<Vec<Instance>> {
+        let mut instances = vec![self.summary().await];
+        let Some(store) = &self.store else { return Ok(instances) };
+        let entries = store.list(&[Kind::Instance]).await?;
+        let containers = self.listeners.all();
+        for (_, content) in entries {
+            if let Ok(other) = serde_json::from_str::<Instance>(&content)
+                && other.id != self.id
+                && (containers.is_empty() || containers.iter().any(|it| other.listener(it).is_some()))
+            {
+                instances.push(other);
+            }
+        }
+        instances.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
+        Ok(instances)
+    }
+
+    /// Returns a counterpart of `listener` in another instance that matches.
+    pub(super) async fn find_other(
+        &self,
+        listener: &str,
+        matches: impl Fn(&ListenerSummary) -> bool,
+    ) -> Result<Option<Counterpart>> {
+        let instances = self.instances().await?;
+        let container = self.listeners.get(listener)?;
+        for other in instances.iter().filter(|instance| !instance.is_current) {
+            if let Some(counterpart) = other.listener(&container)
+                && matches(counterpart)
+            {
+                return Ok(Some(Counterpart {
+                    instance: other.id.clone(),
+                    listener: counterpart.id.clone(),
+                }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Has an instance, which may be this one, carry out a short command. Returns `None` if it has left the service.
+    pub(super) async fn ask<T: DeserializeOwned>(
+        &self,
+        instance: &str,
+        command: Command,
+    ) -> Result<Option<T>> {
+        let never = CancellationToken::new();
+        let answer = if instance == self.id {
+            Some(self.execute(command, watch::Sender::default(), never).await)
+        } else {
+            self.send_order(instance, command, drop, &never).await?
+        };
+        // An instance that no longer has the listener answers with null.
+        Ok(serde_json::from_value(answer.unwrap_or_default())?)
+    }
+
+    /// Has another instance carry out `command`. Returns `None` if it has left the service without taking the order.
+    pub(super) async fn send_order(
+        &self,
+        instance: &str,
+        command: Command,
+        report: impl Fn(Value),
+        stop: &CancellationToken,
+    ) -> Result<Option<Value>> {
+        let Some(store) = &self.store else { return Ok(None) };
+        Order::new(instance.to_owned(), command).send(&**store, report, stop).await
+    }
+
+    /// Reads the pauses, and applies those that have begun or ended.
+    pub(super) async fn load_pauses(&self) -> Result<()> {
+        let Some(store) = &self.store else { return Ok(()) };
+        self.refresh(&**store).await.map(drop)
+    }
+
+    /// Applies the pauses that have begun or ended, and returns the orders for this instance.
+    async fn refresh(&self, store: &dyn ServiceStore) -> Result<Vec<Order>> {
+        let _turn = self.refreshing.lock().await;
+        let mut pauses = Vec::<StoredPause>::new();
+        let mut orders = Vec::new();
+        for (kind, content) in store.list(&[Kind::Pause, Kind::Order]).await? {
+            if kind == Kind::Pause {
+                pauses.extend(serde_json::from_str(&content).ok());
+            } else if let Ok(order) = serde_json::from_str::<Order>(&content)
+                && order.recipient == self.id
+            {
+                orders.push(order);
+            }
+        }
+        *self.pauses.lock() = pauses;
+        for container in self.listeners.all() {
+            let Some(controls) = &container.settings().controls else { continue };
+            let pause = self.pause_of(&controls.key);
+            if pause != container.service_pause() {
+                container.set_service_pause(pause);
+                self.state_changed.notify_one();
+            }
+        }
+        Ok(orders)
+    }
+
+    /// Never returns. During an outage, which the data source reports, everything stays as it was.
+    pub(super) async fn run(self: Arc<Self>, store: Arc<dyn ServiceStore>) {
+        let clean = async {
+            loop {
+                _ = store.remove_expired().await;
+                sleep(CLEANUP_INTERVAL).await;
+            }
+        };
+        let check = self.stranded_retries.watch(&self.listeners, &*store);
+        tokio::join!(self.follow(&store), self.publish(&*store), clean, check);
+    }
+
+    async fn follow(self: &Arc<Self>, store: &Arc<dyn ServiceStore>) {
+        let (mut taken, mut tasks) = (HashMap::<String, DropGuard>::new(), JoinSet::new());
+        // The first poll is due at once, because a pause during startup could not wait for this instance.
+        let mut polls = interval(POLL_INTERVAL);
+        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            polls.tick().await;
+            let Ok(orders) = self.refresh(&**store).await else { continue };
+            while tasks.try_join_next().is_some() {}
+            taken.retain(|id, _| orders.iter().any(|order| order.id == *id));
+            for order in orders {
+                taken.entry(order.id.clone()).or_insert_with(|| {
+                    let stop = CancellationToken::new();
+                    tasks.spawn(Arc::clone(self).carry_out(Arc::clone(store), order, stop.clone()));
+                    stop.drop_guard()
+                });
+            }
+        }
+    }
+
+    async fn carry_out(self: Arc<Self>, store: Arc<dyn ServiceStore>, order: Order, stop: CancellationToken) {
+        let (progress, reported) = watch::channel(Value::Null);
+        let work = self.execute(order.command, progress, stop);
+        if let Err(error) = orders::answer(&*store, &order.id, reported, work).await {
+            tracing::warn!(%error, "cannot answer another instance");
+        }
+    }
+
+    async fn execute(
+        &self,
+        command: Command,
+        progress: watch::Sender<Value>,
+        stop: CancellationToken,
+    ) -> Value {
+        match command {
+            Command::Cancel { listener, message_id } => {
+                json!(self.listeners.get(&listener).ok().map(|container| container.cancel(&message_id)))
+            }
+            Command::RetryDeadLetters { listener, request } => match self.retries.get() {
+                Some(retries) => retries.execute(&listener, request, progress, stop).await,
+                None => Value::Null,
+            },
+            Command::ListRetries { listener, query } => {
+                let Ok(container) = self.listeners.get(&listener) else { return Value::Null };
+                json!(local_retries::list(&container, &query).await)
+            }
+            Command::ChangeRetries { listener, operation, ids } => {
+                let Ok(container) = self.listeners.get(&listener) else { return Value::Null };
+                json!(local_retries::apply(&container, operation, ids).await)
+            }
+            Command::StopAction { id } => json!(self.actions.stop(id)),
+        }
+    }
+
+    async fn publish(&self, store: &dyn ServiceStore) {
+        let (mut published, mut published_at) = (String::new(), Instant::now());
+        loop {
+            let summary = json!(self.summary().await).to_string();
+            if (summary != published || published_at.elapsed() >= RENEWAL_INTERVAL)
+                && store.put(Kind::Instance, &self.id, &summary, Some(SUMMARY_LIFETIME)).await.is_ok()
+            {
+                (published, published_at) = (summary, Instant::now());
+            }
+            _ = timeout(SUMMARY_INTERVAL, self.state_changed.notified()).await;
+        }
+    }
+}
+
+async fn count_waiting_retries(container: &ListenerContainer) -> u64 {
+    if !container.can_keep_retries() {
+        return 0;
+    }
+    timeout(RETRY_COUNT_TIMEOUT, container.waiting_retries(None, None))
+        .await
+        .map_or(0, |retries| retries.len() as u64)
+}

@@ -1,0 +1,191 @@
+//! What an instance tells the others about itself. Releases run side by side, so a new field needs a default.
+
+use std::collections::{HashMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::actions::ActionSummary;
+use crate::listener_container::{ContainerState, Hold, ListenerContainer};
+
+const MAX_RUNNING_MESSAGES: usize = 100;
+const MAX_ERRORS: usize = 6;
+const RATE_WINDOW: Duration = Duration::from_secs(5);
+
+/// A running process of the service.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Instance {
+    /// An id that changes with each start.
+    pub id: String,
+    /// The host's name and the process id.
+    pub name: String,
+    /// The value of `application.version`.
+    pub version: Option<String>,
+    /// Whether this is the process that has asked.
+    #[serde(skip)]
+    pub is_current: bool,
+    /// Its listeners, including the stopped ones.
+    pub listeners: Vec<ListenerSummary>,
+    #[serde(default)]
+    pub(in crate::service) actions: Vec<ActionSummary>,
+}
+
+/// A listener in one instance.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ListenerSummary {
+    /// The listener's id.
+    pub id: String,
+    /// Its destination, such as `queue://orders`.
+    pub destination: String,
+    /// The name of its pause and its shared limits. Listeners with the same key are counterparts, whatever their ids.
+    key: String,
+    /// The name of its rows in the table of retries.
+    pub(super) retry_owner: Option<String>,
+    /// Its state.
+    pub state: ContainerState,
+    /// Why it is not processing messages normally.
+    pub problem: Option<String>,
+    /// Whether it has a consumer, and would get a new message.
+    #[serde(default)]
+    pub is_receiving: bool,
+    /// What keeps it from starting more messages. A pause is reported even if the listener is stopped in this instance.
+    #[serde(default)]
+    pub hold: Option<Hold>,
+    /// The number of workers.
+    pub workers: usize,
+    /// The number of workers that have a message.
+    pub busy: usize,
+    /// The number of messages that have succeeded since the instance started.
+    pub handled: u64,
+    /// The number of attempts that have failed since then.
+    pub failed: u64,
+    /// The successes per second, over the last few seconds.
+    pub handled_per_s: f64,
+    /// The failures per second, over the same time.
+    pub failed_per_s: f64,
+    /// The median and the 99th percentile of the time to handle and settle a message, over the latest 512 samples.
+    #[serde(default)]
+    pub latency: Option<[Duration; 2]>,
+    /// The number of failed messages that wait for their retries in this instance's memory.
+    #[serde(default)]
+    pub waiting_retries: u64,
+    /// The 100 messages that have been running for the longest time.
+    pub running: Vec<RunningMessage>,
+    /// The latest six failures, newest first.
+    pub errors: Vec<RecentError>,
+}
+
+/// A message whose handler is running.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RunningMessage {
+    /// The `JMSMessageID`.
+    pub id: Option<String>,
+    /// The message group.
+    pub group: Option<String>,
+    /// The delivery count, starting at 1.
+    pub attempt: u32,
+    /// How long the handler had run when the summary was made.
+    pub elapsed: Duration,
+}
+
+/// A failed call of a handler.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RecentError {
+    /// The time of the failure, in milliseconds since the Unix epoch.
+    pub at: u64,
+    /// The `JMSMessageID`.
+    pub message_id: Option<String>,
+    /// The delivery count, starting at 1.
+    pub attempt: u32,
+    /// The beginning of the error, with its causes.
+    pub error: String,
+}
+
+impl Instance {
+    /// Returns this instance's counterpart of `container`, which is the listener that consumes the same.
+    #[must_use]
+    pub fn listener(&self, container: &ListenerContainer) -> Option<&ListenerSummary> {
+        self.listeners.iter().find(|it| it.key == key_of(container))
+    }
+}
+
+fn key_of(container: &ListenerContainer) -> &str {
+    container.settings().controls.as_ref().map_or(container.listener().id, |controls| &controls.key)
+}
+
+/// Makes summaries, and remembers their counters for the rates.
+#[derive(Debug, Default)]
+pub(super) struct Summarizer(HashMap<&'static str, VecDeque<Sample>>);
+
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    at: Instant,
+    handled: u64,
+    failed: u64,
+}
+
+impl Summarizer {
+    pub(super) fn summarize(
+        &mut self,
+        container: &ListenerContainer,
+        waiting_retries: u64,
+    ) -> ListenerSummary {
+        let id = container.listener().id;
+        let status = container.status();
+        let samples = self.0.entry(id).or_default();
+        samples.push_back(Sample { at: Instant::now(), handled: status.handled, failed: status.failed });
+        while samples.get(1).is_some_and(|sample| sample.at.elapsed() > RATE_WINDOW) {
+            samples.pop_front();
+        }
+        let oldest = samples[0];
+        let seconds = oldest.at.elapsed().as_secs_f64().max(1.0);
+        let errors = container.recent_failures().into_iter().take(MAX_ERRORS);
+        ListenerSummary {
+            id: id.to_owned(),
+            destination: container.settings().destination.to_string(),
+            key: key_of(container).to_owned(),
+            retry_owner: container.stored_retries().map(|(_, owner)| owner),
+            state: status.state,
+            problem: status.problem(),
+            is_receiving: status.is_receiving(),
+            hold: status.hold.or_else(|| container.service_pause()),
+            workers: status.workers,
+            busy: status.busy,
+            handled: status.handled,
+            failed: status.failed,
+            handled_per_s: status.handled.saturating_sub(oldest.handled) as f64 / seconds,
+            failed_per_s: status.failed.saturating_sub(oldest.failed) as f64 / seconds,
+            latency: container.measure().percentiles(None),
+            waiting_retries,
+            running: running_messages(container),
+            errors: errors
+                .map(|it| RecentError {
+                    at: it.at.0,
+                    message_id: it.message_id,
+                    attempt: it.attempt,
+                    error: it.error,
+                })
+                .collect(),
+        }
+    }
+}
+
+fn running_messages(container: &ListenerContainer) -> Vec<RunningMessage> {
+    let mut running = Vec::new();
+    for message in container.worker_activities().into_iter().filter_map(|worker| worker.message) {
+        let group = message.group.as_deref().map(str::to_owned);
+        running.push(RunningMessage {
+            id: message.id,
+            group,
+            attempt: message.attempt,
+            elapsed: message.elapsed,
+        });
+    }
+    running.sort_by_key(|message| std::cmp::Reverse(message.elapsed));
+    running.truncate(MAX_RUNNING_MESSAGES);
+    running
+}

@@ -1,0 +1,181 @@
+//! Starts and stops the service's part of an application.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::{Connection, ConnectionFactory};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::timeout;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+
+use super::dead_letters::remote::Executor;
+use super::dead_letters::{LetterTable, Letters, collector};
+use super::error::{Result, unavailable};
+use super::handles::Service;
+use super::instances::Member;
+use super::messages::{Queues, blockers};
+use super::parts::Parts;
+use crate::beans::{Bean, Beans};
+use crate::controls::{Controls, Kind, ServiceStore};
+use crate::listener::Concurrency;
+use crate::listener_container::{ContainerSet, ContainerSettings, WeakContainerSet};
+use crate::observability::HealthIndicator;
+
+/// How long a stopping instance tries to remove its entries, which otherwise expire.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An application's place among the instances, from before its listeners start. Dropping it looks like a crash to the others.
+#[derive(Debug)]
+pub(crate) struct Membership {
+    member: Arc<Member>,
+    task: Mutex<Option<AbortOnDropHandle<()>>>,
+}
+
+impl Membership {
+    pub(crate) fn new(
+        store: Option<Arc<dyn ServiceStore>>,
+        containers: &ContainerSet,
+        version: Option<String>,
+    ) -> Self {
+        Self {
+            member: Arc::new(Member::new(store, WeakContainerSet::new(containers), version)),
+            task: Mutex::default(),
+        }
+    }
+
+    /// Returns the check for stored retries that no listener will run.
+    pub(crate) fn health_indicator(&self) -> Arc<dyn HealthIndicator> {
+        self.member.health_indicator()
+    }
+
+    /// Reads the pauses. Call it before any listener starts.
+    pub(crate) async fn load(&self) -> Result<()> {
+        self.member
+            .load_pauses()
+            .await
+            .map_err(|error| unavailable(format!("cannot read the service's pauses: {error}")))
+    }
+
+    /// Warns about the pauses of this service that no longer apply. Call it when the first listeners have started.
+    pub(crate) fn report_unmatched_pauses(&self) {
+        self.member.report_unmatched_pauses();
+    }
+
+    /// Gives a listener the pause and the shared limits that are stored under `key`.
+    pub(crate) fn equip(&self, key: String, settings: &mut ContainerSettings) {
+        settings.pause = self.member.pause_of(&key);
+        settings.controls =
+            self.member.store.as_ref().map(|store| Arc::new(Controls::new(store, key, &settings.options)));
+        // Only a test has a shared limit and no store, and it is the only instance.
+        if let (None, Some(limit)) = (&settings.controls, settings.options.shared_concurrency) {
+            let capped = |workers: usize| workers.min(limit as usize);
+            settings.concurrency =
+                Concurrency::new(capped(settings.concurrency.lower()), capped(settings.concurrency.upper()));
+        }
+    }
+
+    /// Begins to publish the summary and to follow the other instances.
+    fn start(&self, retries: Executor) {
+        self.member.retries.get_or_init(|| Box::new(retries));
+        if let Some(store) = self.member.store.clone() {
+            *self.task.lock() =
+                Some(AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self.member).run(store))));
+        }
+    }
+
+    /// Returns the permits and removes the summary, within `limit`. Call it when the listeners have stopped.
+    pub(crate) async fn leave(&self, limit: Duration) {
+        self.task.lock().take();
+        let Some(store) = &self.member.store else { return };
+        let left = async {
+            for container in self.member.listeners.all() {
+                if let Some(controls) = &container.settings().controls {
+                    controls.wait_until_released().await;
+                }
+            }
+            store.remove(Kind::Instance, &self.member.id).await
+        };
+        _ = timeout(limit.min(LEAVE_TIMEOUT), left).await;
+    }
+}
+
+#[cfg(test)]
+impl Default for Membership {
+    fn default() -> Self {
+        Self::new(None, &ContainerSet::default(), None)
+    }
+}
+
+/// An application's ownership of the operators' API. Dropping it ends the actions and the background work.
+#[derive(Debug)]
+pub(crate) struct RunningService {
+    parts: Arc<Parts>,
+    _stop_when_dropped: DropGuard,
+}
+
+impl RunningService {
+    /// Joins the other instances, and collects dead letters if a data source asks for it. Call it when the listeners have started.
+    pub(crate) fn start(
+        membership: &Membership,
+        beans: &Beans,
+        factories: &[(String, ConnectionFactory)],
+    ) -> Self {
+        let member = &membership.member;
+        let locks = Arc::default();
+        let table = beans.all::<dyn LetterTable>().next().map(Bean::into_arc);
+        let parts = Arc::new(Parts {
+            member: Arc::clone(member),
+            queues: Arc::new(Queues::new(Arc::clone(member), Arc::clone(&locks), factories)),
+            letters: Arc::new(Letters::new(Arc::clone(member), Arc::clone(&locks), table.clone())),
+            locks,
+            tasks: TaskTracker::new(),
+            stopping: CancellationToken::new(),
+        });
+        if let Some(table) = table {
+            let letters = Arc::clone(&parts.letters);
+            parts.spawn(async move { collector::collect(&letters, &*table).await });
+        }
+        membership.start(Executor {
+            letters: Arc::downgrade(&parts.letters),
+            tasks: parts.tasks.clone(),
+            stopping: parts.stopping.clone(),
+        });
+        Self { _stop_when_dropped: parts.stopping.clone().drop_guard(), parts }
+    }
+
+    /// Begins to look for deleted retries for which a worker still waits.
+    pub(crate) fn watch_deleted_retries(&self) {
+        self.parts.spawn(blockers::forget_deleted(Arc::clone(&self.parts.queues)));
+    }
+
+    /// Offers the gauges of the whole service. Counting dead letters can burden a broker, so that needs an `endpoint`.
+    #[cfg(feature = "metrics")]
+    pub(crate) fn publish_gauges(&self, health: &crate::observability::Health, has_endpoint: bool) {
+        let gauges = super::gauges::Gauges::new(Arc::downgrade(&self.parts));
+        health.add_indicator(Arc::new(gauges.clone()));
+        self.parts.spawn(gauges.publish(health.clone()));
+        if has_endpoint {
+            self.parts.spawn(super::gauges::publish_dead_letters(Arc::clone(&self.parts)));
+        }
+    }
+
+    pub(crate) fn handle(&self) -> Service {
+        Service(Arc::downgrade(&self.parts))
+    }
+
+    /// Waits up to `limit` for the actions to remove what has been handled, and disconnects.
+    pub(crate) async fn stop(&self, limit: Duration) {
+        self.parts.stopping.cancel();
+        self.parts.tasks.close();
+        let stopped = async {
+            self.parts.tasks.wait().await;
+            let connections = self.parts.letters.take_connections();
+            join_all(connections.iter().map(Connection::close)).await;
+        };
+        if timeout(limit, stopped).await.is_err() {
+            tracing::warn!("an action on messages did not end before the deadline (`shutdown_timeout`)");
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Notices that the retry for which a single worker waits is gone, because an operator has deleted it.
+//!
+//! The worker learns of that only from its next message, so on a quiet queue it would go on reporting that it is held up.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+
+use super::queues::Queues;
+use crate::service::model::{Operation, State};
+use crate::service::source::Query;
+
+const INTERVAL: Duration = Duration::from_secs(5);
+/// Only the sources of the queues are needed, so any earlier count will do.
+const MAX_COUNT_AGE: Duration = Duration::from_hours(24);
+
+pub(in crate::service) async fn forget_deleted(queues: Arc<Queues>) {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let mut blocked = Vec::new();
+        for container in queues.member.listeners.all() {
+            if container.has_blocking_retry() && queues.add_catalog(&container.settings().factory).is_some() {
+                blocked.push(container.listener().id);
+            }
+        }
+        for listener in blocked {
+            let checked_at = Instant::now();
+            if has_empty_queue(&queues, listener).await.unwrap_or(false)
+                && let Ok(container) = queues.member.listeners.get(listener)
+            {
+                container.forget_blocking_retries(checked_at);
+            }
+        }
+    }
+}
+
+/// Looks at the messages themselves, because the counts can be older than the retry.
+async fn has_empty_queue(queues: &Arc<Queues>, listener: &'static str) -> Result<bool> {
+    let all = queues.all(MAX_COUNT_AGE).await?;
+    let Some(queue) = all.iter().find(|queue| queue.listeners.contains(&listener)) else {
+        return Ok(false);
+    };
+    let first = Query { limit: 1, is_count: true, ..Query::default() };
+    // This order follows a message that gets another attempt meanwhile.
+    for state in [State::Retrying, State::Waiting, State::Running, State::Retrying] {
+        for source in queue.sources(state, Operation::List).values() {
+            if queues.locks.list(source, first.clone()).await?.examined > 0 {
+                return Ok(false);
+            }
+        }
+    }
+    Ok(true)
+}

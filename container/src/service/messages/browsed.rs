@@ -1,0 +1,209 @@
+//! The messages that any client of a broker can see: those that it can browse, and the scheduled ones.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use anyhow::Result;
+use async_trait::async_trait;
+use corriere_core::provider::Capability;
+use corriere_core::schedule::{JOB_ID, ORIGINAL_JOB_ID};
+use corriere_core::{
+    AcknowledgeMode, ConnectionFactory, ConsumerOptions, Destination, DiscardReason, Message, Selector,
+    Session,
+};
+use corriere_templates::JmsTemplate;
+use tokio::task::coop::consume_budget;
+
+use crate::service::model::{Operation, QueuedMessage};
+use crate::service::source::Backend;
+use crate::service::source::{
+    ACTIVEMQ_BROWSE_LIMIT, Listing, ListingBuilder, MAX_EXAMINED_MESSAGES, MAX_PAGE_BYTES, Query, Source,
+    select_by_ids,
+};
+
+/// How long to wait for a message that is to be deleted.
+const DELIVERY_WAIT: Duration = Duration::from_secs(3);
+/// The most scheduled messages that are read for one request.
+const MAX_SCHEDULED_MESSAGES: u64 = 100_000;
+/// Keeps a selector short, and a series of cancellations within the time limit.
+const STEP_MESSAGES: usize = 200;
+/// Precedes the id of a listed retry or reminder. An id without it no longer selects its message once that has failed.
+const DELAYED_PREFIX: &str = "delayed:";
+
+#[derive(Debug)]
+pub(super) struct Browsed {
+    pub(super) factory: ConnectionFactory,
+    pub(super) queue: Destination,
+    /// The listener's selector. The other messages belong to somebody else.
+    pub(super) selector: Option<Selector>,
+}
+
+impl Browsed {
+    async fn open(&self) -> Result<Session> {
+        let connection = self.factory.create_connection().await?;
+        connection.start()?;
+        Ok(connection.create_session(AcknowledgeMode::Individual).await?)
+    }
+
+    /// Returns the message ids for `ids`, without those of the messages that have become retries since they were listed.
+    async fn still_selected(&self, session: &Session, ids: &[String]) -> Result<Vec<String>> {
+        let mut selected = Vec::new();
+        let mut unchecked = HashSet::new();
+        for id in ids {
+            match id.strip_prefix(DELAYED_PREFIX) {
+                Some(message_id) => selected.push(message_id.to_owned()),
+                None => _ = unchecked.insert(id.clone()),
+            }
+        }
+        let selector = select_by_ids(ids);
+        let mut browser = session.create_browser_with_selector(&self.queue, &selector).await?;
+        while !unchecked.is_empty()
+            && let Some(message) = browser.next().await?
+        {
+            consume_budget().await;
+            if let Some(id) = unchecked.take(&message.headers().jms_message_id().unwrap_or_default())
+                && !has_been_delayed(&message)
+            {
+                selected.push(id);
+            }
+        }
+        Ok(selected)
+    }
+}
+
+/// Returns whether a listener with this selector gets `message`.
+fn is_selected_by(selector: Option<&Selector>, message: &Message) -> bool {
+    selector.is_none_or(|selector| selector.matches(message))
+}
+
+/// Returns whether a message in a broker's queue is a retry, or was sent with a delay.
+fn has_been_delayed(message: &Message) -> bool {
+    message.headers().redelivered()
+        || [JOB_ID, ORIGINAL_JOB_ID].iter().any(|name| message.properties().get(name).is_some())
+}
+
+#[async_trait]
+impl Source for Browsed {
+    fn backend(&self) -> Backend {
+        Backend::Broker
+    }
+
+    fn operations(&self) -> &'static [Operation] {
+        &[Operation::List, Operation::Delete]
+    }
+
+    async fn list(&self, query: &Query) -> Result<Listing> {
+        let session = self.open().await?;
+        let mut browser = session.create_browser(&self.queue).await?;
+        let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
+        let mut position = 0;
+        while let Some(message) = browser.next().await? {
+            position += 1;
+            // Buffered messages arrive without a suspension.
+            consume_budget().await;
+            // Retries and reminders are listed, because they are nowhere else, but an action on many messages spares them.
+            let is_delayed = has_been_delayed(&message);
+            if !is_selected_by(self.selector.as_ref(), &message) || (query.is_count && is_delayed) {
+                continue;
+            }
+            let prefix = if is_delayed { DELAYED_PREFIX } else { "" };
+            let id = format!("{prefix}{}", message.headers().jms_message_id().unwrap_or_default());
+            if !builder.examine(position, QueuedMessage::new(id, message)) {
+                break;
+            }
+        }
+        let is_activemq = !session.connection().capabilities().has(Capability::BrokerRedelivery);
+        session.connection().close().await?;
+        Ok(Listing { is_truncated: is_activemq && position >= ACTIVEMQ_BROWSE_LIMIT, ..builder.finish() })
+    }
+
+    async fn apply(&self, _operation: Operation, ids: &[String]) -> Result<u64> {
+        let session = self.open().await?;
+        let ids = self.still_selected(&session, ids).await?;
+        if ids.is_empty() {
+            session.connection().close().await?;
+            return Ok(0);
+        }
+        let mut selector = select_by_ids(&ids);
+        if let Some(own) = &self.selector {
+            selector += &format!(" AND ({own})");
+        }
+        let options = ConsumerOptions::default().with_selector(selector.parse::<Selector>()?);
+        let consumer = session.create_consumer_with(&self.queue, &options).await?;
+        let mut deleted = 0;
+        // The wait uses real time, because a test's manual clock stands still.
+        while deleted < ids.len() as u64
+            && let Some(delivery) =
+                tokio::time::timeout(DELIVERY_WAIT, consumer.receive()).await.unwrap_or(Ok(None))?
+        {
+            deleted += 1;
+            delivery.acknowledge().await?;
+        }
+        if deleted > 0 {
+            DiscardReason::Purged.record(&self.queue, deleted);
+        }
+        session.connection().close().await?;
+        Ok(deleted)
+    }
+
+    fn step_size(&self) -> usize {
+        STEP_MESSAGES
+    }
+}
+
+/// The delayed messages in the broker's scheduler, or in the outbox.
+#[derive(Debug)]
+pub(super) struct Scheduled {
+    pub(super) factory: ConnectionFactory,
+    pub(super) destination: Destination,
+    /// The listener's selector. The other messages belong to somebody else.
+    pub(super) selector: Option<Selector>,
+}
+
+#[async_trait]
+impl Source for Scheduled {
+    fn backend(&self) -> Backend {
+        Backend::Broker
+    }
+
+    fn operations(&self) -> &'static [Operation] {
+        // A topic's message is copied only when it is due, so deleting it would take it from the other subscribers.
+        if self.destination.is_topic() { &[Operation::List] } else { &[Operation::List, Operation::Delete] }
+    }
+
+    async fn list(&self, query: &Query) -> Result<Listing> {
+        let is_scan = query.is_count || query.ids.is_some() || self.selector.is_some();
+        let wanted = if is_scan { u64::MAX } else { query.after.saturating_add(MAX_EXAMINED_MESSAGES + 1) };
+        let wanted = wanted.min(MAX_SCHEDULED_MESSAGES);
+        let template = JmsTemplate::builder(self.factory.clone()).build()?;
+        let scheduled = template.scheduled_up_to((&self.destination).into(), wanted.try_into()?).await?;
+        template.close().await?;
+        let is_truncated = scheduled.len() as u64 >= MAX_SCHEDULED_MESSAGES;
+        let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
+        for (position, scheduled) in (1..).zip(scheduled) {
+            if !is_selected_by(self.selector.as_ref(), &scheduled.message) {
+                continue;
+            }
+            let due_at = scheduled.next_delivery;
+            let message = QueuedMessage { due_at, ..QueuedMessage::new(scheduled.id, scheduled.message) };
+            if !builder.examine(position, message) {
+                break;
+            }
+        }
+        Ok(Listing { is_truncated, ..builder.finish() })
+    }
+
+    async fn apply(&self, _operation: Operation, ids: &[String]) -> Result<u64> {
+        let template = JmsTemplate::builder(self.factory.clone()).build()?;
+        let mut cancelled = 0;
+        for id in ids {
+            cancelled += u64::from(template.cancel_scheduled(&self.destination, id).await?);
+        }
+        template.close().await?;
+        Ok(cancelled)
+    }
+
+    fn step_size(&self) -> usize {
+        STEP_MESSAGES
+    }
+}

@@ -1,0 +1,107 @@
+//! A queue with its counts and its sources, and the brokers that can list their queues.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use async_trait::async_trait;
+use corriere_core::{ConnectionFactory, Destination};
+
+use crate::service::model::{Count, Operation, State};
+use crate::service::source::Source;
+
+/// A queue or a subscription at a glance.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct QueueSummary {
+    /// The name with which to select it, such as `queue://orders`.
+    pub name: String,
+    /// The queue or the topic. `None` stands for the scheduled messages of all topics, or stored retries without a listener.
+    pub destination: Option<Destination>,
+    /// The name of the subscription.
+    pub subscription: Option<String>,
+    /// The ids of this application's listeners that consume it, even if they are paused or stopped.
+    pub listeners: Vec<&'static str>,
+    /// Whether it has neither such a listener nor another consumer, and is no dead-letter queue.
+    pub is_unconsumed: bool,
+    /// Whether it is a dead-letter queue.
+    pub is_dead_letter_queue: bool,
+    /// What the broker cannot show.
+    pub advice: Option<String>,
+    counts: [Option<Count>; State::ALL.len()],
+    /// The sources of each state, by a key that a cursor can name.
+    sources: [BTreeMap<String, Arc<dyn Source>>; State::ALL.len()],
+}
+
+impl QueueSummary {
+    /// Returns the number of messages in `state`, or `None` if that is unknown. Counting dead letters can burden a broker,
+    /// so only [`Selection::causes`](crate::service::Selection::causes) does that.
+    #[must_use]
+    pub fn count(&self, state: State) -> Option<Count> {
+        self.counts[state as usize]
+    }
+
+    /// Returns whether the broker can apply `operation` to the messages in `state`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn allows(&self, state: State, operation: Operation) -> bool {
+        !self.sources(state, operation).is_empty()
+    }
+
+    /// Creates a summary in which nothing is known.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(name: String, destination: Option<Destination>) -> Self {
+        Self { name, destination, ..Self::default() }
+    }
+
+    /// Describes the messages in `state`.
+    #[doc(hidden)]
+    pub fn set(&mut self, state: State, count: Option<Count>, source: Option<Arc<dyn Source>>) {
+        self.counts[state as usize] = count;
+        self.sources[state as usize] = BTreeMap::from_iter(source.map(|source| (String::new(), source)));
+    }
+
+    /// Adds a further source of the messages in `state`, which has so many.
+    pub(super) fn add(&mut self, state: State, key: String, messages: u64, source: Arc<dyn Source>) {
+        self.counts[state as usize].get_or_insert_default().messages += messages;
+        self.sources[state as usize].insert(key, source);
+    }
+
+    pub(in crate::service) fn sources(
+        &self,
+        state: State,
+        operation: Operation,
+    ) -> BTreeMap<String, Arc<dyn Source>> {
+        let mut sources = self.sources[state as usize].clone();
+        sources.retain(|_, source| source.operations().contains(&operation));
+        sources
+    }
+}
+
+/// A broker that can list all of its queues.
+#[async_trait]
+pub trait Catalog: Debug + Send + Sync {
+    /// Returns a name that is the same for all factories with these queues.
+    fn key(&self) -> String;
+
+    /// Returns the queues that are in use, and the `expected` ones. Their counts can be `max_age` old.
+    async fn queues(&self, expected: &[String], max_age: Duration) -> Result<Vec<QueueSummary>>;
+
+    /// Returns whether a queue has ever had a consumer, or a topic has a subscription.
+    async fn has_receiver(&self, destination: &Destination) -> Result<bool>;
+}
+
+/// Returns the catalog of a factory that it knows, without connecting. Register it with `inventory::submit!`.
+#[derive(Debug)]
+pub struct CatalogProvider(pub fn(&ConnectionFactory) -> Option<Arc<dyn Catalog>>);
+
+inventory::collect!(CatalogProvider);
+
+impl CatalogProvider {
+    pub(crate) fn catalog_of(factory: &ConnectionFactory) -> Option<Arc<dyn Catalog>> {
+        inventory::iter::<Self>().find_map(|provider| (provider.0)(factory))
+    }
+}

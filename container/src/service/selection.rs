@@ -1,0 +1,212 @@
+//! The one way to choose messages, for reading and for every action.
+
+use std::sync::Weak;
+
+use super::action::Action;
+use super::criteria::{Counted, Criteria, Scope};
+use super::dead_letters::{Causes, Edit};
+use super::error::{Result, ServiceError};
+use super::model::{Operation, Page, QueuedMessage, State};
+use super::parts::Parts;
+
+/// Some messages of a listener or a queue in one [`State`]. Its conditions add up, and without any it has all of them.
+///
+/// Everything works on PostgreSQL. Where another broker cannot do something, the error is [`ServiceError::Refused`] and says
+/// why. So that operators never hold up the service, each process runs one of their queries at a time on its databases,
+/// and one on its brokers.
+///
+/// ```
+/// use corriere::service::{Service, ServiceError, State};
+///
+/// async fn remove_flood(service: &Service) -> Result<(), ServiceError> {
+///     let flood = service.listener("on_email")?.messages(State::Waiting).search("acme.example");
+///     let counted = flood.count().await?;
+///     println!("deleting {} messages", counted.messages);
+///     flood.only(counted).delete().await?;
+///     Ok(())
+/// }
+/// ```
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Selection {
+    parts: Weak<Parts>,
+    criteria: Criteria,
+}
+
+impl Selection {
+    pub(super) fn new(parts: Weak<Parts>, scope: Scope, state: State) -> Self {
+        Self {
+            parts,
+            criteria: Criteria {
+                scope,
+                state,
+                search: None,
+                cause: None,
+                ids: None,
+                limit: None,
+                is_counted: false,
+            },
+        }
+    }
+
+    /// Keeps the messages that have `text` as their message id or their group, or in their payload, in the same case. The
+    /// text must have 1 to 1,000 bytes.
+    pub fn search(mut self, text: impl Into<String>) -> Self {
+        self.criteria.search = Some(text.into());
+        self
+    }
+
+    /// Keeps the messages whose last error has this [`cause`](super::CauseGroup::cause): its first line, with `#` in the
+    /// place of each number or id.
+    pub fn cause(mut self, cause: impl Into<String>) -> Self {
+        self.criteria.cause = Some(cause.into());
+        self
+    }
+
+    /// Keeps the messages with these [`QueuedMessage::id`]s.
+    pub fn ids(mut self, ids: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.criteria.ids = Some(ids.into_iter().map(Into::into).collect());
+        self
+    }
+
+    /// Keeps only the oldest `limit` messages, or makes a page this long. By default, a page has 100, and never more than 1,000.
+    /// Retries that wait in several places are ordered within the broker, the data source and each instance.
+    pub fn limit(mut self, limit: u64) -> Self {
+        self.criteria.limit = Some(limit);
+        self
+    }
+
+    /// Keeps only the messages that [`Self::count`] has found, so that an action touches nothing that has arrived since.
+    /// If dead letters cannot be listed, it keeps that many of the oldest.
+    pub fn only(self, counted: Counted) -> Self {
+        match counted.ids {
+            Some(ids) => {
+                let mut selection = Self::new(self.parts, self.criteria.scope, self.criteria.state).ids(ids);
+                selection.criteria.is_counted = true;
+                selection
+            }
+            None => self.limit(counted.messages),
+        }
+    }
+
+    /// Returns the first page. A search examines up to 50,000 messages for it on PostgreSQL, and 10,000 elsewhere.
+    ///
+    /// # Errors
+    /// Fails if the listener or the queue is unknown, the search is invalid, the broker cannot list these messages, or the
+    /// broker or the database does not answer within a minute.
+    pub async fn list(&self) -> Result<Page> {
+        self.criteria.list(&*Parts::of(&self.parts)?, None).await
+    }
+
+    /// Returns the page whose `cursor` is the [`Page::next`] of the previous one.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::Invalid`] for another cursor. See also [`Self::list`].
+    pub async fn list_after(&self, cursor: &str) -> Result<Page> {
+        self.criteria.list(&*Parts::of(&self.parts)?, Some(cursor)).await
+    }
+
+    /// Returns the message with this [`QueuedMessage::id`].
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::NotFound`] if it is gone or in another state. See also [`Self::list`].
+    pub async fn get(&self, id: &str) -> Result<QueuedMessage> {
+        let one = self.clone().ids([id]);
+        let mut page = one.list().await?;
+        while page.messages.is_empty()
+            && let Some(cursor) = &page.next
+        {
+            page = one.list_after(cursor).await?;
+        }
+        page.messages.pop().ok_or_else(|| self.criteria.not_found(id))
+    }
+
+    /// Finds the messages that an action would touch now. Show their number, and pass the result to [`Self::only`].
+    ///
+    /// # Errors
+    /// See [`Self::list`].
+    pub async fn count(&self) -> Result<Counted> {
+        let parts = Parts::of(&self.parts)?;
+        let Criteria { state, search, cause, ids, limit, .. } = &self.criteria;
+        if *state == State::Dead && search.is_none() && cause.is_none() && ids.is_none() {
+            let listener = self.criteria.listener(&parts).await?;
+            if parts.letters.listed(&listener).await?.is_err() {
+                let messages = parts.letters.causes(&listener).await?.messages.min(limit.unwrap_or(u64::MAX));
+                return Ok(Counted { messages, is_complete: true, ids: None });
+            }
+        }
+        let sources = self.criteria.sources(&parts, Operation::List).await?;
+        let (ids, is_complete) = self.criteria.count(&parts, &sources).await?;
+        Ok(Counted { messages: ids.len() as u64, is_complete, ids: Some(ids) })
+    }
+
+    /// Counts all dead letters of the listener, groups them by cause, and says what can be done with them.
+    ///
+    /// In a broker's queue, it examines 20,000 letters, and up to 50,000 within half a second. In a data source, it examines
+    /// up to 200,000.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::Refused`] unless the state is [`State::Dead`]. See also [`Self::list`].
+    pub async fn causes(&self) -> Result<Causes> {
+        let parts = Parts::of(&self.parts)?;
+        parts.letters.causes(&self.listener_of_letters(&parts).await?).await
+    }
+
+    /// Like [`Self::causes`], but cheap enough for polling. The result can be 2 s old, or up to a minute if there are many
+    /// letters. An action of this process renews it.
+    ///
+    /// # Errors
+    /// See [`Self::causes`].
+    pub async fn recent_causes(&self) -> Result<Causes> {
+        let parts = Parts::of(&self.parts)?;
+        parts.letters.recent_causes(&self.listener_of_letters(&parts).await?).await
+    }
+
+    /// Ends the delays of scheduled or retrying messages. They keep their attempts.
+    pub fn run_now(self) -> Action {
+        self.action(Operation::RunNow, Edit::default())
+    }
+
+    /// Gives dead letters to the workers of their listener, oldest first, with fresh attempts. If the listener is stopped in
+    /// this process, another instance does it.
+    ///
+    /// A letter is removed when its handler has succeeded, so a crash loses nothing, but can repeat a few letters. One
+    /// that runs out of attempts, or would wait more than a minute in all for them, stays dead with its new cause.
+    /// Letters that arrive meanwhile are left for the next retry.
+    ///
+    /// The action is refused if the listener is paused or runs nowhere, and ends with that error if it becomes so.
+    pub fn retry(self) -> Action {
+        self.action(Operation::Retry, Edit::default())
+    }
+
+    /// Like [`Self::retry`], but the listener gets each letter with the changes of `edit`. If one fails again, the edited
+    /// letter replaces the original.
+    pub fn retry_edited(self, edit: Edit) -> Action {
+        self.action(Operation::Retry, edit)
+    }
+
+    /// Deletes the messages for good, except those that a worker is about to run. Their groups continue.
+    pub fn delete(self) -> Action {
+        self.action(Operation::Delete, Edit::default())
+    }
+
+    /// Gives up on retries that [wait in a process](QueuedMessage::instance), and moves them to their dead-letter queue. Their
+    /// groups continue, and Kafka's offset can pass them.
+    pub fn dead_letter(self) -> Action {
+        self.action(Operation::DeadLetter, Edit::default())
+    }
+
+    fn action(self, operation: Operation, edit: Edit) -> Action {
+        Action::new(self.parts, self.criteria, operation, edit)
+    }
+
+    async fn listener_of_letters(&self, parts: &Parts) -> Result<String> {
+        let Criteria { scope, state, .. } = &self.criteria;
+        if *state != State::Dead {
+            return Err(ServiceError::Refused(format!(
+                "only dead letters are grouped by cause, and not the {state} messages of {scope}"
+            )));
+        }
+        self.criteria.listener(parts).await
+    }
+}

@@ -1,0 +1,185 @@
+//! The interface of the places in which messages wait, and the one way to search and page them.
+
+use std::collections::HashSet;
+use std::fmt::Debug;
+
+use anyhow::Result;
+use async_trait::async_trait;
+use corriere_core::{Body, Message, dead_letter};
+use serde::{Deserialize, Serialize};
+
+use super::model::{Operation, QueuedMessage};
+
+/// The size of the messages at which a page ends early.
+pub const MAX_PAGE_BYTES: usize = 32 << 20;
+/// The most messages that one page examines in this process.
+pub(super) const MAX_EXAMINED_MESSAGES: u64 = 10_000;
+/// The same for a count, or a search for ids. A broker can only be browsed from the start, so those need few pages.
+const MAX_SCANNED_MESSAGES: u64 = 100_000;
+/// The default of ActiveMQ's `maxBrowsePageSize`, at which it ends a browser without saying so.
+pub(super) const ACTIVEMQ_BROWSE_LIMIT: u64 = 400;
+
+/// Messages of one queue in one state. Only the operations that it lists are called.
+#[async_trait]
+pub trait Source: Debug + Send + Sync {
+    /// Returns what answers its queries.
+    fn backend(&self) -> Backend;
+
+    /// Returns what it can do.
+    fn operations(&self) -> &'static [Operation];
+
+    /// Examines a bounded number of messages.
+    async fn list(&self, query: &Query) -> Result<Listing>;
+
+    /// Applies `operation` to those of `ids` that it has, and that no consumer is about to run. Returns their number.
+    async fn apply(&self, operation: Operation, ids: &[String]) -> Result<u64>;
+
+    /// Returns the most ids for one call of [`Self::apply`].
+    fn step_size(&self) -> usize {
+        5_000
+    }
+}
+
+/// A request for a page. A message must meet all of its conditions.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Query {
+    /// A message id, a group, or a part of the payload. Never empty.
+    pub search: Option<String>,
+    /// The last error, with `#` in the place of each number or id.
+    pub cause: Option<String>,
+    /// The [`QueuedMessage::id`]s.
+    pub ids: Option<HashSet<String>>,
+    /// The position of the last message that the previous page has examined, or 0.
+    pub after: u64,
+    /// The most messages to return.
+    pub limit: usize,
+    /// Whether the caller needs only the ids, for an action. A browsed queue then leaves out its retries and reminders.
+    pub is_count: bool,
+}
+
+impl Query {
+    /// Returns whether the last error of `message` has the cause, if there is one.
+    #[must_use]
+    pub fn has_cause_of(&self, message: &QueuedMessage) -> bool {
+        let error = message.last_error.as_deref().unwrap_or_default();
+        self.cause.as_ref().is_none_or(|cause| dead_letter::mask_ids(error) == *cause)
+    }
+
+    /// Returns whether `message` meets all conditions.
+    #[must_use]
+    pub fn selects(&self, message: &QueuedMessage) -> bool {
+        self.ids.as_ref().is_none_or(|ids| ids.contains(&message.id))
+            && self.search.as_ref().is_none_or(|text| is_found_by(&message.message, text))
+            && self.has_cause_of(message)
+    }
+
+    /// Returns the selected ids above [`Self::after`] in ascending order, for a source whose ids are its positions.
+    #[must_use]
+    pub fn row_ids(&self) -> Option<Vec<u64>> {
+        let mut ids = row_ids(self.ids.as_ref()?);
+        ids.retain(|id| *id > self.after);
+        ids.sort_unstable();
+        Some(ids)
+    }
+}
+
+/// Returns those of `ids` that can be the ids of rows.
+pub fn row_ids<'a>(ids: impl IntoIterator<Item = &'a String>) -> Vec<u64> {
+    ids.into_iter().filter_map(|id| id.parse::<i64>().ok()?.try_into().ok()).collect()
+}
+
+/// The answer to a [`Query`].
+#[derive(Debug, Default)]
+pub struct Listing {
+    /// The ids of the selected messages.
+    pub ids: Vec<String>,
+    /// The messages themselves, unless the query [is a count](Query::is_count).
+    pub messages: Vec<QueuedMessage>,
+    /// The number of messages that were examined.
+    pub examined: u64,
+    /// The position after which to continue, if there are more.
+    pub next: Option<u64>,
+    /// Whether there may be more, which the broker does not show.
+    pub is_truncated: bool,
+}
+
+/// Answers a query from messages that this process reads one by one.
+pub(super) struct ListingBuilder<'a> {
+    query: &'a Query,
+    listing: Listing,
+    free_bytes: usize,
+    last_position: u64,
+}
+
+impl<'a> ListingBuilder<'a> {
+    pub(super) fn new(query: &'a Query, max_bytes: usize) -> Self {
+        Self { query, listing: Listing::default(), free_bytes: max_bytes, last_position: query.after }
+    }
+
+    /// Examines the message at `position`. Returns `false` if the page is complete without it.
+    pub(super) fn examine(&mut self, position: u64, message: QueuedMessage) -> bool {
+        if position <= self.query.after {
+            return true;
+        }
+        if self.is_full() {
+            self.listing.next = Some(self.last_position);
+            return false;
+        }
+        self.last_position = position;
+        self.listing.examined += 1;
+        if self.query.selects(&message) {
+            self.listing.ids.push(message.id.clone());
+            if !self.query.is_count {
+                self.free_bytes = self.free_bytes.saturating_sub(message.message.size());
+                self.listing.messages.push(message);
+            }
+        }
+        self.query.ids.as_ref().is_none_or(|ids| self.listing.ids.len() < ids.len())
+    }
+
+    fn is_full(&self) -> bool {
+        let is_scan = self.query.is_count || self.query.ids.is_some();
+        let max_examined = if is_scan { MAX_SCANNED_MESSAGES } else { MAX_EXAMINED_MESSAGES };
+        self.listing.ids.len() >= self.query.limit
+            || self.free_bytes == 0
+            || self.listing.examined >= max_examined
+    }
+
+    pub(super) fn finish(self) -> Listing {
+        self.listing
+    }
+}
+
+/// Returns a message selector for the `JMSMessageID`s `ids`.
+pub(super) fn select_by_ids(ids: &[String]) -> String {
+    let literals = Vec::from_iter(ids.iter().map(|id| selector_literal(id)));
+    format!("JMSMessageID IN ({})", literals.join(","))
+}
+
+pub(super) fn selector_literal(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "''"))
+}
+
+/// Returns whether `text` is the id or the group of `message`, or a part of its payload.
+#[must_use]
+pub fn is_found_by(message: &Message, text: &str) -> bool {
+    let is_in_payload = match message.body() {
+        Body::Text(Some(payload)) => payload.contains(text),
+        Body::Bytes(payload) => String::from_utf8_lossy(payload.as_bytes()).contains(text),
+        _ => false,
+    };
+    is_in_payload
+        || message.group_id() == Some(text)
+        || message.headers().jms_message_id().as_deref() == Some(text)
+}
+
+/// What answers a query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Backend {
+    /// A data source, or the queues in PostgreSQL.
+    Database,
+    /// Another broker.
+    Broker,
+    /// The memory of an instance.
+    Process,
+}
