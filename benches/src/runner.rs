@@ -24,7 +24,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
     /// Number of times to measure each row.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 5)]
     rounds: u32,
     /// Directory for the report, its chart and the raw results.
     #[arg(long, value_name = "DIR", default_value = "target/benches")]
@@ -55,8 +55,15 @@ pub(crate) fn run_suite(options: &Options, directory: &Path) -> Result<()> {
     for broker in brokers {
         for round in 1..=options.rounds {
             let rows = rows.iter().filter(|row| row.shared_broker() == broker);
-            for scenario in rows.flat_map(|row| row.commands()) {
-                runner.measure_if_missing(scenario, round)?;
+            for row in rows {
+                let mut scenarios = Vec::from_iter(row.commands());
+                // Whoever runs second meets a warm cache and a busy disk, so the sides take turns.
+                if round % 2 == 0 {
+                    scenarios.reverse();
+                }
+                for scenario in scenarios {
+                    runner.measure_if_missing(scenario, round)?;
+                }
             }
         }
         runner.broker = None;

@@ -39,7 +39,7 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
     let mut status = ContainerStatus {
         state,
         workers: summary.workers,
-        busy: summary.busy,
+        busy: windows.iter().filter(|(_, window)| window.is_busy()).count(),
         subscribed: summary.subscribed,
         handled: shared.counters.handled.load(Ordering::Relaxed),
         failed: shared.counters.failed.load(Ordering::Relaxed),

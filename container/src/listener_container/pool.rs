@@ -1,6 +1,7 @@
 //! Bookkeeping for a container's workers.
 
 use std::collections::BTreeMap;
+use std::ops::{Add, Sub};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,12 +20,27 @@ pub(super) struct Pool {
     concurrency: Concurrency,
     last_id: u64,
     workers: BTreeMap<u64, Entry>,
+    /// The totals of `workers`. A pool can have thousands, so a change must not count them again.
+    summary: Summary,
+}
+
+/// Whether a worker has something to do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Occupancy {
+    /// The worker is starting, paused, or waiting for a message or a limit.
+    #[default]
+    Free,
+    /// The worker has waited for a message for so long that the others should return what they have prefetched.
+    Idle,
+    /// The worker is handling messages.
+    Occupied,
 }
 
 /// The state of one worker.
 #[derive(Debug, Default)]
 struct Entry {
     subscribed: bool,
+    occupancy: Occupancy,
     /// When the worker asked the broker for a consumer, until it has an answer.
     subscribing_since: Option<Instant>,
     /// Whether the worker only finishes the handler of a lost message. It does not count towards the concurrency.
@@ -74,10 +90,6 @@ impl BlockingRetry {
 }
 
 impl Entry {
-    fn is_handling(&self) -> bool {
-        self.window.as_deref().is_some_and(Window::has_current)
-    }
-
     /// Returns the retry that holds up this worker, unless it has expired or has gone to another consumer.
     fn blocking_retry(&self, clock: &Clock) -> Option<&BlockingRetry> {
         let retry = self.blocking_retry.as_ref()?;
@@ -89,7 +101,7 @@ impl Entry {
     }
 
     fn is_available(&self) -> bool {
-        !self.is_replaced && !self.is_handling() && !self.awaits_redelivery
+        !self.is_replaced && self.occupancy != Occupancy::Occupied && !self.awaits_redelivery
     }
 }
 
@@ -97,17 +109,38 @@ impl Entry {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Summary {
     pub(super) workers: usize,
-    pub(super) busy: usize,
-    /// The workers that can take a new message: they are neither busy nor waiting for a redelivery.
-    pub(super) available: usize,
+    replaced: usize,
+    awaiting_redelivery: usize,
+    /// The workers that can take a new message: they are neither occupied nor waiting for a redelivery.
+    available: usize,
+    /// The available workers that are [idle](Occupancy::Idle).
+    pub(super) idle: usize,
     pub(super) subscribed: usize,
     /// The workers that are subscribed, or have closed their consumer only until their handler returns.
     pub(super) ready: usize,
 }
 
+impl Summary {
+    /// Applies `operation`, an addition or a subtraction, to each count and to what `worker` contributes to it.
+    fn apply(&mut self, worker: &Entry, operation: fn(usize, usize) -> usize) {
+        let is_handling = worker.occupancy == Occupancy::Occupied && !worker.is_replaced;
+        for (count, includes_worker) in [
+            (&mut self.workers, true),
+            (&mut self.replaced, worker.is_replaced),
+            (&mut self.awaiting_redelivery, worker.awaits_redelivery),
+            (&mut self.available, worker.is_available()),
+            (&mut self.idle, worker.is_available() && worker.occupancy == Occupancy::Idle),
+            (&mut self.subscribed, worker.subscribed),
+            (&mut self.ready, worker.subscribed || is_handling),
+        ] {
+            *count = operation(*count, usize::from(includes_worker));
+        }
+    }
+}
+
 impl Pool {
     pub(super) fn new(concurrency: Concurrency) -> Self {
-        Self { concurrency, last_id: 0, workers: BTreeMap::new() }
+        Self { concurrency, last_id: 0, workers: BTreeMap::new(), summary: Summary::default() }
     }
 
     pub(super) fn concurrency(&self) -> Concurrency {
@@ -119,15 +152,24 @@ impl Pool {
     }
 
     pub(super) fn summary(&self) -> Summary {
-        let count =
-            |predicate: fn(&Entry) -> bool| self.workers.values().filter(|worker| predicate(worker)).count();
-        Summary {
-            workers: self.workers.len(),
-            busy: count(|worker| worker.window.as_deref().is_some_and(Window::is_busy)),
-            available: count(Entry::is_available),
-            subscribed: count(|worker| worker.subscribed),
-            ready: count(|worker| worker.subscribed || (worker.is_handling() && !worker.is_replaced)),
-        }
+        self.summary
+    }
+
+    /// Returns whether a worker is idle, or another one could be started.
+    pub(super) fn has_spare_capacity(&self) -> bool {
+        self.summary.idle > 0 || self.size() < self.concurrency.upper()
+    }
+
+    /// Changes a worker in a way that the summary shows.
+    fn change(&mut self, id: u64, change: impl FnOnce(&mut Entry)) {
+        let Some(worker) = self.workers.get_mut(&id) else { return };
+        self.summary.apply(worker, usize::sub);
+        change(worker);
+        self.summary.apply(worker, usize::add);
+    }
+
+    pub(super) fn set_occupancy(&mut self, id: u64, occupancy: Occupancy) {
+        self.change(id, |worker| worker.occupancy = occupancy);
     }
 
     /// Returns the window of each worker that has a session, with the worker's id.
@@ -157,31 +199,33 @@ impl Pool {
     /// some workers that are between two messages.
     pub(super) fn may_grow(&self) -> bool {
         let size = self.size();
-        size < self.concurrency.upper()
-            && self.workers.values().filter(|worker| worker.is_available()).count() <= size / 10
+        size < self.concurrency.upper() && self.summary.available <= size / 10
     }
 
     fn add(&mut self) -> u64 {
         self.last_id += 1;
-        self.workers.insert(self.last_id, Entry::default());
+        let worker = Entry::default();
+        self.summary.apply(&worker, usize::add);
+        self.workers.insert(self.last_id, worker);
         self.last_id
     }
 
     /// Returns the number of workers that count towards the concurrency.
     fn size(&self) -> usize {
-        self.workers.values().filter(|worker| !worker.is_replaced).count()
+        self.summary.workers - self.summary.replaced
     }
 
     /// Returns `false` once replaced workers could double the concurrency. A flapping connection would pile them up.
     pub(super) fn may_replace(&self) -> bool {
-        self.workers.len() - self.size() < self.concurrency.upper()
+        self.summary.replaced < self.concurrency.upper()
     }
 
     /// Adds a worker in the place of `id`, and returns the new worker's id.
     pub(super) fn replace(&mut self, id: u64) -> u64 {
-        if let Some(worker) = self.workers.get_mut(&id) {
-            (worker.is_replaced, worker.subscribed) = (true, false);
-        }
+        self.change(id, |worker| {
+            worker.is_replaced = true;
+            worker.subscribed = false;
+        });
         self.add()
     }
 
@@ -196,9 +240,7 @@ impl Pool {
     }
 
     pub(super) fn set_subscribed(&mut self, id: u64, subscribed: bool) {
-        if let Some(worker) = self.workers.get_mut(&id) {
-            worker.subscribed = subscribed;
-        }
+        self.change(id, |worker| worker.subscribed = subscribed);
     }
 
     pub(super) fn set_subscribing_since(&mut self, id: u64, since: Option<Instant>) {
@@ -222,8 +264,8 @@ impl Pool {
     /// Marks the worker as unavailable until it receives a message. `blocker` is the released message, if the worker
     /// receives no other in the meantime.
     pub(super) fn await_redelivery(&mut self, id: u64, mut blocker: Option<BlockingRetry>) {
+        self.change(id, |worker| worker.awaits_redelivery = true);
         let Some(worker) = self.workers.get_mut(&id) else { return };
-        worker.awaits_redelivery = true;
         if let (Some(new), Some(previous)) = (&mut blocker, &worker.blocking_retry)
             && new.message_id == previous.message_id
         {
@@ -234,9 +276,7 @@ impl Pool {
 
     /// Records that the worker has received a message, after it had released one.
     pub(super) fn on_received(&mut self, id: u64) {
-        if let Some(worker) = self.workers.get_mut(&id) {
-            worker.awaits_redelivery = false;
-        }
+        self.change(id, |worker| worker.awaits_redelivery = false);
     }
 
     /// Records that the worker has handled that message. Unless it has released it too, nothing holds the worker up.
@@ -275,8 +315,11 @@ impl Pool {
         }
     }
 
-    pub(super) fn remove(&mut self, id: u64) {
-        self.workers.remove(&id);
+    /// Returns whether the pool had the worker.
+    pub(super) fn remove(&mut self, id: u64) -> bool {
+        let Some(worker) = self.workers.remove(&id) else { return false };
+        self.summary.apply(&worker, usize::sub);
+        true
     }
 
     pub(super) fn contains(&self, id: u64) -> bool {
@@ -299,17 +342,15 @@ impl Pool {
     /// `keep_last_idle` is set, it is also kept while the others are busy.
     pub(super) fn retire_idle(&mut self, id: u64, keep_last_idle: bool) -> bool {
         let is_last_available =
-            self.workers.iter().all(|(other, worker)| worker.is_available() == (*other == id));
-        if is_last_available
-            && (keep_last_idle || self.workers.values().any(|worker| worker.awaits_redelivery))
-        {
+            self.summary.available == 1 && self.workers.get(&id).is_some_and(Entry::is_available);
+        if is_last_available && (keep_last_idle || self.summary.awaiting_redelivery > 0) {
             return false;
         }
         self.retire(id, self.concurrency.lower())
     }
 
     fn retire(&mut self, id: u64, bound: usize) -> bool {
-        self.size() > bound && self.workers.remove(&id).is_some()
+        self.size() > bound && self.remove(id)
     }
 
     pub(super) fn tasks(&self) -> Vec<AbortHandle> {
@@ -348,6 +389,6 @@ mod tests {
         assert!(pool.retire_surplus(first));
         assert!(!pool.retire_surplus(second));
         assert!(!pool.contains(first) && pool.contains(second));
-        assert_eq!(pool.summary(), Summary { workers: 1, busy: 0, available: 1, subscribed: 0, ready: 0 });
+        assert_eq!(pool.summary(), Summary { workers: 1, available: 1, ..Summary::default() });
     }
 }

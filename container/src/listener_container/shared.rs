@@ -42,9 +42,11 @@ pub(super) struct Shared {
     pub(super) state: watch::Sender<ContainerState>,
     /// The service's pause of the listener, which also applies when a stopped container starts.
     pub(super) pause: Mutex<Option<Hold>>,
-    /// The worker counts, published when a worker starts, stops or subscribes. The number of busy workers in
-    /// this snapshot can be stale, so read that number from the pool.
+    /// The worker counts, published when a worker starts, stops or subscribes.
     pub(super) summary: watch::Sender<Summary>,
+    /// Whether the pool [has spare capacity](Pool::has_spare_capacity). Every running handler's worker waits for that, so
+    /// it is published only when it changes.
+    pub(super) spare_capacity: watch::Sender<bool>,
     /// The channel that publishes the `StopReport` when the container has stopped. A restart creates a new
     /// channel instead of resetting this one, so that tasks still waiting for the previous report receive it.
     pub(super) report: Mutex<watch::Sender<Option<StopReport>>>,
@@ -98,6 +100,7 @@ impl Shared {
             state: watch::Sender::new(ContainerState::Stopped),
             pause: Mutex::new(settings.pause.clone()),
             summary: watch::Sender::new(Summary::default()),
+            spare_capacity: watch::Sender::new(true),
             report: Mutex::new(watch::Sender::new(Some(StopReport::default()))),
             shutdown: Mutex::default(),
             manual_sessions: Mutex::default(),
@@ -198,6 +201,9 @@ impl Shared {
         let result = update(&mut pool);
         // Publish while holding the pool lock, so that an older summary never replaces a newer one.
         self.summary.send_replace(pool.summary());
+        let has_spare = pool.has_spare_capacity();
+        self.spare_capacity
+            .send_if_modified(|published| std::mem::replace(published, has_spare) != has_spare);
         result
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::batcher::Batcher;
 use super::chain::Chain;
-use super::pool::{Pool, Summary};
+use super::pool::{Occupancy, Pool, Summary};
 use super::settler::Settler;
 use super::shared::Shared;
 use super::window::{Gathered, Window, WorkerMachine, deliveries_of};
@@ -49,7 +49,7 @@ async fn connection_loss(session: &Session) -> JmsError {
 }
 
 /// Receives and handles messages until the container stops or removes this worker from the pool.
-pub(super) async fn work(shared: Arc<Shared>, id: u64) {
+async fn work(shared: Arc<Shared>, id: u64, mut backlog: Backlog) {
     let worker = Worker { shared, id };
     // The batch size limit outlives a session, because a failed batch can make its session unusable.
     let mut batcher = worker.shared.listener.batch.then(|| Batcher::new(&worker.shared.settings.options));
@@ -59,7 +59,7 @@ pub(super) async fn work(shared: Arc<Shared>, id: u64) {
             () = worker.shared.wait_for_stop() => return,
             session = worker.session() => session,
         };
-        match worker.use_session(&session, &mut batcher).await {
+        match worker.use_session(&session, &mut batcher, std::mem::take(&mut backlog)).await {
             Next::NewSession => {}
             Next::Exit => return,
         }
@@ -113,12 +113,16 @@ struct ReceiveLoop<'a> {
     /// The consumer. Only the settler may close it while there are earlier messages, so use `close_consumer`.
     consumer: Option<ActiveConsumer>,
     backlog: Backlog,
+    /// What the pool has been told last.
+    occupancy: Occupancy,
     /// Changes when the container's state or concurrency does. Only `review` marks a change as seen.
     container_state: watch::Receiver<ContainerState>,
     /// Whether the container was paused at the last review.
     is_container_paused: bool,
     /// Whether the pool could shrink at the last review.
     is_pool_elastic: bool,
+    /// Whether the pool could have other workers at the last review.
+    may_have_peers: bool,
     /// Whether dead letters or stored retries were on offer at the last review.
     is_retrying: bool,
     /// Offers and new messages take turns, so that neither backlog stops the other.
@@ -152,6 +156,14 @@ impl<'a> ReceiveLoop<'a> {
     async fn run(&mut self) -> Next {
         let mut state = State::Reviewing;
         loop {
+            match state {
+                // A worker with a backlog passes through these between its messages.
+                State::Reviewing | State::Deciding => {}
+                State::Handling(..) | State::Retrying => {
+                    self.worker.report(&mut self.occupancy, Occupancy::Occupied)
+                }
+                _ => self.worker.report(&mut self.occupancy, Occupancy::Free),
+            }
             state = match state {
                 State::Reviewing => self.review().await,
                 State::Deciding => {
@@ -205,6 +217,7 @@ impl<'a> ReceiveLoop<'a> {
         };
         let concurrency = shared.pool().concurrency();
         self.is_pool_elastic = concurrency.lower() < concurrency.upper();
+        self.may_have_peers = concurrency.upper() > 1;
         self.is_retrying = shared.offers.inform(*id);
         State::Deciding
     }
@@ -304,7 +317,8 @@ impl<'a> ReceiveLoop<'a> {
         let Some(open) = &self.consumer else { return State::Subscribing };
         // Another worker can cause a pause during this wait. The check needs no waker, because it only has to run
         // before an arriving message is taken.
-        let (chain, window, clock) = (self.chain, self.window, &self.worker.shared.settings.clock);
+        let Self { worker, chain, window, .. } = *self;
+        let clock = &worker.shared.settings.clock;
         let paused = poll_fn(|_| if chain.pause(clock).is_some() { Poll::Ready(()) } else { Poll::Pending });
         let limits = self.limits;
         let arrival = async {
@@ -315,6 +329,11 @@ impl<'a> ReceiveLoop<'a> {
                     Ok(has_message.then_some(Either::Right(limits)))
                 }
             }
+        };
+        let become_idle = async {
+            tokio::time::sleep(BACKLOG_THRESHOLD).await;
+            worker.report(&mut self.occupancy, Occupancy::Idle);
+            pending().await
         };
         tokio::select! {
             biased;
@@ -329,6 +348,7 @@ impl<'a> ReceiveLoop<'a> {
                 Err(error) => State::Failed(error),
             },
             () = clock.sleep(self.worker.shared.settings.idle_timeout), if self.is_pool_elastic => State::Idle,
+            never = become_idle, if self.may_have_peers => never,
         }
     }
 
@@ -577,6 +597,20 @@ impl<'a> ReceiveLoop<'a> {
 }
 
 impl Worker {
+    /// Tells the pool if the worker's occupancy is no longer the `reported` one.
+    #[inline]
+    fn report(&self, reported: &mut Occupancy, occupancy: Occupancy) {
+        if *reported == occupancy {
+            return;
+        }
+        // Only idleness concerns the other workers, and the other changes can happen for each message.
+        if std::mem::replace(reported, occupancy) == Occupancy::Idle || occupancy == Occupancy::Idle {
+            self.shared.update(|pool| pool.set_occupancy(self.id, occupancy));
+        } else {
+            self.shared.pool().set_occupancy(self.id, occupancy);
+        }
+    }
+
     /// Creates a session, retrying until it succeeds.
     async fn session(&self) -> Session {
         let mode = self.shared.settings.acknowledge.session_mode();
@@ -596,7 +630,7 @@ impl Worker {
     }
 
     /// Receives messages on `session` until an error occurs or the worker must stop.
-    async fn use_session(&self, session: &Session, batcher: &mut Option<Batcher>) -> Next {
+    async fn use_session(&self, session: &Session, batcher: &mut Option<Batcher>, backlog: Backlog) -> Next {
         let chain = self.shared.chain();
         let settler = Settler::new(&self.shared, &chain, self.id, session);
         let mut receive_loop = ReceiveLoop {
@@ -608,10 +642,12 @@ impl Worker {
             shutdown: self.shared.shutdown.lock().clone(),
             batcher,
             consumer: None,
-            backlog: Backlog::default(),
+            backlog,
+            occupancy: Occupancy::Free,
             container_state: self.shared.state.subscribe(),
             is_container_paused: false,
             is_pool_elastic: false,
+            may_have_peers: false,
             is_retrying: false,
             turn: Turn::Offer,
             limits: self.shared.settings.controls.as_deref().filter(|controls| controls.has_limits()),
@@ -675,9 +711,16 @@ impl Worker {
             ContainerState::Paused => can_release && !self.keeps_groups_in_pause(window),
             ContainerState::Stopping | ContainerState::Stopped => true,
         });
+        // A sleeping handler causes no wake-ups, unless messages wait behind it while the pool could handle them.
         let others = async {
+            let mut spare_capacity = self.shared.spare_capacity.subscribe();
+            let mut pause = BACKLOG_THRESHOLD;
             loop {
-                tokio::time::sleep(BACKLOG_THRESHOLD).await;
+                let due = tokio::time::Instant::now() + pause;
+                // The sender is owned by `shared`, so the channel cannot close during this wait.
+                _ = spare_capacity.wait_for(|has_spare| *has_spare).await;
+                consumer.wait_until_buffered().await;
+                tokio::time::sleep_until(due).await;
                 // A shared non-durable subscription would end if this consumer were its last one.
                 if consumer.has_buffered()
                     && self.find_or_start_worker()
@@ -687,21 +730,18 @@ impl Worker {
                 {
                     return;
                 }
+                pause = HANDOVER_THRESHOLD.min(pause * 2);
             }
         };
         let other_processes = async {
-            loop {
-                tokio::time::sleep(HANDOVER_THRESHOLD).await;
-                if can_release && consumer.has_buffered() && self.shared.settings.has_free_handover() {
-                    return;
-                }
-            }
+            tokio::time::sleep(HANDOVER_THRESHOLD).await;
+            consumer.wait_until_buffered().await;
         };
         tokio::select! {
-            () = other_processes => {}
+            () = other_processes, if can_release && self.shared.settings.has_free_handover() => {}
             // The watch sender is owned by `shared`, so the channel cannot close during this wait.
             _ = suspended => {}
-            () = others, if self.shared.pool().concurrency().upper() > 1 => {}
+            () = others => {}
         }
     }
 
@@ -804,9 +844,9 @@ impl Worker {
             && !destination.consumer_exclusive()
     }
 
-    /// Starts more workers if the pool needs them, and returns whether one is available.
+    /// Starts more workers if the pool needs them, and returns whether it has a new or an idle one.
     fn find_or_start_worker(&self) -> bool {
-        self.shared.grow() || self.shared.pool().summary().available > 0
+        self.shared.grow() || self.shared.pool().summary().idle > 0
     }
 }
 
@@ -848,6 +888,11 @@ struct Backlog {
 }
 
 impl Backlog {
+    /// Creates the state of a worker that is added for a backlog. If it meets that too, the pool grows again at once.
+    fn sustained() -> Self {
+        Self { sustained_at: Some(Instant::now()), peers: 0 }
+    }
+
     /// Returns whether the pool has grown since the last check. Growth is reported only after every worker
     /// has subscribed.
     fn has_new_workers(&mut self, pool: Summary) -> bool {
@@ -886,7 +931,7 @@ impl Shared {
     /// Starts workers until the minimum concurrency is reached.
     pub(super) fn fill(self: &Arc<Self>) {
         while let Some(id) = self.update(Pool::add_missing) {
-            self.spawn(id);
+            self.spawn(id, Backlog::default());
         }
     }
 
@@ -897,7 +942,7 @@ impl Shared {
         }
         let added = self.update(Pool::grow);
         for id in &added {
-            self.spawn(*id);
+            self.spawn(*id, Backlog::sustained());
         }
         !added.is_empty()
     }
@@ -905,14 +950,14 @@ impl Shared {
     /// Starts a worker in the place of `id`, which exits when its handler has returned.
     pub(super) fn replace(self: &Arc<Self>, id: u64) {
         if !self.is_stopping() {
-            self.spawn(self.update(|pool| pool.replace(id)));
+            self.spawn(self.update(|pool| pool.replace(id)), Backlog::default());
             // The old worker finds out at its next review.
             self.state.send_modify(|_| {});
         }
     }
 
-    fn spawn(self: &Arc<Self>, id: u64) {
-        let task = self.runtime().spawn(work(Arc::clone(self), id));
+    fn spawn(self: &Arc<Self>, id: u64, backlog: Backlog) {
+        let task = self.runtime().spawn(work(Arc::clone(self), id, backlog));
         self.pool().set_task(id, task.abort_handle());
     }
 }

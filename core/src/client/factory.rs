@@ -448,6 +448,7 @@ impl ConnectionFactory {
             close_timeout: self.url.options.close_timeout,
             peer: None,
             wants_broker_list: false,
+            may_resend: false,
             wants_subscription_list: false,
             creation: self.url.options.creation.clone(),
             declared: self.url.options.declared,

@@ -27,6 +27,7 @@ impl Connector {
             url.provider(broker)?;
         }
         options.wants_broker_list = url.accepts_updates != Some(false);
+        options.may_resend = true;
         Ok(Self { url, options })
     }
 

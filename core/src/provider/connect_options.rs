@@ -38,6 +38,8 @@ pub struct ConnectOptions {
     /// Whether to ask a remote broker for [`Event::BrokersListed`](super::Event::BrokersListed).
     #[doc(hidden)]
     pub wants_broker_list: bool,
+    /// Whether a send whose answer is lost may be repeated with the same id on another connection, as by `failover:`.
+    pub may_resend: bool,
     /// Whether the connection exists for one [`Command::ListSubscriptions`](super::Command::ListSubscriptions).
     /// ActiveMQ is then asked during the login, and the command returns the list of that moment.
     #[doc(hidden)]
@@ -64,6 +66,7 @@ impl ConnectOptions {
             close_timeout: None,
             peer: None,
             wants_broker_list: false,
+            may_resend: false,
             wants_subscription_list: false,
             creation: Creation::default(),
             declared: Capabilities::default(),

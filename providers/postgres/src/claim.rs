@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use corriere_core::MessageId;
+use corriere_core::{Destination, Message, MessageId};
 use parking_lot::Mutex;
 
 /// A row, and the token with which it may be settled.
@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 pub(crate) struct Claim {
     pub(crate) id: i64,
     pub(crate) consumer: i64,
+    /// The message's destination, which tells it from the copies with the same id in other queues.
+    destination: Option<Destination>,
     /// Whether a transaction has deleted the row, so that the acknowledgement has nothing to write.
     is_deleted: AtomicBool,
 }
@@ -37,17 +39,23 @@ impl Claims {
         consumer: i64,
         group: Option<i64>,
         is_retry: bool,
-        message: Option<MessageId>,
+        message: &Message,
     ) -> Tag {
-        let claim = Arc::new(Claim { id, consumer, is_deleted: AtomicBool::new(false) });
+        let destination = message.headers().destination.clone();
+        let message = message.headers().message_id.clone();
+        let claim = Arc::new(Claim { id, consumer, destination, is_deleted: AtomicBool::new(false) });
         self.0.lock().entry(message.clone()).or_default().push(Arc::clone(&claim));
         Tag { claim, group, is_retry, message, claims: Arc::clone(self) }
     }
 
     /// Returns the claim on a message. Returns `None` also if the connection has two copies, as two subscriptions can.
-    pub(crate) fn find(&self, message: &MessageId) -> Option<Arc<Claim>> {
-        match self.0.lock().get(&Some(message.clone()))?.as_slice() {
-            [claim] => Some(Arc::clone(claim)),
+    pub(crate) fn find(&self, message: &Message) -> Option<Arc<Claim>> {
+        let headers = message.headers();
+        let claims = self.0.lock();
+        let same_id = claims.get(&Some(headers.message_id.clone()?))?;
+        let mut copies = same_id.iter().filter(|claim| claim.destination == headers.destination);
+        match (copies.next(), copies.next()) {
+            (Some(claim), None) => Some(Arc::clone(claim)),
             _ => None,
         }
     }

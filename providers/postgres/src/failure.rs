@@ -11,7 +11,7 @@ use thiserror::Error;
 pub(crate) const NAME: &str = "PostgreSQL";
 
 /// The SQLSTATE with which our functions report that a lease has ended.
-const LEASE_ENDED: &str = "CQ001";
+pub(crate) const LEASE_ENDED: &str = "CQ001";
 const READ_ONLY: &str = "25006";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 

@@ -15,6 +15,7 @@
 mod browser;
 mod census;
 mod claim;
+mod claimed;
 mod client;
 mod database;
 mod failure;
@@ -38,10 +39,11 @@ use corriere_provider_kit::{Context, Driver, register_driver};
 use tokio::runtime::Handle;
 
 pub use self::census::{QueueCounts, StateCount};
+pub use self::claimed::{Claimed, Refusal};
 use self::instance::Instance;
 use self::link::PostgresLink;
 pub use self::migrations::SCHEMA;
-pub use self::queues::{Connection, QueueError, Queues, Settled};
+pub use self::queues::{Connection, QueueError, Queues};
 use self::record::Outgoing;
 pub use self::record::Placement;
 pub use self::selection::{MessageRow, Selection};

@@ -1,8 +1,10 @@
 //! A provider connection.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_core::identity::{self, MESSAGE_KEY};
 use corriere_core::provider::{ProviderError, SubscriptionKind};
 use corriere_core::schedule::SchedulerRequest;
 use corriere_core::{ConnectionId, Destination, DiscardReason, Message};
@@ -72,7 +74,16 @@ impl Link for PostgresLink {
         if let Some(request) = SchedulerRequest::of(message) {
             return Ok(Record::Scheduler(Box::new(request?)));
         }
-        Ok(Record::Send(Outgoing::encode(destination, message)?, None))
+        let mut message = Cow::Borrowed(message);
+        if self.client.context.options().may_resend
+            && let Some(id) = identity::sender_key(&message)
+            && message.properties().get(MESSAGE_KEY).is_none()
+        {
+            // An inbox stores a key only if it differs from the id, and this message can get a second row.
+            let key = format!("resendable {id}");
+            message.to_mut().properties_mut_unchecked().set_unchecked(MESSAGE_KEY, key.as_str().into());
+        }
+        Ok(Record::Send(Outgoing::encode(destination, &message)?, None))
     }
 
     fn encode_dead_letter(

@@ -1,4 +1,4 @@
-//! Sends and acknowledges in the application's own transaction.
+//! Sends in the application's own transaction.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,18 +12,15 @@ use sqlx::{Any, AnyConnection, PgConnection, Postgres, Row};
 use thiserror::Error;
 
 use crate::census::{self, QueueCounts};
-use crate::claim::Claim;
+use crate::claimed::Claimed;
 use crate::failure::{Failure, rejected};
 use crate::instance::Instance;
 use crate::record::{Outgoing, Placement, report};
 use crate::settings::{SCHEMES, Settings};
 
 const SEND: &str = "SELECT corriere.queue_send($1, $2, $3, $4, $5, $6, $7, $8, $9), pg_current_xact_id()::text::bigint, \
-                    CASE WHEN $10 <> '' THEN pg_notify('corriere', $10)::text ELSE '' END";
+                    CASE WHEN $10 THEN corriere.queue_try_notify($1) ELSE false END";
 
-/// At a higher isolation level, reading the queue would make unrelated transactions conflict.
-const ACKNOWLEDGE: &str = "SELECT CASE WHEN current_setting('transaction_isolation') = 'read committed' \
-                           THEN corriere.queue_acknowledge($1, $2) END";
 /// The pause before startup asks a database again that is away, full or read-only.
 const MIGRATION_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -68,9 +65,6 @@ pub enum QueueError {
     /// The message is invalid. No statement has run, so the transaction can continue.
     #[error(transparent)]
     Rejected(#[from] ProviderError),
-    /// Another consumer may have the message by now, so the transaction must be rolled back.
-    #[error("the lease on the message has ended")]
-    LeaseLost,
     /// A statement has failed.
     #[error(transparent)]
     Database(#[from] sqlx::Error),
@@ -172,12 +166,11 @@ impl Queues {
         let Outgoing { stored, placement, job_id, .. } = Outgoing::encode(to, message)?;
         let Placement { priority, group_key, replace_key, duplicate_id, delay_ms } = placement;
         let instance = self.instance();
-        let notification = instance.notification_to_carry(to);
-        let is_announced = notification.is_some();
-        let (sql, notification) = (self.0.settings.sql(SEND), notification.unwrap_or_default());
-        let (outcome, transaction, _) = fetch_one!(
+        let should_notify = instance.should_notify();
+        let sql = self.0.settings.sql(SEND);
+        let (outcome, transaction, notifies) = fetch_one!(
             &mut connection,
-            (String, i64, String),
+            (String, i64, bool),
             sql,
             [
                 to.to_string(),
@@ -189,10 +182,13 @@ impl Queues {
                 duplicate_id,
                 delay_ms,
                 job_id,
-                notification
+                should_notify
             ]
         )?;
-        if !is_announced {
+        if should_notify && !notifies {
+            instance.on_contention();
+        }
+        if !notifies {
             instance.announce_after(to, transaction);
         }
         // A transaction does not fail because nobody waits for its reply any more.
@@ -200,62 +196,18 @@ impl Queues {
         Ok(())
     }
 
-    /// Marks a transaction as the one that handles `deliveries`, so that their next consumer ends it instead of waiting
-    /// for its locks. Call it before the transaction takes any. It writes nothing.
-    ///
-    /// # Errors
-    /// Returns [`QueueError::LeaseLost`], or fails if the statement fails.
-    pub async fn enlist(
-        &self,
-        mut connection: Connection<'_>,
-        deliveries: &[Delivery],
-    ) -> Result<(), QueueError> {
-        // One lock for each message of a batch could fill the server's lock table.
-        let Some(first) = deliveries.first() else { return Ok(()) };
-        let client =
-            self.instance().client_of(first.session().connection().id()).ok_or(QueueError::LeaseLost)?;
-        let claim = first.headers().message_id.as_ref().and_then(|id| client.claims.find(id));
-        let (id, consumer) = claim.map_or((0, 0), |claim| (claim.id, claim.consumer));
-        let sql = self.0.settings.sql("SELECT corriere.queue_enlist($1, nullif($2, 0), $3)");
-        let (is_held,) = fetch_one!(&mut connection, (bool,), sql, [client.id, id, consumer])?;
-        if !is_held {
-            client.context.fail("its lease on a message has ended");
-            return Err(QueueError::LeaseLost);
+    /// Wakes the consumers of `destination` a few times, for a send whose commit cannot be observed. Needs no runtime.
+    pub fn announce_unobserved(&self, destination: &Destination) {
+        if let Some(instance) = &*self.0.instance.lock() {
+            instance.announce_unobserved(destination);
         }
-        Ok(())
     }
 
-    /// Deletes the messages of `deliveries`, provided that this process still has their lease. Call it just before the
-    /// commit, because nobody can take the messages over while their rows are locked.
-    ///
-    /// The deliveries must still be acknowledged afterwards. That also deletes the rare message that this method cannot
-    /// tell from another copy on the same connection, and all messages of a transaction that is not read committed.
-    ///
-    /// # Errors
-    /// Returns [`QueueError::LeaseLost`], or fails if a statement fails.
-    pub async fn settle(
-        &self,
-        mut connection: Connection<'_>,
-        deliveries: &[Delivery],
-    ) -> Result<Settled, QueueError> {
-        let (instance, mut claims) = (self.instance(), Vec::new());
-        for delivery in deliveries {
-            let client =
-                instance.client_of(delivery.session().connection().id()).ok_or(QueueError::LeaseLost)?;
-            let claim = delivery.headers().message_id.as_ref().and_then(|id| client.claims.find(id));
-            let Some(claim) = claim else { continue };
-            let sql = self.0.settings.sql(ACKNOWLEDGE);
-            let (is_deleted,) =
-                fetch_one!(&mut connection, (Option<bool>,), sql, [claim.id, claim.consumer])?;
-            let Some(is_deleted) = is_deleted else { break };
-            if !is_deleted {
-                // The connection must not go on with messages that it no longer has.
-                client.context.fail("its lease on a message has ended");
-                return Err(QueueError::LeaseLost);
-            }
-            claims.push(claim);
-        }
-        Ok(Settled(claims))
+    /// Returns the claims on the messages of one handler call, or `None` if their lease has ended.
+    #[must_use]
+    pub fn claimed(&self, deliveries: &[Delivery]) -> Option<Claimed> {
+        let client = self.instance().client_of(deliveries.first()?.session().connection().id())?;
+        Some(Claimed::new(Arc::clone(&self.0.settings), client, deliveries))
     }
 
     /// Returns the database's URL, without its login and options.
@@ -311,19 +263,5 @@ impl Queues {
 impl fmt::Debug for Queues {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Queues").field(&self.0.settings).finish()
-    }
-}
-
-/// The messages that an open transaction has deleted.
-#[derive(Debug)]
-#[must_use = "call `committed` after the commit"]
-pub struct Settled(Vec<Arc<Claim>>);
-
-impl Settled {
-    /// Records that the transaction has committed, so that acknowledging the messages writes nothing.
-    pub fn committed(self) {
-        for claim in self.0 {
-            claim.mark_deleted();
-        }
     }
 }

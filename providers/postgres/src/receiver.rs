@@ -41,7 +41,8 @@ const MAX_LOOKAHEAD_MESSAGES: i32 = 2_000;
 const MIN_PARALLEL_MESSAGES: usize = 100;
 /// The time until a delay is looked at again that is over, but whose row another transaction has locked.
 const OVERDUE_INTERVAL: Duration = Duration::from_millis(20);
-/// The longest time for which a claim waits until it can take half of a consumer's window.
+/// The longest time for which a claim waits until more consumers need it: if one has used half of its window, and if none has.
+const URGENT_REFILL_INTERVAL: Duration = Duration::from_millis(20);
 const REFILL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) struct PostgresReceiver {
@@ -58,6 +59,8 @@ pub(crate) struct PostgresReceiver {
     busy_groups: HashSet<i64>,
     /// The cursor: a claim skips the ids below it, and with them the dead rows that vacuum has not removed.
     floor_id: i64,
+    /// The same for the ends of delays, in milliseconds since the epoch. It starts over whenever `floor_id` does.
+    floor_due_ms: i64,
     /// Whether the receiver has met a group, and therefore takes turns with the queue's other receivers.
     has_groups: bool,
     /// How far a claim reads beyond the messages that it wants. It follows the number that had to be parked lately.
@@ -72,10 +75,7 @@ pub(crate) struct PostgresReceiver {
     has_more: bool,
     /// The end of the queue's next delay.
     next_due: Option<Instant>,
-    /// The most room that one consumer has had.
-    largest_room: usize,
-    /// The time from which even a small claim is worth an exchange.
-    refill_at: Instant,
+    exchanged_at: Instant,
 }
 
 /// What the next exchange must store.
@@ -143,6 +143,7 @@ impl PostgresReceiver {
             pending: Pending::default(),
             busy_groups: HashSet::new(),
             floor_id: 0,
+            floor_due_ms: 0,
             has_groups: false,
             lookahead: 0,
             is_rotation_due: false,
@@ -150,8 +151,7 @@ impl PostgresReceiver {
             is_retry_turn: false,
             has_more: true,
             next_due: None,
-            largest_room: 0,
-            refill_at: Instant::now(),
+            exchanged_at: Instant::now(),
         }
     }
 
@@ -179,11 +179,21 @@ impl PostgresReceiver {
         }
     }
 
-    /// A handler that deletes its message in its own transaction leaves nothing to store. Replacing each such message at
-    /// once would cost it a second commit.
     fn should_claim(&self, window: &Window<Tag>) -> bool {
-        let is_half_empty = window.room_for_key() * 2 >= self.largest_room.min(window.prefetch());
-        self.can_claim(window) && (is_half_empty || self.refill_at <= Instant::now())
+        self.can_claim(window) && self.refill_at(window) <= Instant::now()
+    }
+
+    /// Returns the time from which a claim is worth an exchange of its own. A handler that deletes its message in its own
+    /// transaction leaves nothing to store, so replacing each such message at once would cost it a second commit.
+    fn refill_at(&self, window: &Window<Tag>) -> Instant {
+        let (half_empty, consumers) = window.half_empty_consumers();
+        if half_empty * 10 >= consumers {
+            self.exchanged_at
+        } else if half_empty > 0 {
+            self.exchanged_at + URGENT_REFILL_INTERVAL
+        } else {
+            self.exchanged_at + REFILL_INTERVAL
+        }
     }
 
     fn can_claim(&self, window: &Window<Tag>) -> bool {
@@ -199,8 +209,7 @@ impl PostgresReceiver {
         let demand = Demand::of(window);
         let per_group = demand.per_group;
         let wants_messages = demand.messages > 0;
-        self.largest_room = self.largest_room.max(window.room_for_key());
-        self.refill_at = Instant::now() + REFILL_INTERVAL;
+        self.exchanged_at = Instant::now();
         let row = self.exchange(demand).await.map_err(|failure| self.client.error(failure))?;
         let groups = self.push_claimed(&row, window).map_err(|error| self.client.error(error))?;
         if wants_messages {
@@ -313,11 +322,12 @@ impl PostgresReceiver {
         let delay = |change: &&Change| change.retry_at.map(|due| millis(due.saturating_duration_since(now)));
         // Read before the claim, which therefore sees every message up to this id.
         let final_id = self.instance.final_id();
+        let floor_id = self.floor_id.min(self.watch.take_lowest_id());
         let database = &self.instance.database;
         let statement = database
             .statement(
                 "CALL corriere.queue_exchange($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, \
-                 $11, $12, $13, $14, $15, $16, $17, $18, $19)",
+                 $11, $12, $13, $14, $15, $16, $17, $18, $19, $20)",
             )
             .bind(&self.watch.queue)
             .bind(self.consumer)
@@ -338,8 +348,9 @@ impl PostgresReceiver {
             .bind(self.lookahead)
             .bind(self.is_retry_turn)
             .bind(rotates.then_some(self.rotation))
-            .bind(self.floor_id.min(self.watch.take_lowest_id()))
-            .bind(self.has_groups);
+            .bind(floor_id)
+            .bind(self.has_groups)
+            .bind(if floor_id == 0 { 0 } else { self.floor_due_ms });
         let (rows, ()) = tokio::try_join!(
             database.fetch_within(timeout, &statement),
             self.delete(deleted_aside, timeout)
@@ -347,6 +358,7 @@ impl PostgresReceiver {
         let row = only_row(rows)?;
 
         self.floor_id = row.try_get::<Option<i64>, _>("floor_id")?.unwrap_or(i64::MAX).min(final_id + 1);
+        self.floor_due_ms = row.try_get("floor_due_ms")?;
         self.has_groups = row.try_get("has_groups")?;
         self.has_more = row.try_get("has_more")?;
         if demand.messages > 0 {
@@ -392,9 +404,8 @@ impl PostgresReceiver {
             let decoded = decode(&stored);
             let is_damaged = decoded.is_none();
             let message = decoded.unwrap_or_else(|| Message::from_bytes(stored.body));
-            let message_id = message.headers().message_id.clone();
             let is_retry = delays[index].is_some();
-            let tag = self.client.claims.add(ids[index], self.consumer, groups[index], is_retry, message_id);
+            let tag = self.client.claims.add(ids[index], self.consumer, groups[index], is_retry, &message);
             let mut incoming = Incoming::new(tag, message);
             incoming.key = groups[index].map(i64::cast_unsigned);
             incoming.failures = failures[index].unsigned_abs();
@@ -443,9 +454,10 @@ impl Receiver for PostgresReceiver {
             return Ok(());
         }
         let can_claim = self.can_claim(window);
+        let refill_at = self.refill_at(window);
         tokio::select! {
             () = self.watch.signalled() => {}
-            () = sleep_until(self.refill_at), if can_claim => {}
+            () = sleep_until(refill_at), if can_claim => {}
             () = sleep_until(self.next_due.unwrap_or_else(Instant::now)), if self.next_due.is_some() => {}
         }
         Ok(())

@@ -181,3 +181,36 @@ fn starting_a_container_outside_a_tokio_runtime_fails() {
     let result = ListenerContainer::start(busy::DEF, settings);
     assert!(matches!(result, Err(ContainerError::NoRuntime { .. })), "{result:?}");
 }
+
+#[tokio::test]
+async fn sleeping_handlers_are_not_woken() {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    // With a backlog the pool is full, and without one it could grow.
+    for (concurrency, messages) in [("8", 40), ("100", 8)] {
+        let polls = Arc::new(AtomicUsize::new(0));
+        let counted = Arc::clone(&polls);
+        let handler = async move |_: String| {
+            std::future::poll_fn(|_| {
+                counted.fetch_add(1, Ordering::Relaxed);
+                std::task::Poll::<()>::Pending
+            })
+            .await;
+        };
+        let listener = ListenerDef::new("sleeper", handler).queue("work").set("concurrency", concurrency);
+        let app = Application::without_config()
+            .listeners(listener.set("shutdown_timeout", "1ms"))
+            .start()
+            .await
+            .unwrap();
+        app.template().unwrap().to("work").convert_and_send_batch(&vec!["sleep"; messages]).await.unwrap();
+        wait_until("all sleep", || app.listener_registry().get("sleeper").unwrap().status().busy == 8).await;
+        tokio::time::sleep(secs(1) / 2).await;
+        let before = polls.load(Ordering::Relaxed);
+        tokio::time::sleep(secs(1)).await;
+        // Each worker may still have one timer from the time in which the pool grew.
+        assert!(polls.load(Ordering::Relaxed) - before <= 8, "concurrency {concurrency}");
+        app.stop().await;
+    }
+}

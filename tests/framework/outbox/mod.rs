@@ -7,6 +7,7 @@ mod crashes;
 mod delays;
 mod guest;
 mod inbox;
+mod inbox_keys;
 mod instances;
 mod messages;
 mod postgres;

@@ -211,6 +211,8 @@ async fn existing_pool_is_a_data_source(url: &str) {
     assert_eq!(shop.pool.options().get_max_connections(), 3);
     shop.order(1).await.unwrap();
     assert_eq!(shop.receive("booked").await, 1);
+    shop.template.to("orders").property("corriereMessageKey", "own").convert_and_send(&2).await.unwrap();
+    assert_eq!(shop.receive("booked").await, 2);
     assert_eq!(shop.number("SELECT COUNT(*) FROM corriere_queues.corriere_inbox").await, 1);
     shop.stop().await;
 }

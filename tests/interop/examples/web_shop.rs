@@ -185,9 +185,9 @@ fn two_instances_share_the_orders_through_postgres_and_survive_a_kill() {
     let (_, directory) = first.program.kill();
     second.order(101, "ada@example.com", "");
 
-    let select = "SELECT COUNT(*), (SELECT COUNT(*) FROM corriere_queues.corriere_inbox), (SELECT COUNT(*) FROM corriere_queues.queue_messages) \
+    let select = "SELECT COUNT(*), (SELECT COUNT(*) FROM corriere_queues.queue_messages) \
                   FROM orders WHERE status = 'confirmed'";
-    second.program.wait_until(|_| database.execute("corriere", select) == "101|101|0");
+    second.program.wait_until(|_| database.execute("corriere", select) == "101|0");
     assert_eq!(get(&second.address, "/orders/1"), (200, "confirmed".to_owned()));
     assert_eq!(get(&second.management, "/health/ready").0, 200);
     assert_eq!(emails(&directory).union(&emails(&second.stop().directory)).count(), 101);

@@ -158,6 +158,8 @@ enum Obstacle {
     DueRetries,
     /// Consumed messages that an open transaction, which has written but not sent, keeps from being removed.
     DeadRows,
+    /// The same, for messages that were delayed.
+    DeadDelays,
 }
 
 /// The pages that the provider's exchanges have read, for each row that they had to park and for each message after that.
@@ -206,8 +208,9 @@ async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) ->
                  FROM queue_messages, generate_series(1, {backlog}) WHERE id = 1"
             ));
         }
-        Obstacle::DeadRows => {
-            fill(backlog, 0, 0);
+        Obstacle::DeadRows | Obstacle::DeadDelays => {
+            fill(backlog, 0, u32::from(matches!(obstacle, Obstacle::DeadDelays)));
+            sql("UPDATE queue_messages SET due_at = now() - interval '1 min' WHERE state = 'scheduled'");
             let connection = snapshot.insert(PgConnection::connect(&database.url()).await.unwrap());
             connection
                 .execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT pg_current_xact_id()")
@@ -238,10 +241,10 @@ async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) ->
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn claims_read_as_few_pages_behind_100_000_messages_as_behind_1_000() {
-    use Obstacle::{DeadRows, Delayed, DueRetries, GroupInBackoff, HotGroup};
+    use Obstacle::{DeadDelays, DeadRows, Delayed, DueRetries, GroupInBackoff, HotGroup};
     let database = Database::postgres();
     database.execute("corriere", "CREATE EXTENSION pg_stat_statements");
-    for obstacle in [Obstacle::None, HotGroup, GroupInBackoff, Delayed, DueRetries, DeadRows] {
+    for obstacle in [Obstacle::None, HotGroup, GroupInBackoff, Delayed, DueRetries, DeadRows, DeadDelays] {
         let small = Box::pin(count_pages(&database, obstacle, 1_000)).await;
         let large = Box::pin(count_pages(&database, obstacle, 100_000)).await;
         println!("{obstacle:?}: {small:.1?} and {large:.1?}");

@@ -1,10 +1,10 @@
 //! Commits, and sends and acknowledgements in the application's own transaction.
 
 use corriere_core::message::REPLACE_KEY;
-use corriere_core::{JmsError, MessageId};
-use corriere_postgres::{QueueError, Queues};
+use corriere_core::{Delivery, JmsError, MessageId};
+use corriere_postgres::{Queues, Refusal};
 use corriere_templates::JmsTemplate;
-use sqlx::{Connection, Executor, PgConnection};
+use sqlx::{AssertSqlSafe, Connection, Executor, PgConnection};
 
 use super::*;
 
@@ -18,6 +18,25 @@ async fn queues(peer: &Peer) -> Queues {
     let queues = Queues::of(&peer.factory("")).unwrap();
     queues.migrate().await.unwrap();
     queues
+}
+
+/// Does what an inbox does at the beginning of its transaction.
+async fn enlist(queues: &Queues, transaction: &mut PgConnection, deliveries: &[Delivery]) {
+    transaction
+        .execute(AssertSqlSafe(format!("SELECT {}", queues.claimed(deliveries).unwrap().enlist_sql(true))))
+        .await
+        .unwrap();
+}
+
+/// Does what an inbox does just before its commit.
+async fn settle(
+    queues: &Queues,
+    transaction: &mut PgConnection,
+    deliveries: &[Delivery],
+) -> Result<(), Refusal> {
+    let claimed = queues.claimed(deliveries).unwrap();
+    let result = transaction.execute(AssertSqlSafe(claimed.delete_sql(true))).await;
+    result.map(drop).map_err(|error| claimed.on_error(&error).unwrap())
 }
 
 fn keyed(text: &str) -> Message {
@@ -90,7 +109,7 @@ async fn group_continues_after_a_transaction_has_settled_its_head_and_the_proces
     send(&process, ["a 1", "a 2"]).await;
     let (holder, queues) = (consumer(&process, 0).await, queues(&process).await);
     let (delivery, mut transaction) = (next(&holder).await, begin().await);
-    let _settled = queues.settle((&mut transaction).into(), &[delivery]).await.unwrap();
+    settle(&queues, &mut transaction, &[delivery]).await.unwrap();
     proxy.go_offline();
 
     let waiter = consumer(&schema.process(""), 0).await;
@@ -109,8 +128,8 @@ async fn takeover_ends_the_transaction_of_a_silent_process() {
     send(&process, ["job"]).await;
     let (holder, queues) = (consumer(&process, 0).await, queues(&process).await);
     let (deliveries, mut dead) = ([next(&holder).await], begin().await);
-    queues.enlist((&mut dead).into(), &deliveries).await.unwrap();
-    let _settled = queues.settle((&mut dead).into(), &deliveries).await.unwrap();
+    enlist(&queues, &mut dead, &deliveries).await;
+    settle(&queues, &mut dead, &deliveries).await.unwrap();
     proxy.blackhole();
 
     let survivor = consumer(&schema.process(""), 0).await;
@@ -127,8 +146,8 @@ async fn process_ends_its_own_transactions_whose_connections_it_has_lost() {
     let (holder, queues) = (consumer(&process, 0).await, queues(&process).await);
     let (deliveries, mut orphans) = ([next(&holder).await], [begin().await, begin().await]);
     for orphan in &mut orphans {
-        or_timeout(queues.enlist((&mut *orphan).into(), &deliveries)).await.unwrap();
-        let _settled = or_timeout(queues.settle(orphan.into(), &deliveries)).await.unwrap();
+        or_timeout(enlist(&queues, orphan, &deliveries)).await;
+        or_timeout(settle(&queues, orphan, &deliveries)).await.unwrap();
     }
     // The second one still locks the row.
     proxy.cut();
@@ -145,8 +164,7 @@ async fn transaction_cannot_settle_a_message_that_has_been_taken_over() {
     let (holder, queues) = (consumer(&peer, 0).await, queues(&peer).await);
     let (delivery, mut transaction) = (next(&holder).await, begin().await);
     schema.sql("UPDATE queue_messages SET consumer = consumer + 1");
-    let error = queues.settle((&mut transaction).into(), &[delivery]).await.unwrap_err();
-    assert!(matches!(error, QueueError::LeaseLost), "{error}");
+    assert_eq!(settle(&queues, &mut transaction, &[delivery]).await, Err(Refusal::LeaseLost));
     transaction.execute("COMMIT").await.unwrap();
     assert_eq!(schema.sql("SELECT count(*) FROM queue_messages"), "1");
 }
@@ -283,7 +301,7 @@ async fn replacement_keeps_the_place_at_any_isolation_level_but_never_overtakes_
         for (last, expected) in [("third", ["third", "a 1"]), ("a 2", ["a 1", "a 2"])] {
             for message in [keyed("first"), message("a 1"), keyed("second"), keyed(last)] {
                 let mut transaction = begin().await;
-                let isolation = sqlx::AssertSqlSafe(format!("SET TRANSACTION ISOLATION LEVEL {level}"));
+                let isolation = AssertSqlSafe(format!("SET TRANSACTION ISOLATION LEVEL {level}"));
                 transaction.execute(isolation).await.unwrap();
                 insert(&queues, &mut transaction, message).await;
                 transaction.execute("COMMIT").await.unwrap();
@@ -346,4 +364,44 @@ async fn send_that_waits_for_a_duplicate_id_delays_only_its_destination() {
     .await;
     blocked.and(later).unwrap();
     assert_eq!(available(&consumer(&peer, 10).await).await, ["duplicate", "later"]);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn only_one_open_transaction_notifies_and_the_others_are_announced() {
+    let schema = Schema("one_notifier");
+    let mut notifications = sqlx::postgres::PgListener::connect(&shared_postgres().url()).await.unwrap();
+    let mut senders = Vec::new();
+    for name in ["first", "second"] {
+        let queues = queues(&schema.process("")).await;
+        let mut transaction = begin().await;
+        insert(&queues, &mut transaction, message(name)).await;
+        senders.push((queues, transaction));
+    }
+    notifications.listen(schema.0).await.unwrap();
+    // A transaction's own notification names no process.
+    for (is_own, (_, transaction)) in [false, true].into_iter().zip(senders.iter_mut().rev()) {
+        transaction.execute("COMMIT").await.unwrap();
+        let notification = or_timeout(notifications.recv()).await.unwrap();
+        assert!(notification.payload().ends_with(" queue://jobs"), "{notification:?}");
+        assert_eq!(notification.payload().starts_with("0 "), is_own, "{notification:?}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn delay_that_is_committed_long_after_its_end_is_found_behind_the_cursor() {
+    let schema = Schema("late_delay");
+    let peer = schema.process("");
+    let consumer = consumer(&peer, 10).await;
+    send(&peer, ["early"]).await;
+    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM queue_leases", schema.sql("SELECT now()"));
+    schema.wait_for(&renewed, "t").await;
+    schema.sql("CREATE TABLE sample AS SELECT headers, body FROM queue_messages");
+    next(&consumer).await.acknowledge().await.unwrap();
+    schema.sql(
+        "INSERT INTO queue_messages (queue, state, due_at, priority, headers, body) \
+         SELECT 'queue://jobs', 'scheduled', now() - interval '1 h', 4, headers, body FROM sample",
+    );
+    assert_eq!(DeliverySummary::of(&next(&consumer).await), first("early"));
 }

@@ -11,7 +11,6 @@ use sqlx::{PgPool, Postgres, Transaction};
 
 use crate::scenarios::{Order, Queue, handle};
 
-const WORKERS: u32 = 256;
 /// As many as a default PostgreSQL allows beside the producers.
 const CONNECTIONS: u32 = 75;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -31,13 +30,13 @@ pub(crate) struct Awa {
 }
 
 impl Awa {
-    pub(crate) async fn new(url: &str) -> Result<Self> {
+    pub(crate) async fn new(url: &str, workers: u32) -> Result<Self> {
         let pool = awa_sqlx::postgres::PgPoolOptions::new().max_connections(CONNECTIONS).connect(url).await?;
         awa::migrations::run(&pool).await?;
         let storage = QueueStorage::new(QueueStorageConfig::default())?;
         storage.install(&pool).await?;
         let queue =
-            QueueConfig { max_workers: WORKERS, poll_interval: POLL_INTERVAL, ..QueueConfig::default() };
+            QueueConfig { max_workers: workers, poll_interval: POLL_INTERVAL, ..QueueConfig::default() };
         let client = Client::builder(pool.clone())
             .queue("default", queue)
             .queue_storage(QueueStorageConfig::default(), QUEUE_ROTATION, LEASE_ROTATION)

@@ -1,5 +1,6 @@
 //! `graphile_worker`, with a local queue and batched completions. Larger batches were no faster.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -9,13 +10,16 @@ use graphile_worker::{
 };
 use sqlx::{PgPool, Postgres, Transaction};
 
-use crate::scenarios::{Order, Queue, Scenario, WORKERS, handle};
+use crate::scenarios::{Order, Queue, Scenario, handle, handle_slowly};
+
+/// A job type has only one handler.
+static IS_SLOW: AtomicBool = AtomicBool::new(false);
 
 impl TaskHandler for Order {
     const IDENTIFIER: &'static str = "order";
 
     async fn run(self, _: WorkerContext) -> impl IntoTaskHandlerResult {
-        handle(&self)
+        if IS_SLOW.load(Ordering::Relaxed) { handle_slowly(&self).await } else { handle(&self) }
     }
 }
 
@@ -26,19 +30,20 @@ pub(crate) struct Graphile {
 }
 
 impl Graphile {
-    pub(crate) async fn new(pool: PgPool, scenario: Scenario) -> Result<Self> {
+    pub(crate) async fn new(pool: PgPool, scenario: Scenario, workers: u32) -> Result<Self> {
+        IS_SLOW.store(scenario == Scenario::Slow, Ordering::Relaxed);
         // Without this delay, an empty local queue asks again at once. The first notification ends the delay.
         let refetch = RefetchDelayConfig::default()
             .with_duration(Duration::from_millis(100))
             .with_max_abort_threshold(1);
         // The local queue can stop fetching until its time to live is over, so that time is short.
         let local = LocalQueueConfig::default()
-            .with_size(500)
+            .with_size(workers.max(500) as usize)
             .with_refetch_delay(refetch)
             .with_ttl(Duration::from_millis(250));
         let worker = WorkerOptions::default()
             .pg_pool(pool)
-            .concurrency(WORKERS)
+            .concurrency(workers as usize)
             .listen_os_shutdown_signals(false)
             .define_job::<Order>()
             .local_queue(local)

@@ -15,9 +15,7 @@ use clap::{Parser, ValueEnum};
 use sqlx::postgres::PgPoolOptions;
 
 use self::order::Details;
-use self::scenarios::{Scenario, measure};
-
-const WORKER_CONNECTIONS: u32 = 26;
+use self::scenarios::{CONNECTIONS, Scenario, measure};
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Peer {
@@ -32,16 +30,19 @@ struct Arguments {
     peer: Peer,
     scenario: Scenario,
     url: String,
+    workers: u32,
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let Arguments { peer, scenario, url } = Arguments::parse();
-    let pool = PgPoolOptions::new().max_connections(WORKER_CONNECTIONS).connect(&url).await?;
+    let Arguments { peer, scenario, url, workers } = Arguments::parse();
+    let pool = PgPoolOptions::new().max_connections(CONNECTIONS).connect(&url).await?;
     let result = match peer {
-        Peer::Awa => measure(awa::Awa::new(&url).await?, scenario, &url).await,
-        Peer::Graphile => measure(graphile::Graphile::new(pool, scenario).await?, scenario, &url).await,
-        Peer::River => measure(river::River::new(pool).await?, scenario, &url).await,
+        Peer::Awa => measure(awa::Awa::new(&url, workers).await?, scenario, &url).await,
+        Peer::Graphile => {
+            measure(graphile::Graphile::new(pool, scenario, workers).await?, scenario, &url).await
+        }
+        Peer::River => measure(river::River::new(pool, scenario, workers).await?, scenario, &url).await,
         Peer::Floor => measure(floor::Floor::new(pool).await?, scenario, &url).await,
     };
     println!("{}", result?);

@@ -7,34 +7,49 @@ use riverqueue::migrate::PostgresMigrator;
 use riverqueue::{Client, Job, JobArgs, QUEUE_DEFAULT, QueueConfig, WorkContext, WorkOutcome, Workers};
 use sqlx::{PgPool, Postgres, Transaction};
 
-use crate::scenarios::{Order, Queue, handle};
+use crate::scenarios::{Order, Queue, Scenario, book, handle};
 
-/// A fetch takes at most one job for each free worker, so River needs far more of them than the others.
-const WORKERS: usize = 2_000;
+type Outcome = Result<WorkOutcome, Box<dyn std::error::Error + Send + Sync>>;
 
 impl JobArgs for Order {
     const KIND: &'static str = "order";
 }
 
-async fn on_order(
-    _: WorkContext,
-    job: Job<Order>,
-) -> Result<WorkOutcome, Box<dyn std::error::Error + Send + Sync>> {
+async fn on_order(_: WorkContext, job: Job<Order>) -> Outcome {
     handle(&job.args);
+    Ok(WorkOutcome::Complete)
+}
+
+async fn book_order(pool: PgPool, context: WorkContext, job: Job<Order>) -> Outcome {
+    let mut transaction = pool.begin().await?;
+    book(&mut transaction, &job.args).await?;
+    context.job_complete_tx(&mut transaction).await?;
+    transaction.commit().await?;
     Ok(WorkOutcome::Complete)
 }
 
 pub(crate) struct River(Client);
 
 impl River {
-    pub(crate) async fn new(pool: PgPool) -> Result<Self> {
+    pub(crate) async fn new(pool: PgPool, scenario: Scenario, worker_count: u32) -> Result<Self> {
         PostgresMigrator::new(pool.clone()).migrate_up().await?;
         let mut workers = Workers::new();
-        workers.add_fn(on_order)?;
-        let queue = QueueConfig::new(WORKERS)
-            .with_fetch_cooldown(Duration::from_millis(2))
-            .with_fetch_poll_interval(Duration::from_millis(20));
-        Ok(Self(Client::builder(pool).workers(workers).queue(QUEUE_DEFAULT, queue).build()?))
+        if scenario == Scenario::Effect {
+            let pool = pool.clone();
+            workers.add_fn(move |context, job| book_order(pool.clone(), context, job))?;
+        } else {
+            workers.add_fn(on_order)?;
+        }
+        let client = Client::builder(pool).workers(workers);
+        let queue =
+            QueueConfig::new(worker_count as usize).with_fetch_poll_interval(Duration::from_millis(20));
+        // A fetch takes at most one job for each free worker, so a few workers need the shortest pause that River allows.
+        let client = if worker_count < 100 {
+            client.fetch_cooldown(Duration::from_millis(1)).queue(QUEUE_DEFAULT, queue)
+        } else {
+            client.queue(QUEUE_DEFAULT, queue.with_fetch_cooldown(Duration::from_millis(2)))
+        };
+        Ok(Self(client.build()?))
     }
 }
 

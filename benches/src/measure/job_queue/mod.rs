@@ -1,4 +1,5 @@
-//! Compares the queues in PostgreSQL with other job queues. Corriere has its default settings, except for the concurrency.
+//! Compares the queues in PostgreSQL with other job queues. Corriere has its default settings, except for the concurrency and
+//! the size of the pool, which are those of the peers.
 
 mod scenarios;
 
@@ -6,10 +7,10 @@ use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use corriere::prelude::*;
 use corriere::sql::sqlx::{self, PgPool, Postgres, Transaction};
-use corriere::sql::{Dialect, SendStatement};
+use corriere::sql::{Dialect, Inbox, SendStatement};
 use serde_json::Value;
 
-use self::scenarios::{Order, Scenario, WORKERS};
+use self::scenarios::{CONNECTIONS, Order, Scenario};
 use super::programs::rust_peer;
 use crate::databases::Database;
 use crate::driver::order::Details;
@@ -25,11 +26,24 @@ pub(crate) struct Options {
     /// Measure this queue of `benches/peers/postgres` instead of Corriere.
     #[arg(long, value_parser = ["awa", "graphile", "river", "floor"])]
     peer: Option<String>,
+    /// The number of handlers that can run at once.
+    #[arg(long, default_value_t = 24)]
+    workers: u32,
 }
 
 #[jms_listener(queue = "orders", id = "orders")]
 async fn on_order(order: Order) {
     scenarios::handle(&order);
+}
+
+#[jms_listener(queue = "orders", id = "orders")]
+async fn on_slow_order(order: Order) {
+    scenarios::handle_slowly(&order).await;
+}
+
+#[jms_listener(queue = "orders", id = "orders")]
+async fn book_order(order: Order, mut inbox: Inbox<Postgres>) -> sqlx::Result<()> {
+    scenarios::book(&mut inbox, &order).await
 }
 
 struct Corriere {
@@ -66,22 +80,33 @@ impl scenarios::Queue for Corriere {
 }
 
 pub(super) async fn measure(options: &Options) -> Result<Value> {
-    let (database, scenario) = (Database::postgres(), options.scenario);
+    let database = Database::postgres();
+    let scenario = options.scenario;
     database.execute("corriere", "CREATE EXTENSION pg_stat_statements");
     let url = database.url();
     if let Some(peer) = &options.peer {
         let scenario = scenario.to_possible_value().context("the scenario has no name")?;
         let mut command = rust_peer("postgres", "corriere-bench-postgres-peers")?;
-        return run_for_json(command.args([peer.as_str(), scenario.get_name(), &url]));
+        return run_for_json(command.args([
+            peer.as_str(),
+            scenario.get_name(),
+            &url,
+            &options.workers.to_string(),
+        ]));
     }
-    let mut listeners = vec![on_order::DEF];
+    let mut listeners = vec![match scenario {
+        Scenario::Effect => book_order::DEF,
+        Scenario::Slow => on_slow_order::DEF,
+        _ => on_order::DEF,
+    }];
     if scenario == Scenario::Idle {
         listeners.extend(IDLE_QUEUES.map(|name| ListenerDef::new(name, async |_: Order| {}).queue(name)));
     }
     let app = Application::without_config()
         .listeners(listeners)
         .set("data_sources.db.url", url.as_str())
-        .set("listeners.orders.concurrency", WORKERS.to_string())
+        .set("data_sources.db.max_connections", CONNECTIONS)
+        .set("listeners.orders.concurrency", options.workers.to_string())
         .set("listeners.orders.auto_start", false)
         .start()
         .await?;

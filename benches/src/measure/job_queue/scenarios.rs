@@ -7,6 +7,8 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -14,14 +16,16 @@ use tokio::time::{sleep, sleep_until};
 
 use super::Details;
 use super::sqlx::postgres::PgPoolOptions;
-use super::sqlx::{self, PgPool, Postgres, Transaction};
+use super::sqlx::{self, PgConnection, PgPool, Postgres, Transaction};
 
-pub(super) const WORKERS: usize = 24;
 const KEYS: u64 = 1_000;
 const PRODUCERS: u32 = 16;
 const PRODUCE_TIME: Duration = Duration::from_secs(4);
-const LATENCY_JOBS: usize = 200;
-const LATENCY_JOBS_PER_SECOND: f64 = 20.0;
+/// The size of the workers' pool.
+pub(super) const CONNECTIONS: u32 = 26;
+const SLOW_CALL: Duration = Duration::from_millis(100);
+const LATENCY_JOBS: usize = 5_000;
+const LATENCY_JOBS_PER_SECOND: f64 = 200.0;
 const IDLE_TIME: Duration = Duration::from_secs(15);
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 
@@ -32,13 +36,17 @@ static TALLY: LazyLock<Mutex<Tally>> = LazyLock::new(Mutex::default);
 pub(super) enum Scenario {
     /// Drain 30,000 waiting jobs.
     Drain,
+    /// Drain 8,000 jobs that each insert a row, in the transaction that completes the job.
+    Effect,
+    /// Drain 30,000 jobs that each wait for 100 ms, as for another service.
+    Slow,
     /// Insert 10,000 jobs in one transaction.
     Insert,
     /// Commit one job for each transaction from 16 producers, while the workers run.
     Produce,
     /// Drain 20,000 jobs that take turns over 1,000 keys, each key in order.
     Keyed,
-    /// Time each job from just before its `COMMIT` until its handler starts, at 20 jobs a second.
+    /// Time each job from just before its `COMMIT` until its handler starts, for 5,000 jobs at 200 a second.
     Latency,
     /// Count the statements of workers that have nothing to do.
     Idle,
@@ -99,11 +107,25 @@ fn tally() -> MutexGuard<'static, Tally> {
 
 /// The handler of every queue. It only verifies and counts.
 pub(super) fn handle(order: &Order) {
-    let (now, mut tally) = (Instant::now(), tally());
+    let now = Instant::now();
+    let mut tally = tally();
     tally.damaged += u64::from(!order.is_intact());
     tally.duplicates += u64::from(tally.handled_at.insert(order.id, now).is_some());
     let previous = tally.newest_of_key.insert(order.key, order.id);
     tally.out_of_order += u64::from(previous > Some(order.id));
+}
+
+/// The handler of [`Scenario::Slow`].
+pub(super) async fn handle_slowly(order: &Order) {
+    sleep(SLOW_CALL).await;
+    handle(order);
+}
+
+/// The handler of [`Scenario::Effect`]. The table's primary key refuses a second effect.
+pub(super) async fn book(connection: &mut PgConnection, order: &Order) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO effects VALUES ($1)").bind(order.id.cast_signed()).execute(connection).await?;
+    handle(order);
+    Ok(())
 }
 
 /// Runs a scenario on the database at `url`, which has the extension `pg_stat_statements`. Call it once in a process.
@@ -113,7 +135,8 @@ pub(super) async fn measure<Q: Queue>(queue: Q, scenario: Scenario, url: &str) -
         PgPoolOptions::new().min_connections(connections).max_connections(connections).connect(url).await?;
     let bench = Bench { queue: Arc::new(queue), pool };
     let result = match scenario {
-        Scenario::Drain => bench.drain(30_000).await?,
+        Scenario::Drain | Scenario::Slow => bench.drain(30_000).await?,
+        Scenario::Effect => bench.drain_with_effects(8_000).await?,
         Scenario::Keyed => bench.drain(20_000).await?,
         Scenario::Insert => bench.insert(10_000).await?,
         Scenario::Produce => bench.produce().await?,
@@ -132,10 +155,11 @@ struct Bench<Q> {
     pool: PgPool,
 }
 
-/// The server's counters.
+/// The server's counters, and the CPU time of this process.
 struct Counters {
     statements: f64,
     wal_bytes: f64,
+    cpu_us: f64,
 }
 
 impl<Q: Queue> Bench<Q> {
@@ -152,7 +176,9 @@ impl<Q: Queue> Bench<Q> {
         let query = "SELECT coalesce(sum(calls), 0)::float8, (pg_current_wal_insert_lsn() - '0/0')::float8 \
                      FROM pg_stat_statements WHERE query NOT LIKE '%pg_stat_statements%'";
         let (statements, wal_bytes) = sqlx::query_as(query).fetch_one(&self.pool).await?;
-        Ok(Counters { statements, wal_bytes })
+        let usage = getrusage(UsageWho::RUSAGE_SELF)?;
+        let cpu_us = (usage.user_time() + usage.system_time()).num_microseconds() as f64;
+        Ok(Counters { statements, wal_bytes, cpu_us })
     }
 
     /// Waits until the database shows every job as finished. Returns the start of the query that has shown it, so that a
@@ -183,6 +209,7 @@ impl<Q: Queue> Bench<Q> {
             "msgs_per_s": (jobs as f64 / seconds).round(),
             "statements_per_msg": round((after.statements - before.statements) / jobs as f64),
             "wal_bytes_per_msg": ((after.wal_bytes - before.wal_bytes) / jobs as f64).round(),
+            "cpu_per_msg_us": round((after.cpu_us - before.cpu_us) / jobs as f64),
         }))
     }
 
@@ -194,6 +221,14 @@ impl<Q: Queue> Bench<Q> {
         let (before, start) = (self.counters().await?, Instant::now());
         self.start_workers();
         self.throughput(start, before).await
+    }
+
+    async fn drain_with_effects(&self, jobs: u64) -> Result<Value> {
+        sqlx::query("CREATE TABLE effects (id bigint PRIMARY KEY)").execute(&self.pool).await?;
+        let result = self.drain(jobs).await?;
+        let effects: i64 = sqlx::query_scalar("SELECT count(*) FROM effects").fetch_one(&self.pool).await?;
+        ensure!(effects.unsigned_abs() == jobs, "{jobs} jobs have committed {effects} effects");
+        Ok(result)
     }
 
     /// The workers start afterwards, and only verify the jobs.

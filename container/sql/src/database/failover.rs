@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use corriere_database::{DataSource, Dialect, is_read_only};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use sqlx::pool::PoolOptions;
+use sqlx::pool::{PoolConnection, PoolOptions};
 use sqlx::{Connection, Database, Executor, Pool};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -25,6 +25,8 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the ping at a connection's release stands in for the one before its next use.
 const PING_VALIDITY: Duration = Duration::from_millis(5);
+/// The same for a handler's transaction. If that cannot begin, its message only waits.
+const HANDLER_PING_VALIDITY: Duration = Duration::from_millis(250);
 pub(super) const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What the pools of one data source know about the server's ability to write.
@@ -82,11 +84,15 @@ impl Failover {
         // The pool's own pings have no time limit. The one at a release would keep its place in the pool forever.
         let options = options.test_before_acquire(false).before_acquire(move |connection, metadata| {
             let is_trusted = on_acquire.trusts(metadata.age);
-            Box::pin(async move {
-                Ok(is_trusted && (metadata.idle_for < PING_VALIDITY || answers(connection).await))
-            })
+            let validity = if is_for_handler() { HANDLER_PING_VALIDITY } else { PING_VALIDITY };
+            Box::pin(
+                async move { Ok(is_trusted && (metadata.idle_for < validity || answers(connection).await)) },
+            )
         });
-        options.after_release(|connection, _| Box::pin(async move { Ok(answers(connection).await) }))
+        options.after_release(|connection, _| {
+            let is_timed = is_for_handler();
+            Box::pin(async move { Ok(is_timed || answers(connection).await) })
+        })
     }
 
     /// Looks whether a new connection leads to a read-only server.
@@ -190,6 +196,25 @@ impl Failover {
             State::Recovered(time) => age < time.elapsed(),
         }
     }
+}
+
+tokio::task_local! {
+    /// Set while a handler's connection is acquired or released, because the pool's hooks take no argument.
+    static FOR_HANDLER: ();
+}
+
+fn is_for_handler() -> bool {
+    FOR_HANDLER.try_with(|()| ()).is_ok()
+}
+
+/// Acquires a connection, without a ping if it has been used a moment ago.
+pub(super) async fn acquire_for_handler<DB: Database>(pool: &Pool<DB>) -> sqlx::Result<PoolConnection<DB>> {
+    FOR_HANDLER.scope((), pool.acquire()).await
+}
+
+/// Runs the `release` of a connection with a time limit, which saves the pool a ping of ours before its own.
+pub(super) async fn release_for_handler(release: impl Future<Output = ()>) {
+    _ = timeout(PING_TIMEOUT, FOR_HANDLER.scope((), release)).await;
 }
 
 async fn answers(connection: &mut impl Connection) -> bool {

@@ -6,16 +6,16 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
+use corriere_database::Dialect;
 use parking_lot::Mutex;
 use sqlx::pool::PoolConnection;
-use sqlx::{Pool, SqlStr};
+use sqlx::{AssertSqlSafe, Pool, SqlSafeStr};
 use sqlx_core::transaction::TransactionManager;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use super::begin::BeginStatement;
 use super::driver::Driver;
-use super::failover::{PING_TIMEOUT, in_time};
+use super::failover::{acquire_for_handler, in_time, release_for_handler};
 
 /// Handlers leave one in this many connections to the rest of the application.
 const RESERVE_DIVISOR: u32 = 5;
@@ -53,14 +53,15 @@ enum Stage {
 }
 
 impl<DB: Driver> HandlerTransaction<DB> {
-    /// Begins a transaction, which holds `permit` until its connection is free again. Cancel safe.
+    /// Begins a transaction with `statement`, or else with the driver's default. It holds `permit` until its connection is
+    /// free again. Cancel safe.
     pub(crate) async fn begin(
         pool: &Pool<DB>,
-        statement: BeginStatement,
+        statement: Option<&str>,
         permit: Option<OwnedSemaphorePermit>,
     ) -> sqlx::Result<Self> {
-        let mut this = Self { connection: pool.acquire().await?, stage: Stage::Beginning, permit };
-        let statement = statement(DB::dialect(&this.connection)).map(SqlStr::from_static);
+        let mut this = Self { connection: acquire_for_handler(pool).await?, stage: Stage::Beginning, permit };
+        let statement = statement.map(|statement| AssertSqlSafe(statement).into_sql_str());
         DB::TransactionManager::begin(&mut *this.connection, statement).await?;
         this.stage = Stage::Open;
         Ok(this)
@@ -70,6 +71,15 @@ impl<DB: Driver> HandlerTransaction<DB> {
         in_time(DB::TransactionManager::commit(&mut *self.connection)).await?;
         self.stage = Stage::Committed;
         Ok(())
+    }
+
+    /// Runs `statements`, each with its semicolon, and commits if they succeed, in one round trip to PostgreSQL. Returns the
+    /// sum of their rows.
+    pub(crate) async fn commit_after(mut self, statements: &str) -> sqlx::Result<u64> {
+        debug_assert_eq!(DB::dialect(&self.connection), Dialect::Postgres);
+        // The driver does not notice this commit, so it gets an empty transaction to roll back. That travels with the pool's ping.
+        let script = AssertSqlSafe(format!("{statements}COMMIT; BEGIN")).into_sql_str();
+        DB::execute_script(&mut self.connection, script).await
     }
 }
 
@@ -81,9 +91,10 @@ impl<DB: Driver> Drop for HandlerTransaction<DB> {
             Stage::Open => DB::TransactionManager::start_rollback(&mut *self.connection),
             Stage::Committed => {}
         }
-        let (returned, permit) = (self.connection.return_to_pool(), self.permit.take());
+        let release = self.connection.return_to_pool();
+        let permit = self.permit.take();
         tokio::spawn(async move {
-            _ = timeout(PING_TIMEOUT, returned).await;
+            release_for_handler(release).await;
             drop(permit);
         });
     }

@@ -4,23 +4,28 @@
 //! from removing dead rows, which slows every queue down. There, an advisory lock stands in for the key until the commit.
 //! The table's primary key still has the last word. The key is looked up in a short transaction before the handler's, which
 //! then neither holds up a migration of the table, nor conflicts with other handlers at a higher isolation level.
+//!
+//! If the queues are in the same database, the commit also deletes the messages, and fails if they are gone. A message that
+//! cannot have a duplicate in another row then needs no key.
 
 use std::collections::VecDeque;
 use std::fmt::Write;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use corriere_container::listener::Invocation;
-use corriere_core::ConnectionId;
+use corriere_core::{ConnectionId, Delivery};
 use corriere_database::{Dialect, Namespace};
 use corriere_templates::requests;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
-use sqlx::Pool;
+use sqlx::{AssertSqlSafe, Pool, SqlSafeStr};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::InboxError;
 use crate::database::begin::BeginStatement;
 use crate::database::{Driver, HandlerTransaction};
-use crate::outbox::Outbox;
+use crate::outbox::{Claimed, Outbox, Refusal, keys};
 
 /// How many keys of a batch are locked. The server's lock table has room for 64 locks per connection.
 const MAX_LOCKS: usize = 50;
@@ -33,9 +38,11 @@ const REMEMBERED_EVICTIONS: usize = 1_000;
 const IDLE_MARGIN: Duration = Duration::from_secs(1);
 
 const BEGIN_LOOKUP: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
-/// The numbers of rows by which [`KeyLock::lock_script`] answers, because the drivers return only their sum.
+/// The numbers of rows by which the lookup of the keys answers, because the drivers return only their sum.
 const LOCKED_ROWS: u64 = 2;
 const DUPLICATE_ROWS: u64 = 3;
+/// The text that fails a cast, because plain SQL has no other way to stop a script before its `COMMIT`.
+const ROLLED_BACK: &str = "the handler has rolled back its inbox transaction";
 
 /// The latest locks whose holders this process has ended. The holder can also be a live duplicate, which will return the
 /// favour, so each eviction makes the next one wait longer until one of the two can finish.
@@ -50,23 +57,52 @@ pub(crate) struct KeyLock {
     keys: Vec<String>,
     /// The value of a setting on PostgreSQL, from the lock on. A rollback undoes it.
     token: ConnectionId,
+    /// The rows of the messages, if the queues are in this database.
+    claimed: Option<Claimed>,
+    /// Whether deleting those rows takes the place of the keys.
+    is_keyless: bool,
 }
 
 enum Attempt<DB: Driver> {
     Locked(HandlerTransaction<DB>),
     Busy(HandlerTransaction<DB>),
     Refused(InboxError),
+    /// The transaction cannot do without keys.
+    NeedsKeys,
 }
 
 impl KeyLock {
-    pub(crate) fn new(outbox: &Outbox, listener: String, mut keys: Vec<String>) -> Self {
+    pub(crate) fn new(
+        outbox: &Outbox,
+        listener: String,
+        mut keys: Vec<String>,
+        deliveries: &[Delivery],
+    ) -> Result<Self, InboxError> {
         keys.sort_unstable();
-        Self { namespace: outbox.route().namespace.clone(), listener, keys, token: ConnectionId::unique() }
+        let route = outbox.route();
+        let claimed = match &route.queues {
+            Some(queues) => Some(queues.claimed(deliveries).ok_or(InboxError::LeaseLost)?),
+            None => None,
+        };
+        let namespace = route.namespace.clone();
+        Ok(Self { namespace, listener, keys, token: ConnectionId::unique(), claimed, is_keyless: false })
+    }
+
+    /// Leaves the keys out if deleting the rows of `deliveries` guards all that they would.
+    pub(crate) fn omit_needless_keys(&mut self, outbox: &Outbox, deliveries: &[Delivery]) {
+        self.is_keyless = self.claimed.as_ref().is_some_and(Claimed::is_complete)
+            && !outbox.route().has_strict_isolation.load(Ordering::Relaxed)
+            && deliveries.iter().all(|delivery| keys::has_only_one_row(delivery));
+    }
+
+    /// Makes the commit leave the messages in their queues.
+    pub(crate) fn keep_messages(&mut self) {
+        self.claimed = None;
     }
 
     /// Begins the transaction for the messages of `invocation`, as soon as no other has one of the keys. Cancel safe.
     pub(crate) async fn begin<DB: Driver>(
-        &self,
+        &mut self,
         outbox: &Outbox,
         pool: &Pool<DB>,
         statement: BeginStatement,
@@ -79,10 +115,16 @@ impl KeyLock {
         let mut busy_since = None;
         loop {
             let attempt = || self.try_begin(outbox, pool, statement, invocation);
-            let mut transaction = match outbox.database().failover().repeating(attempt).await? {
+            let attempt = outbox.database().failover().repeating(attempt).await?;
+            let mut transaction = match attempt {
                 Attempt::Locked(transaction) => return Ok(transaction),
                 Attempt::Busy(transaction) => transaction,
                 Attempt::Refused(error) => return Err(error),
+                Attempt::NeedsKeys => {
+                    outbox.route().has_strict_isolation.store(true, Ordering::Relaxed);
+                    self.is_keyless = false;
+                    continue;
+                }
             };
             let waited = busy_since.get_or_insert_with(Instant::now).elapsed();
             if is_redelivered && waited >= self.patience() {
@@ -107,23 +149,18 @@ impl KeyLock {
             invocation.deliveries().iter().any(|delivery| requests::is_request(delivery.message()));
         let permit =
             if is_request { None } else { Some(outbox.database().handler_shares().acquire(pool).await?) };
+        let statement = statement(outbox.dialect());
         if outbox.dialect() == Dialect::Postgres {
-            let mut transaction = HandlerTransaction::begin(pool, |_| Some(BEGIN_LOOKUP), permit).await?;
-            let script =
-                self.lock_script(statement(Dialect::Postgres).unwrap_or("BEGIN"), invocation.timeout());
-            let rows = DB::execute_script(&mut transaction, self.namespace.sql(&script)).await?;
-            if rows >= DUPLICATE_ROWS {
-                return Ok(Attempt::Refused(InboxError::Duplicate));
-            }
-            // This also ends an abandoned transaction for the same message, which has the lock.
-            if !outbox.route().enlist::<DB>(&mut transaction, invocation.deliveries()).await? {
-                return Ok(Attempt::Refused(InboxError::LeaseLost));
-            }
-            return Ok(if rows == LOCKED_ROWS {
-                Attempt::Locked(transaction)
-            } else {
-                Attempt::Busy(transaction)
-            });
+            let begin = statement.unwrap_or("BEGIN");
+            return match self.begin_on_postgres(pool, begin, permit, invocation.timeout()).await {
+                Ok(attempt) => Ok(attempt),
+                Err(error) => match self.refusal(&error) {
+                    Some(Refusal::LeaseLost) => Ok(Attempt::Refused(InboxError::LeaseLost)),
+                    Some(Refusal::AlreadyHandled) => Ok(Attempt::Refused(InboxError::Duplicate)),
+                    Some(Refusal::CannotDelete) => Ok(Attempt::NeedsKeys),
+                    None => Err(error),
+                },
+            };
         }
         let mut transaction = HandlerTransaction::begin(pool, statement, permit).await?;
         let insert = "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";
@@ -137,41 +174,147 @@ impl KeyLock {
         Ok(Attempt::Locked(transaction))
     }
 
-    /// Returns the statements that look the keys up, and then `begin` the handler's transaction with their locks. They select
-    /// [`LOCKED_ROWS`] if all is well, fewer if another transaction has a lock, and [`DUPLICATE_ROWS`] or more for a known key.
-    fn lock_script(&self, begin: &str, timeout: Option<Duration>) -> String {
-        let locks: Vec<_> = self.locks().map(|lock| format!("pg_try_advisory_xact_lock({lock})")).collect();
-        let locks = locks.join(" AND ");
-        let keys = Vec::from_iter(self.keys.iter().map(|key| literal(key))).join(", ");
-        let listener = literal(&self.listener);
+    /// Begins the handler's transaction with the statement `begin`, in one round trip without keys, and in two with them.
+    async fn begin_on_postgres<DB: Driver>(
+        &self,
+        pool: &Pool<DB>,
+        begin: &str,
+        permit: Option<OwnedSemaphorePermit>,
+        timeout: Option<Duration>,
+    ) -> sqlx::Result<Attempt<DB>> {
+        // Enlisting also ends an abandoned transaction for the same message, which has the lock on its key.
+        let enlist = match &self.claimed {
+            Some(claimed) => claimed.enlist_sql(self.is_keyless),
+            None => "true".to_owned(),
+        };
         let token = literal(self.token.as_str());
         let extension = timeout.map(extend_idle_timeout).unwrap_or_default();
+        let begin = format!("{begin}; SELECT set_config('corriere.inbox', {token}, false){extension}");
+        if self.is_keyless {
+            return HandlerTransaction::begin(pool, Some(&format!("{begin} WHERE {enlist}")), permit)
+                .await
+                .map(Attempt::Locked);
+        }
+        let locks = Vec::from_iter(self.locks().map(|lock| format!("pg_try_advisory_xact_lock({lock})")))
+            .join(" AND ");
+        let keys = Vec::from_iter(self.keys.iter().map(|key| literal(key))).join(", ");
+        let listener = literal(&self.listener);
         // The first statement fails on a standby, before the handler has run in vain. The lookup needs a snapshot from after
         // the lock. If it were prepared, it could keep the sequential scan that was planned for an empty table.
-        format!(
+        let lookup = self.namespace.sql(&format!(
             "DELETE FROM corriere_inbox WHERE false; \
              SELECT 1 WHERE {locks}; \
-             SELECT generate_series(1, {DUPLICATE_ROWS}) FROM corriere_inbox WHERE listener = {listener} AND message_key IN ({keys}); \
-             COMMIT; {begin}; \
-             SELECT set_config('corriere.inbox', {token}, false){extension} WHERE {locks}"
-        )
+             SELECT generate_series(1, {DUPLICATE_ROWS}) FROM corriere_inbox WHERE listener = {listener} AND message_key IN ({keys})"
+        ));
+        let script =
+            format!("{}; COMMIT; {begin} WHERE CASE WHEN {enlist} THEN {locks} END", lookup.as_str());
+        let mut transaction = HandlerTransaction::begin(pool, Some(BEGIN_LOOKUP), permit).await?;
+        Ok(match DB::execute_script(&mut transaction, AssertSqlSafe(script).into_sql_str()).await? {
+            DUPLICATE_ROWS.. => Attempt::Refused(InboxError::Duplicate),
+            LOCKED_ROWS => Attempt::Locked(transaction),
+            _ => Attempt::Busy(transaction),
+        })
     }
 
     /// Makes the keys part of the commit. Fails if the transaction has been rolled back, in which case `COMMIT` would still
     /// report success. It does not fail if the handler has committed by itself.
     pub(crate) async fn record<DB: Driver>(&self, connection: &mut DB::Connection) -> Result<(), InboxError> {
-        let rows = if DB::dialect(connection) == Dialect::Postgres {
-            let insert = "INSERT INTO corriere_inbox (processed_at, listener, message_key) \
-                SELECT {now}, ?, json_array_elements_text(?::json) WHERE current_setting('corriere.inbox', true) = ?";
-            let keys = serde_json::json!(self.keys).to_string();
-            let texts: [&str; 3] = [&self.listener, &keys, self.token.as_str()];
-            DB::execute(connection, self.namespace.sql(insert), &texts, None).await.map_err(insert_error)?
-        } else {
-            let verify = "UPDATE corriere_inbox SET processed_at = processed_at WHERE listener = ? AND message_key = ?";
+        if self.namespace.dialect() == Dialect::Postgres {
+            let script = AssertSqlSafe(self.record_script()).into_sql_str();
+            return DB::execute_script(connection, script)
+                .await
+                .map(drop)
+                .map_err(|error| self.explain(error));
+        }
+        let verify =
+            "UPDATE corriere_inbox SET processed_at = processed_at WHERE listener = ? AND message_key = ?";
+        let rows =
             DB::execute(connection, self.namespace.sql(verify), &[&self.listener, &self.keys[0]], None)
-                .await?
-        };
+                .await?;
         if rows == 0 { Err(InboxError::RolledBack) } else { Ok(()) }
+    }
+
+    /// Returns the statements of [`Self::record`] on PostgreSQL. They affect one row for each recorded key.
+    fn record_script(&self) -> String {
+        let token = literal(self.token.as_str());
+        let verify = format!(
+            "SELECT 1 WHERE (CASE current_setting('corriere.inbox', true) WHEN {token} THEN 'false' ELSE '{ROLLED_BACK}' END)::boolean; "
+        );
+        if self.is_keyless {
+            return verify;
+        }
+        let listener = literal(&self.listener);
+        let rows =
+            Vec::from_iter(self.keys.iter().map(|key| format!("({{now}}, {listener}, {})", literal(key))));
+        let insert = format!(
+            "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES {}; ",
+            rows.join(", ")
+        );
+        verify + self.namespace.sql(&insert).as_str()
+    }
+
+    /// Commits a transaction whose keys are [recorded](Self::record), and with it the removal of its messages from queues in
+    /// this database.
+    pub(crate) async fn commit<DB: Driver>(
+        &self,
+        transaction: HandlerTransaction<DB>,
+    ) -> Result<(), InboxError> {
+        if self.claimed.is_some() {
+            self.commit_after(transaction, String::new(), 0).await
+        } else {
+            Ok(transaction.commit().await?)
+        }
+    }
+
+    /// Does [`Self::record`] and [`Self::commit`], on PostgreSQL in one round trip.
+    pub(crate) async fn record_and_commit<DB: Driver>(
+        &self,
+        mut transaction: HandlerTransaction<DB>,
+    ) -> Result<(), InboxError> {
+        if self.namespace.dialect() != Dialect::Postgres {
+            self.record::<DB>(&mut transaction).await?;
+            return self.commit(transaction).await;
+        }
+        let recorded_keys = if self.is_keyless { 0 } else { self.keys.len() as u64 };
+        self.commit_after(transaction, self.record_script(), recorded_keys).await
+    }
+
+    /// Runs `script`, which affects `script_rows`, deletes the messages and commits.
+    async fn commit_after<DB: Driver>(
+        &self,
+        transaction: HandlerTransaction<DB>,
+        mut script: String,
+        script_rows: u64,
+    ) -> Result<(), InboxError> {
+        if let Some(claimed) = &self.claimed {
+            if claimed.is_lost() {
+                return Err(InboxError::LeaseLost);
+            }
+            script.extend([&claimed.delete_sql(self.is_keyless), "; "]);
+        }
+        let rows = transaction.commit_after(&script).await.map_err(|error| self.explain(error))?;
+        if let Some(claimed) = &self.claimed
+            && rows > script_rows
+        {
+            claimed.on_deleted();
+        }
+        Ok(())
+    }
+
+    fn refusal(&self, error: &sqlx::Error) -> Option<Refusal> {
+        self.claimed.as_ref()?.on_error(error)
+    }
+
+    /// Tells the failures of our statements on PostgreSQL from those of the handler's deferred constraints.
+    fn explain(&self, error: sqlx::Error) -> InboxError {
+        if matches!(self.refusal(&error), Some(Refusal::LeaseLost)) {
+            return InboxError::LeaseLost;
+        }
+        match error.as_database_error() {
+            Some(cause) if cause.message().contains(ROLLED_BACK) => InboxError::RolledBack,
+            Some(cause) if cause.table() == Some("corriere_inbox") => insert_error(error),
+            _ => error.into(),
+        }
     }
 
     /// Takes the keys out of the commit again, so that their messages can return.

@@ -32,7 +32,8 @@ use crate::outbox::{Outbox, Route, keys};
 /// transaction has already locked the message's deduplication key. If the handler returns `Ok`, the
 /// container writes the handler's sends and its reply to the outbox, commits, and then acknowledges the
 /// message. Otherwise it rolls back. A message whose key is already recorded is acknowledged without calling
-/// the handler. If the queues are in the same PostgreSQL database, that one commit also sends and acknowledges.
+/// the handler. If the queues are in the same PostgreSQL database, that one commit also sends and acknowledges, and
+/// a key is stored only for a message that could arrive a second time in another row.
 ///
 /// `DB` is the `sqlx` driver, such as `Postgres`. The default, `Any`, works with every database but supports
 /// only basic column types.
@@ -89,25 +90,8 @@ pub enum InboxError {
 
 /// The transaction of an [`Inbox`], as its [`UnitOfWork`] holds it. Dropping the handle rolls the transaction back.
 pub(crate) trait InboxTransaction: Debug + Send + Sync {
-    /// Writes the sends and commits.
-    fn commit(self: Box<Self>, work: Work<'_>) -> BoxFuture<'_, Result<(), InboxError>>;
-}
-
-/// What a handler has done to the broker, which commits with its transaction.
-#[derive(Debug)]
-pub(crate) struct Work<'a> {
-    pub(crate) sends: Vec<Arc<Message>>,
-    /// The messages that it has processed.
-    pub(crate) deliveries: &'a [Delivery],
-}
-
-/// Commits the transaction that has processed `deliveries`.
-pub(crate) async fn commit<DB: Driver>(
-    route: &Route,
-    transaction: HandlerTransaction<DB>,
-    deliveries: &[Delivery],
-) -> Result<(), InboxError> {
-    if route.commit(transaction, deliveries).await? { Ok(()) } else { Err(InboxError::LeaseLost) }
+    /// Writes the handler's `sends` and commits.
+    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>>;
 }
 
 impl<DB: Driver> Inbox<DB> {
@@ -119,11 +103,13 @@ impl<DB: Driver> Inbox<DB> {
     ) -> Result<(Self, Box<dyn InboxTransaction>), InboxError> {
         let keys: Option<Vec<_>> =
             invocation.deliveries().iter().map(Delivery::message).map(keys::inbox_key).collect();
-        let lock = KeyLock::new(
+        let mut lock = KeyLock::new(
             outbox,
             columns::bounded(invocation.listener().to_owned()),
             keys.ok_or(InboxError::MissingKey)?,
-        );
+            invocation.deliveries(),
+        )?;
+        lock.omit_needless_keys(outbox, invocation.deliveries());
         let transaction = Arc::new(Mutex::new(lock.begin(outbox, pool, BEGIN_WRITE, invocation).await?));
         let inbox = Self(Arc::clone(&transaction).lock_owned().await);
         Ok((inbox, Box::new(OpenTransaction { transaction, route: Arc::clone(outbox.route()), lock })))
@@ -138,15 +124,19 @@ struct OpenTransaction<DB: Driver> {
 }
 
 impl<DB: Driver> InboxTransaction for OpenTransaction<DB> {
-    fn commit(self: Box<Self>, work: Work<'_>) -> BoxFuture<'_, Result<(), InboxError>> {
+    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>> {
         let Self { transaction, route, lock } = *self;
         Box::pin(async move {
             let mut transaction = Arc::into_inner(transaction).ok_or(InboxError::StillInUse)?.into_inner();
+            if sends.is_empty() {
+                return lock.record_and_commit(transaction).await;
+            }
+            // After a handler's own `ROLLBACK`, each send would commit at once.
             lock.record::<DB>(&mut transaction).await?;
-            for message in work.sends {
+            for message in sends {
                 route.send::<DB>(&mut transaction, Arc::unwrap_or_clone(message), None).await?;
             }
-            commit(&route, transaction, work.deliveries).await
+            lock.commit(transaction).await
         })
     }
 }

@@ -10,7 +10,7 @@ use corriere_core::client::SendCapture;
 use corriere_database::{is_read_only, is_shutdown};
 use parking_lot::Mutex;
 
-use super::{Inbox, InboxError, InboxTransaction, Work};
+use super::{Inbox, InboxError, InboxTransaction};
 use crate::database::Driver;
 use crate::outbox::Outbox;
 
@@ -128,7 +128,7 @@ impl Participant for Slot {
         }
         let sends = sends.finish();
         let has_sends = !sends.is_empty();
-        let commit = transaction.commit(Work { sends, deliveries: invocation.deliveries() });
+        let commit = transaction.commit(sends);
         match outbox.database().failover().unless_lost(begun_at, commit).await {
             Ok(result) => result.map_err(commit_error)?,
             Err(error) => return Err(ListenerError::redeliver(error).into_interruption()),

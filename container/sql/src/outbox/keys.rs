@@ -11,6 +11,18 @@ pub(crate) fn inbox_key(message: &Message) -> Option<String> {
     identity::of(message).map(bounded)
 }
 
+/// Returns whether no other row of the queues in PostgreSQL can have the identity of `message`.
+///
+/// Each send has a new id and inserts one row into a queue. Whatever may be sent twice has a key other than that id: the rows
+/// of the outbox, bridged messages, the sends of a `failover:` connection, and those whose sender has set one. A topic's message has a row for each subscription, and
+/// a dead letter for each listener.
+pub(crate) fn has_only_one_row(message: &Message) -> bool {
+    let headers = message.headers();
+    headers.destination.as_ref().is_some_and(|destination| !destination.is_topic())
+        && message.original_destination().is_none()
+        && identity::sender_key(message) == headers.message_id.as_ref().map(ToString::to_string)
+}
+
 /// Returns the key of the rows that must be published in order with `message`: those of its group, or else
 /// those of its `sender`. The key is empty if it has neither.
 pub(crate) fn group_key(message: &Message, sender: Option<&str>) -> String {

@@ -39,7 +39,7 @@ use tokio_util::task::AbortOnDropHandle;
 use self::broker_record::{BrokerName, BrokerRecord};
 pub use self::keys::MESSAGE_KEY;
 pub use self::operations::FailingRow;
-pub(crate) use self::queues::Queues;
+pub(crate) use self::queues::{Claimed, Queues, Refusal};
 pub(crate) use self::relay::OutboxOptions;
 use self::relay::Relay;
 pub(crate) use self::route::Route;

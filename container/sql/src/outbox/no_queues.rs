@@ -3,11 +3,10 @@
 #![allow(clippy::unused_async, reason = "the signatures are those of `queues`")]
 
 use corriere_core::provider::ProviderError;
-use corriere_core::{ConnectionFactory, Delivery, Message};
+use corriere_core::{ConnectionFactory, Delivery, Destination, Message};
 
 use super::entry::Entry;
 use crate::database::Driver;
-use crate::database::HandlerTransaction;
 
 #[derive(Debug)]
 pub(crate) enum Queues {}
@@ -37,19 +36,47 @@ impl Queues {
         match *self {}
     }
 
-    pub(super) async fn enlist<DB: Driver>(
-        &self,
-        _: &mut DB::Connection,
-        _: &[Delivery],
-    ) -> sqlx::Result<bool> {
+    pub(super) fn announce_unobserved(&self, _: &Destination) {
         match *self {}
     }
 
-    pub(super) async fn commit<DB: Driver>(
-        &self,
-        _: HandlerTransaction<DB>,
-        _: &[Delivery],
-    ) -> sqlx::Result<bool> {
+    pub(crate) fn claimed(&self, _: &[Delivery]) -> Option<Claimed> {
+        match *self {}
+    }
+}
+
+#[derive(Debug)]
+pub(crate) enum Claimed {}
+
+#[expect(dead_code, reason = "only the queues refuse")]
+pub(crate) enum Refusal {
+    LeaseLost,
+    AlreadyHandled,
+    CannotDelete,
+}
+
+impl Claimed {
+    pub(crate) fn is_complete(&self) -> bool {
+        match *self {}
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        match *self {}
+    }
+
+    pub(crate) fn enlist_sql(&self, _: bool) -> String {
+        match *self {}
+    }
+
+    pub(crate) fn delete_sql(&self, _: bool) -> String {
+        match *self {}
+    }
+
+    pub(crate) fn on_deleted(&self) {
+        match *self {}
+    }
+
+    pub(crate) fn on_error(&self, _: &sqlx::Error) -> Option<Refusal> {
         match *self {}
     }
 }

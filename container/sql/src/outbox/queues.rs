@@ -3,13 +3,13 @@
 use std::any::Any;
 
 use corriere_core::provider::ProviderError;
-use corriere_core::{ConnectionFactory, Delivery, Message};
+use corriere_core::{ConnectionFactory, Delivery, Destination, Message};
+pub(crate) use corriere_postgres::{Claimed, Refusal};
 use corriere_postgres::{Connection, Placement, QueueError};
 use sqlx::{AnyConnection, PgConnection};
 
 use super::entry::Entry;
 use crate::database::Driver;
-use crate::database::HandlerTransaction;
 
 #[derive(Debug)]
 pub(crate) struct Queues(corriere_postgres::Queues);
@@ -57,35 +57,12 @@ impl Queues {
         self.0.send(connection, message).await.map_err(into_sql_error)
     }
 
-    /// See [`Route::enlist`](super::Route::enlist).
-    pub(super) async fn enlist<DB: Driver>(
-        &self,
-        connection: &mut DB::Connection,
-        deliveries: &[Delivery],
-    ) -> sqlx::Result<bool> {
-        let connection = postgres(connection)?;
-        match self.0.enlist(connection, deliveries).await {
-            Ok(()) => Ok(true),
-            Err(QueueError::LeaseLost) => Ok(false),
-            Err(error) => Err(into_sql_error(error)),
-        }
+    pub(super) fn announce_unobserved(&self, destination: &Destination) {
+        self.0.announce_unobserved(destination);
     }
 
-    /// See [`Route::commit`](super::Route::commit).
-    pub(super) async fn commit<DB: Driver>(
-        &self,
-        mut transaction: HandlerTransaction<DB>,
-        deliveries: &[Delivery],
-    ) -> sqlx::Result<bool> {
-        let connection = postgres(&mut *transaction)?;
-        let settled = match self.0.settle(connection, deliveries).await {
-            Ok(settled) => settled,
-            Err(QueueError::LeaseLost) => return Ok(false),
-            Err(error) => return Err(into_sql_error(error)),
-        };
-        transaction.commit().await?;
-        settled.committed();
-        Ok(true)
+    pub(crate) fn claimed(&self, deliveries: &[Delivery]) -> Option<Claimed> {
+        self.0.claimed(deliveries)
     }
 }
 
@@ -106,6 +83,6 @@ fn postgres(connection: &mut dyn Any) -> sqlx::Result<Connection<'_>> {
 fn into_sql_error(error: QueueError) -> sqlx::Error {
     match error {
         QueueError::Database(error) => error,
-        QueueError::Rejected(_) | QueueError::LeaseLost => sqlx::Error::Encode(error.into()),
+        QueueError::Rejected(_) => sqlx::Error::Encode(error.into()),
     }
 }

@@ -1,8 +1,9 @@
 //! Chooses where a transaction puts its messages: into the outbox, or into queues in the same database.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 
-use corriere_core::{ConnectionFactory, Delivery, Destination, Message, Value};
+use corriere_core::{ConnectionFactory, Destination, Message, Value};
 use corriere_database::{Dialect, Namespace};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -13,7 +14,6 @@ use super::keys;
 use super::queues::Queues;
 use super::row::{self, NewRow, WITHDRAWAL};
 use crate::database::Driver;
-use crate::database::HandlerTransaction;
 use crate::database::failover::in_time;
 
 static RUNNING: Mutex<Vec<Weak<Route>>> = Mutex::new(Vec::new());
@@ -24,7 +24,9 @@ pub(crate) struct Route {
     pub(crate) namespace: Namespace,
     pub(super) factory: ConnectionFactory,
     /// The queues of `factory`, if they are in this database.
-    queues: Option<Queues>,
+    pub(crate) queues: Option<Queues>,
+    /// Whether a handler's transaction has turned out not to be read committed, so that it cannot delete its message.
+    pub(crate) has_strict_isolation: AtomicBool,
     /// Cancelled when the application's subscriptions exist, so that the relay may begin to publish.
     pub(super) opened: CancellationToken,
     pub(super) holds: Holds,
@@ -39,9 +41,17 @@ pub(crate) struct Route {
 impl Route {
     /// Creates a route, which [`Route::running`] lists until it is dropped.
     pub(super) fn new(namespace: Namespace, factory: ConnectionFactory, queues: Option<Queues>) -> Arc<Self> {
-        let (opened, holds, sending, wakeup, test_factory) = Default::default();
-        let route =
-            Arc::new(Self { namespace, factory, queues, opened, holds, sending, wakeup, test_factory });
+        let route = Arc::new(Self {
+            namespace,
+            factory,
+            queues,
+            has_strict_isolation: AtomicBool::new(false),
+            opened: CancellationToken::new(),
+            holds: Holds::default(),
+            sending: Notify::new(),
+            wakeup: Notify::new(),
+            test_factory: OnceLock::new(),
+        });
         let mut running = RUNNING.lock();
         running.retain(|route| route.strong_count() > 0);
         running.push(Arc::downgrade(&route));
@@ -113,32 +123,6 @@ impl Route {
             return in_time(queues.send::<DB>(connection, message)).await;
         }
         NewRow::of(message, sender).insert::<DB>(connection, &self.namespace).await
-    }
-
-    /// Ties a new transaction to the lease on `deliveries`, if the queues are in this database, so that a takeover ends it.
-    /// Returns `false` if the lease has already ended.
-    pub(crate) async fn enlist<DB: Driver>(
-        &self,
-        connection: &mut DB::Connection,
-        deliveries: &[Delivery],
-    ) -> sqlx::Result<bool> {
-        match &self.queues {
-            Some(queues) => queues.enlist::<DB>(connection, deliveries).await,
-            None => Ok(true),
-        }
-    }
-
-    /// Commits the transaction that has processed `deliveries`, and with it their removal from queues in this database.
-    /// Returns `false`, and rolls back, if another consumer may have taken them over.
-    pub(crate) async fn commit<DB: Driver>(
-        &self,
-        transaction: HandlerTransaction<DB>,
-        deliveries: &[Delivery],
-    ) -> sqlx::Result<bool> {
-        match &self.queues {
-            Some(queues) => in_time(queues.commit(transaction, deliveries)).await,
-            None => transaction.commit().await.map(|()| true),
-        }
     }
 }
 

@@ -1,12 +1,11 @@
 //! Sends any number of messages with one statement, which any driver can run.
 
+use std::collections::HashSet;
 use std::fmt;
-use std::time::{Duration, Instant};
 
-use corriere_core::{Message, MessageId};
+use corriere_core::{Destination, Message, MessageId};
 use corriere_database::{Dialect, Namespace};
 use corriere_templates::{Carries, JmsTemplate, SendBuilder, TemplateError};
-use parking_lot::Mutex;
 use serde::Serialize;
 use sqlx::SqlStr;
 
@@ -18,8 +17,6 @@ use crate::database::{Driver, SqlConnection};
 
 /// Half of what PostgreSQL and SQLite allow for a statement.
 const MAX_STATEMENT_BYTES: usize = 512 * 1024 * 1024;
-/// The minimum time between two statements of a process that wake the consumers. Their commits wait for each other.
-const NOTIFY_INTERVAL: Duration = Duration::from_millis(5);
 
 const INSERT: &str =
     "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, headers, body)";
@@ -65,6 +62,8 @@ pub struct SendStatement {
     text: String,
     /// The headers and the body of each message.
     bytes: Vec<u8>,
+    /// The destinations of the messages that go straight into queues in the database.
+    destinations: HashSet<Destination>,
 }
 
 impl SendStatement {
@@ -74,7 +73,13 @@ impl SendStatement {
     }
 
     pub(super) fn for_recipient(recipient: Recipient) -> Self {
-        Self { sql: sql_for(&recipient.namespace), recipient, text: "[]".to_owned(), bytes: Vec::new() }
+        Self {
+            sql: sql_for(&recipient.namespace),
+            recipient,
+            text: "[]".to_owned(),
+            bytes: Vec::new(),
+            destinations: HashSet::new(),
+        }
     }
 
     /// Converts `value`, applies the options of `send` and the template's middleware, and adds the message. Returns its id.
@@ -165,6 +170,7 @@ impl SendStatement {
         };
         if !is_held {
             Queues::describe(&message, &mut entry).map_err(corriere_core::JmsError::from)?;
+            self.destinations.extend(message.headers().destination.clone());
         }
         let entry = serde_json::to_string(&entry).map_err(outbox_error)?;
         let separator = if self.bytes.is_empty() { "" } else { "," };
@@ -173,6 +179,18 @@ impl SendStatement {
         self.bytes.extend_from_slice(stored.headers.as_bytes());
         self.bytes.extend_from_slice(&stored.body);
         Ok(())
+    }
+}
+
+/// The statement notifies the consumers only if no other open transaction does, and does not tell. It has run by now.
+impl Drop for SendStatement {
+    fn drop(&mut self) {
+        let Some(queues) = self.recipient.route.as_ref().and_then(|route| route.queues.as_ref()) else {
+            return;
+        };
+        for destination in &self.destinations {
+            queues.announce_unobserved(destination);
+        }
     }
 }
 
@@ -189,19 +207,9 @@ fn sql_for(namespace: &Namespace) -> SqlStr {
     namespace.sql(&match namespace.dialect() {
         // Not every driver can read a column of the type `void`.
         Dialect::Postgres => {
-            format!("SELECT 1 FROM {}(?, ?, {})", namespace.qualified("send_batch"), may_notify())
+            format!("SELECT 1 FROM {}(?, ?, true)", namespace.qualified("send_batch"))
         }
         Dialect::MySql => format!("{INSERT} {MYSQL_ROWS}"),
         Dialect::Sqlite => format!("{INSERT} {SQLITE_ROWS}"),
     })
-}
-
-fn may_notify() -> bool {
-    static LATEST: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut latest = LATEST.lock();
-    if latest.is_some_and(|time| time.elapsed() < NOTIFY_INTERVAL) {
-        return false;
-    }
-    *latest = Some(Instant::now());
-    true
 }

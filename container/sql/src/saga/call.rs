@@ -21,7 +21,7 @@ use tracing::{Instrument, Span, info_span};
 use super::admission::{Admission, SagaRole, SagaRoute, admit};
 use super::context::{SagaContext, SagaListener, SagaTarget};
 use super::state::{check_version, read_state, write_state};
-use crate::inbox::{InboxError, InboxTransaction, UnitOfWork, Work, begin_error};
+use crate::inbox::{InboxError, InboxTransaction, UnitOfWork, begin_error};
 use crate::outbox::Outbox;
 use corriere_container::beans::BeanRequest;
 use corriere_container::listener::{BoxFuture, FromDelivery, Invocation, ListenerError, Outcome};
@@ -387,10 +387,10 @@ struct CountedStep {
 }
 
 impl InboxTransaction for CountedStep {
-    fn commit(self: Box<Self>, work: Work<'_>) -> BoxFuture<'_, Result<(), InboxError>> {
+    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>> {
         let Self { step, saga, kind } = *self;
         Box::pin(async move {
-            step.commit(work).await?;
+            step.commit(sends).await?;
             count(saga, kind);
             Ok(())
         })

@@ -11,7 +11,7 @@ use corriere_core::provider::CauseKind;
 use super::call::count;
 use super::context::{SagaContext, SagaListener, SagaTarget};
 use super::store::{Envelope, EventKind, Instance, Place, SagaStore};
-use crate::inbox::{InboxError, InboxTransaction, Work};
+use crate::inbox::{InboxError, InboxTransaction};
 
 /// A task that the method has spawned may still hold the step's transaction, and with it the lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -101,7 +101,7 @@ impl FailedStep<'_> {
         let kind = if target.is_rejected { EventKind::Rejected } else { EventKind::Failed };
         instance.log(&target.method, kind, self.failure.text);
         step.can_return = !custody.has_message() || instance.queued(message).is_some();
-        Box::new(step).commit(Work { sends: Vec::new(), deliveries: &[] }).await?;
+        Box::new(step.without_acknowledgement()).commit(Vec::new()).await?;
         count(saga, kind);
         Ok(custody)
     }

@@ -103,7 +103,10 @@ impl AdaptivePrefetch {
         let per_message = std::mem::take(&mut self.sample_time) / std::mem::take(&mut self.sample_messages);
         let ideal =
             u32::try_from(BUFFERED_WORK.as_nanos() / per_message.as_nanos().max(1)).unwrap_or(u32::MAX);
+        // The prefetch includes the running message. Without a second one, each would wait for a round trip to the broker.
+        let least = if per_message < 2 * BUFFERED_WORK { 2 } else { 1 };
         let target = ideal
+            .max(least)
             .min(u32::try_from(MAX_BYTES / average_bytes.max(1)).unwrap_or(u32::MAX))
             .clamp(current / MAX_STEP_FACTOR, current.saturating_mul(MAX_STEP_FACTOR))
             .clamp(self.minimum, self.maximum);

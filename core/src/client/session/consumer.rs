@@ -287,6 +287,19 @@ impl Consumer {
         self.receiver.buffer.len() > 0
     }
 
+    /// Waits until [`Self::has_buffered`] holds, without asking the broker for a message. Cancel safe.
+    #[doc(hidden)]
+    pub async fn wait_until_buffered(&self) {
+        loop {
+            let mut changed = std::pin::pin!(self.receiver.buffer.changed().notified());
+            changed.as_mut().enable();
+            if self.has_buffered() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
     /// Returns the number of messages in the prefetch buffer.
     #[must_use]
     #[inline]

@@ -216,6 +216,13 @@ impl<T> Window<T> {
         self.consumers.values().map(Consumer::room).max().unwrap_or(0)
     }
 
+    /// Returns how many consumers have room for at least as many messages as they hold, and the number of all.
+    #[must_use]
+    pub fn half_empty_consumers(&self) -> (usize, usize) {
+        let is_half_empty = |consumer: &&Consumer<T>| consumer.room() >= consumer.unsettled().max(1);
+        (self.consumers.values().filter(is_half_empty).count(), self.consumers.len())
+    }
+
     /// Returns the keys whose further messages would have to wait in the window, in no particular order.
     pub fn busy_keys(&self) -> impl Iterator<Item = u64> {
         self.backlog.keys.keys().copied().filter(|key| self.consumer_for(Some(*key)).is_none())

@@ -340,6 +340,8 @@ END $$;
 --
 -- `p_freed_groups` are the groups in which the consumer has settled a message, or for which it has room again. Ready
 -- messages below `floor_id` are not claimed. The result is the lowest id that may still be ready, or null.
+-- `floor_due_ms` is the same for the ends of delays, since the epoch. It stays half a second behind the clock, because a
+-- delay begins before its commit. Both floors save reading the dead rows that an open snapshot keeps.
 --
 -- A retry keeps its id, so many of them would starve all later messages. Those that are due therefore become ready only
 -- if `p_takes_retries` is set. `has_due_retries` says that some still wait.
@@ -351,6 +353,7 @@ CREATE OR REPLACE PROCEDURE corriere.queue_exchange(
     -- What the consumer wants, and what it keeps from one exchange to the next.
     p_freed_groups bigint[], p_busy_groups bigint[], p_limit integer, p_group_limit integer, p_lookahead integer,
     p_takes_retries boolean, INOUT rotation bigint, INOUT floor_id bigint, INOUT has_groups boolean,
+    INOUT floor_due_ms bigint,
     -- The results.
     INOUT has_more boolean DEFAULT true, INOUT has_due_retries boolean DEFAULT false,
     INOUT next_delay_ms bigint DEFAULT NULL, INOUT replaced bigint DEFAULT NULL,
@@ -370,9 +373,12 @@ BEGIN
             floor_id, corriere.queue_settle(p_consumer, p_consumed, p_ids, p_states, p_failures, p_flags, p_delays_ms, p_errors)
         );
     END IF;
-    v_delays := corriere.queue_end_delays(p_queue, CASE WHEN v_has_turn AND p_takes_retries THEN p_limit ELSE 0 END);
+    v_delays := corriere.queue_end_delays(
+        p_queue, to_timestamp(floor_due_ms / 1000.0::float8), CASE WHEN v_has_turn AND p_takes_retries THEN p_limit ELSE 0 END
+    );
     floor_id := least(floor_id, v_delays.lowest);
-    next_delay_ms := v_delays.next_ms;
+    next_delay_ms := corriere.queue_ms_until(v_delays.next_due);
+    floor_due_ms := date_part('epoch', least(v_delays.next_due, now())) * 1000 - 500;
     IF cardinality(p_freed_groups) > 0 THEN
         floor_id := least(floor_id, corriere.queue_unpark(p_queue, p_consumer, p_freed_groups, least(p_group_limit, 32)));
     END IF;

@@ -43,20 +43,27 @@ BEGIN
     RETURN v_count;
 END $$;
 
--- Returns the time until the next delay of a queue ends. It is not positive while a retry waits for its turn.
-CREATE OR REPLACE FUNCTION corriere.queue_next_delay_ms(p_queue text) RETURNS bigint LANGUAGE plpgsql AS $$
+-- Returns the end of a queue's first delay from `p_from` on. It is over while a retry waits for its turn.
+CREATE OR REPLACE FUNCTION corriere.queue_next_due(p_queue text, p_from timestamptz) RETURNS timestamptz LANGUAGE plpgsql AS $$
 BEGIN
-    RETURN corriere.queue_ms_until(least(
-        (SELECT due_at FROM corriere.queue_messages WHERE queue = p_queue AND state = 'scheduled' ORDER BY due_at LIMIT 1),
-        (SELECT due_at FROM corriere.queue_messages WHERE queue = p_queue AND state = 'retrying' ORDER BY due_at LIMIT 1)
-    ));
+    RETURN least(
+        (
+            SELECT due_at FROM corriere.queue_messages WHERE queue = p_queue AND state = 'scheduled' AND due_at >= p_from
+            ORDER BY due_at LIMIT 1
+        ),
+        (
+            SELECT due_at FROM corriere.queue_messages WHERE queue = p_queue AND state = 'retrying' AND due_at >= p_from
+            ORDER BY due_at LIMIT 1
+        )
+    );
 END $$;
 
 -- Makes the scheduled messages of a queue ready that are due, and the `p_retries` retries that have been due the longest.
--- Returns the lowest id that has become ready, the number of replaced messages, the time until the next delay ends, and
--- whether retries have been left waiting for their turn.
+-- It ignores the delays that ended before `p_from`. Returns the lowest id that has become ready, the number of replaced
+-- messages, the end of the next delay, and whether retries have been left waiting for their turn.
 CREATE OR REPLACE FUNCTION corriere.queue_end_delays(
-    p_queue text, p_retries integer, OUT lowest bigint, OUT replaced bigint, OUT next_ms bigint, OUT has_due_retries boolean
+    p_queue text, p_from timestamptz, p_retries integer,
+    OUT lowest bigint, OUT replaced bigint, OUT next_due timestamptz, OUT has_due_retries boolean
 ) LANGUAGE plpgsql AS $$
 DECLARE
     v_now timestamptz := clock_timestamp();
@@ -65,12 +72,12 @@ DECLARE
 BEGIN
     replaced := 0;
     has_due_retries := false;
-    next_ms := corriere.queue_next_delay_ms(p_queue);
-    IF next_ms IS NULL OR next_ms > 0 THEN
+    next_due := corriere.queue_next_due(p_queue, p_from);
+    IF next_due IS NULL OR next_due > v_now THEN
         RETURN;
     END IF;
     v_retries := ARRAY (
-        SELECT id FROM corriere.queue_messages WHERE queue = p_queue AND state = 'retrying' AND due_at <= v_now
+        SELECT id FROM corriere.queue_messages WHERE queue = p_queue AND state = 'retrying' AND due_at BETWEEN p_from AND v_now
         ORDER BY due_at, id LIMIT p_retries + 1 FOR UPDATE SKIP LOCKED
     );
     has_due_retries := cardinality(v_retries) > p_retries;
@@ -78,7 +85,7 @@ BEGIN
     UPDATE corriere.queue_messages SET state = 'ready' WHERE id = ANY (v_retries);
     lowest := (SELECT min(id) FROM unnest(v_retries) AS id);
     FOR v_message IN
-        SELECT id, replace_key FROM corriere.queue_messages WHERE queue = p_queue AND state = 'scheduled' AND due_at <= v_now
+        SELECT id, replace_key FROM corriere.queue_messages WHERE queue = p_queue AND state = 'scheduled' AND due_at BETWEEN p_from AND v_now
         ORDER BY due_at, id LIMIT 1000 FOR UPDATE SKIP LOCKED
     LOOP
         IF v_message.replace_key IS NOT NULL THEN
@@ -89,5 +96,5 @@ BEGIN
             scheduled_for = NULL, job_id = NULL
         WHERE id = v_message.id;
     END LOOP;
-    next_ms := corriere.queue_next_delay_ms(p_queue);
+    next_due := corriere.queue_next_due(p_queue, p_from);
 END $$;

@@ -28,7 +28,7 @@ BEGIN
             first_ids[v_place] := (SELECT min(first_id) FROM corriere.queue_heads(v_queue, 0));
         END IF;
         IF v_next_delayed = v_queue THEN
-            delays_ms[v_place] := corriere.queue_next_delay_ms(v_queue);
+            delays_ms[v_place] := corriere.queue_ms_until(corriere.queue_next_due(v_queue, '-infinity'));
         END IF;
     END LOOP;
 END $$;

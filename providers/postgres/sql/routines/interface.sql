@@ -230,7 +230,7 @@ BEGIN
         USING to_json(p_entries)::text, p_bytes, p_notifies;
     ELSIF cardinality(p_entries) > 0 THEN
         PERFORM corriere.send_to_queues(p_entries, p_bytes);
-        PERFORM pg_notify('corriere', '0 ' || destination) FROM unnest(p_entries) WHERE p_notifies GROUP BY destination;
+        PERFORM corriere.queue_try_notify(destination) FROM unnest(p_entries) WHERE p_notifies GROUP BY destination;
     END IF;
 END $$;
 

@@ -265,30 +265,52 @@ BEGIN
     WHERE queue = p_queue AND state = 'claimed' AND consumer = p_consumer AND id NOT IN (SELECT unnest(p_held || p_settling));
 END $$;
 
--- Marks the calling transaction as that of a handler, with locks that `pg_locks` shows also behind a pooler. Returns
--- false if another consumer may have the message. Ends the transaction of an earlier attempt whose connection was lost.
-CREATE OR REPLACE FUNCTION corriere.queue_enlist(p_client bigint, p_id bigint, p_consumer bigint)
-RETURNS boolean LANGUAGE plpgsql AS $$
+-- Marks the calling transaction as that of a handler, with locks that `pg_locks` shows also behind a pooler. Ends the
+-- transaction of an earlier attempt whose connection was lost.
+--
+-- It runs in one round trip with `BEGIN`, so it refuses by failing: with CQ001 if another consumer may have the
+-- message, with CQ003 if one of `p_redelivered` is gone because its commit only seemed to fail, and with CQ004 if the
+-- transaction `p_must_delete` its messages, but has an isolation level at which it cannot.
+CREATE OR REPLACE FUNCTION corriere.queue_enlist(
+    p_client bigint, p_id bigint, p_consumer bigint, p_redelivered bigint[], p_must_delete boolean
+) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
-    v_is_held boolean;
+    -- At a higher level, reading a message would make unrelated handlers conflict.
+    v_may_read boolean := current_setting('transaction_isolation') = 'read committed';
 BEGIN
-    PERFORM corriere.queue_lock('client ' || p_client, false);
-    -- Rolling this block back releases its locks on the tables, which would hold up a migration for as long as the handler
-    -- runs. It does not read the message, because that would make serializable handlers conflict.
+    IF current_setting('transaction_read_only')::boolean THEN
+        RAISE read_only_sql_transaction USING MESSAGE = 'cannot handle a message in a read-only transaction';
+    END IF;
+    IF p_must_delete AND NOT v_may_read THEN
+        RAISE 'at this isolation level, the inbox continues with keys' USING ERRCODE = 'CQ004';
+    END IF;
+    PERFORM pg_advisory_xact_lock_shared(corriere.queue_lock_key('client ' || p_client));
+    IF p_id IS NULL THEN
+        RETURN true;
+    END IF;
+    -- Rolling a block back releases its locks on the tables, which would hold up a migration for as long as the handler runs.
     BEGIN
-        v_is_held := p_id IS NULL OR EXISTS (
-            SELECT FROM corriere.queue_consumers AS consumer JOIN corriere.queue_clients AS client ON client.id = consumer.client
-            WHERE consumer.id = p_consumer AND client.ending IS NULL
-        );
+        PERFORM FROM corriere.queue_consumers AS consumer JOIN corriere.queue_clients AS client ON client.id = consumer.client
+        WHERE consumer.id = p_consumer AND client.ending IS NULL;
+        IF NOT FOUND THEN
+            RAISE 'the lease on message % has ended', p_id USING ERRCODE = 'CQ001';
+        END IF;
         RAISE SQLSTATE 'CQ002';
     EXCEPTION WHEN SQLSTATE 'CQ002' THEN
         NULL;
     END;
-    IF NOT v_is_held THEN
-        RETURN false;
-    END IF;
-    IF p_id IS NOT NULL AND NOT corriere.queue_evict('message ' || p_id) THEN
+    IF NOT corriere.queue_evict('message ' || p_id) THEN
         PERFORM corriere.queue_lock('message ' || p_id, true);
+    END IF;
+    IF v_may_read AND cardinality(p_redelivered) > 0 THEN
+        BEGIN
+            IF (SELECT count(*) FROM corriere.queue_messages WHERE id = ANY (p_redelivered)) < cardinality(p_redelivered) THEN
+                RAISE 'an earlier attempt has handled message %', p_id USING ERRCODE = 'CQ003';
+            END IF;
+            RAISE SQLSTATE 'CQ002';
+        EXCEPTION WHEN SQLSTATE 'CQ002' THEN
+            NULL;
+        END;
     END IF;
     RETURN true;
 END $$;

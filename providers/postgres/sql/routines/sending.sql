@@ -141,12 +141,17 @@ BEGIN
     RETURN v_groups;
 END $$;
 
--- Deletes a consumed message. Returns false if the consumer has lost it. The consumer's next exchange, or else its
--- end, lets the message's group continue.
-CREATE OR REPLACE FUNCTION corriere.queue_acknowledge(p_id bigint, p_consumer bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+-- Deletes consumed messages, and fails if their consumer has lost one. The consumer's next exchange, or else its end, lets
+-- their groups continue.
+CREATE OR REPLACE FUNCTION corriere.queue_acknowledge(p_ids bigint[], p_consumers bigint[]) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-    DELETE FROM corriere.queue_messages WHERE id = p_id AND consumer = p_consumer;
-    RETURN FOUND;
+    FOR i IN 1 .. cardinality(p_ids) LOOP
+        DELETE FROM corriere.queue_messages WHERE id = p_ids[i] AND consumer = p_consumers[i];
+        IF NOT FOUND THEN
+            RAISE 'the lease on message % has ended', p_ids[i] USING ERRCODE = 'CQ001';
+        END IF;
+    END LOOP;
+    RETURN true;
 END $$;
 
 -- Applies acknowledgements and sends together, and returns the outcome of each send.
@@ -155,11 +160,9 @@ CREATE OR REPLACE FUNCTION corriere.queue_commit(
     p_group_keys bigint[], p_replace_keys bytea[], p_duplicate_ids bytea[], p_delays_ms bigint[], p_job_ids text[]
 ) RETURNS text[] LANGUAGE plpgsql SET lock_timeout = '100ms' AS $$
 BEGIN
-    FOR i IN 1 .. cardinality(p_ids) LOOP
-        IF NOT corriere.queue_acknowledge(p_ids[i], p_consumers[i]) THEN
-            RAISE 'the lease on message % has ended', p_ids[i] USING ERRCODE = 'CQ001';
-        END IF;
-    END LOOP;
+    IF cardinality(p_ids) > 0 THEN
+        PERFORM corriere.queue_acknowledge(p_ids, p_consumers);
+    END IF;
     RETURN ARRAY (
         SELECT corriere.queue_send(destination, headers, body, priority, group_key, replace_key, duplicate_id, delay_ms, job_id)
         FROM unnest(
@@ -169,7 +172,18 @@ BEGIN
     );
 END $$;
 
--- Sends `p_notifications[i]` if `p_transactions[i]` is 0 or has committed. Returns the transactions that are still open.
+-- Makes the calling transaction notify the consumers of a destination, and returns true, unless another open one notifies.
+-- Two such transactions would commit one after the other.
+CREATE OR REPLACE FUNCTION corriere.queue_try_notify(p_destination text) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    IF NOT pg_try_advisory_xact_lock(corriere.queue_lock_key('notifier')) THEN
+        RETURN false;
+    END IF;
+    PERFORM pg_notify('corriere', '0 ' || p_destination);
+    RETURN true;
+END $$;
+
+-- Sends `p_notifications[i]` if `p_transactions[i]` is not positive or has ended. Returns the transactions that are still open.
 CREATE OR REPLACE FUNCTION corriere.queue_announce(p_notifications text[], p_transactions bigint[])
 RETURNS bigint[] LANGUAGE plpgsql AS $$
 DECLARE
@@ -177,7 +191,7 @@ DECLARE
     v_open bigint[] := '{}';
 BEGIN
     FOR i IN 1 .. cardinality(p_notifications) LOOP
-        IF p_transactions[i] = 0 OR pg_visible_in_snapshot(p_transactions[i]::text::xid8, v_snapshot) THEN
+        IF p_transactions[i] <= 0 OR pg_visible_in_snapshot(p_transactions[i]::text::xid8, v_snapshot) THEN
             PERFORM pg_notify('corriere', p_notifications[i]);
         ELSE
             v_open := v_open || p_transactions[i];

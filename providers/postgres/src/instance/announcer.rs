@@ -1,7 +1,7 @@
 //! Tells the receivers of all processes about new messages, so that they need not wait for their next poll.
 //!
-//! A transaction with a `NOTIFY` holds a lock of the whole server while it commits. Only the first one after a quiet
-//! moment therefore carries its own. The others are announced together, by a statement that writes nothing.
+//! A transaction with a `NOTIFY` holds a lock of the whole server while it commits. Among the open transactions of all
+//! processes, only one therefore carries its own. The others are announced together, by a statement that writes nothing.
 //!
 //! A notification is the sender's process and the destination. Without a destination, it asks for a poll.
 
@@ -17,18 +17,25 @@ use tokio::time::{Instant, sleep};
 use super::Instance;
 use crate::failure::Failure;
 
-/// The minimum time between two notifying transactions of a process.
+/// The minimum time between two announcements of a process.
 const INTERVAL: Duration = Duration::from_millis(5);
 /// A transaction that stays open for longer is left to the poll.
 const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(2);
 /// Stands for a transaction that has committed, and for a process that has not woken its own receivers.
 const NONE: i64 = 0;
+/// Stands for a transaction of another driver, whose end cannot be observed. It is announced after each of these times.
+const UNKNOWN: i64 = -1;
+const UNKNOWN_COMMIT_TIMES: [Duration; 3] =
+    [Duration::from_millis(10), Duration::from_millis(50), Duration::from_millis(250)];
+/// How long a process leaves its transactions to the announcements, once one of them could not notify.
+const CONTENTION_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 pub(super) struct Announcements {
     /// The destinations to announce, each with the application's transaction that must commit first.
     pending: HashMap<(Option<Destination>, i64), Timing>,
     is_running: bool,
+    contended_until: Option<Instant>,
 }
 
 #[derive(Clone, Copy)]
@@ -55,13 +62,20 @@ impl Instance {
         self.add_announcement(None, NONE);
     }
 
-    /// Returns the notification for the application's transaction to carry, if it is the first in a while.
-    pub(crate) fn notification_to_carry(self: &Arc<Self>, destination: &Destination) -> Option<String> {
-        if !self.settings().listens || replace(&mut self.announcements.lock().is_running, true) {
-            return None;
-        }
-        self.database.runtime().spawn(Arc::clone(self).keep_announcing());
-        Some(format!("{NONE} {destination}"))
+    /// Announces messages that the application has probably inserted, and may be about to commit.
+    pub(crate) fn announce_unobserved(self: &Arc<Self>, destination: &Destination) {
+        self.add_announcement(Some(destination.clone()), UNKNOWN);
+    }
+
+    /// Returns whether the application's transaction should try to carry a notification.
+    pub(crate) fn should_notify(&self) -> bool {
+        self.settings().listens
+            && self.announcements.lock().contended_until.is_none_or(|end| end <= Instant::now())
+    }
+
+    /// Records that a transaction could not notify, because another one does.
+    pub(crate) fn on_contention(&self) {
+        self.announcements.lock().contended_until = Some(Instant::now() + CONTENTION_TIME);
     }
 
     pub(super) fn on_notification(&self, payload: &str) {
@@ -78,8 +92,15 @@ impl Instance {
     }
 
     fn add_announcement(self: &Arc<Self>, destination: Option<Destination>, transaction: i64) {
-        let (mut announcements, now) = (self.announcements.lock(), Instant::now());
-        announcements.pending.insert((destination, transaction), Timing { since: now, next_check: now });
+        let now = Instant::now();
+        let next_check = if transaction == UNKNOWN { now + UNKNOWN_COMMIT_TIMES[0] } else { now };
+        let mut announcements = self.announcements.lock();
+        let timing = announcements
+            .pending
+            .entry((destination, transaction))
+            .or_insert(Timing { since: now, next_check });
+        // A steady stream of sends must not put the next check off for ever.
+        *timing = Timing { since: now, next_check: timing.next_check.min(next_check) };
         if !replace(&mut announcements.is_running, true) {
             self.database.runtime().spawn(Arc::clone(self).keep_announcing());
         }
@@ -122,15 +143,21 @@ impl Instance {
         let open: Vec<i64> = row.try_get(0)?;
         for ((destination, transaction), Timing { since, .. }) in due {
             let age = now - since;
-            if !open.contains(&transaction) {
-                if transaction != NONE
-                    && let Some(destination) = &destination
-                {
-                    self.wake(destination);
-                }
-            } else if age < MAX_TRANSACTION_AGE {
-                let timing = Timing { since, next_check: now + age / 4 };
-                self.announcements.lock().pending.insert((destination, transaction), timing);
+            let is_open = open.contains(&transaction);
+            if !is_open
+                && transaction != NONE
+                && let Some(destination) = &destination
+            {
+                self.wake(destination);
+            }
+            let next_age = if transaction == UNKNOWN {
+                UNKNOWN_COMMIT_TIMES.into_iter().find(|time| *time > age)
+            } else {
+                (is_open && age < MAX_TRANSACTION_AGE).then(|| age + age / 4)
+            };
+            if let Some(next_age) = next_age {
+                let timing = Timing { since, next_check: since + next_age };
+                self.announcements.lock().pending.entry((destination, transaction)).or_insert(timing);
             }
         }
         Ok(())

@@ -93,6 +93,8 @@ impl Instance {
                 watch.request_reload();
             }
             match found[watch.queue.as_str()] {
+                // A delay that was committed long after its end is behind the receiver's cursor.
+                (_, Some(delay)) if delay < 0 => watch.wake_at(0),
                 (Some(first_id), _) => watch.wake_at(first_id),
                 // The receiver learns the exact time, and sets its own timer.
                 (None, Some(delay)) if duration(delay) < interval => watch.wake(),

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use corriere_container::listener::Invocation;
+use corriere_core::Message;
 use futures_util::future::BoxFuture;
 use sqlx::Any;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -14,7 +15,7 @@ use super::{Instance, SagaStore, Shared};
 use crate::database::HandlerTransaction;
 use crate::database::columns;
 use crate::database::failover::in_time;
-use crate::inbox::{Inbox, InboxError, InboxTransaction, KeyLock, Work, commit};
+use crate::inbox::{Inbox, InboxError, InboxTransaction, KeyLock};
 
 /// The lock of each instance that a step of this process uses or waits for, by saga and key.
 pub(super) type Turns = HashMap<(String, String), Weak<Mutex<()>>>;
@@ -48,11 +49,12 @@ impl SagaStore {
     ) -> Result<(Step, Inbox), InboxError> {
         let (message, Shared { outbox, tables, .. }) = (invocation.message(), &*self.shared);
         let message_key = deduplication_key(message).ok_or(InboxError::MissingKey)?;
-        let lock = KeyLock::new(
+        let mut lock = KeyLock::new(
             outbox,
             columns::bounded(format!("saga {saga} {method}")),
             vec![columns::bounded(message_key)],
-        );
+            invocation.deliveries(),
+        )?;
         let turn = self.wait_for_turn(saga, key).await;
         let mut transaction = lock.begin(outbox, &tables.pool, BEGIN, invocation).await?;
         let mut instance =
@@ -82,8 +84,16 @@ impl SagaStore {
     }
 }
 
+impl Step {
+    /// Makes the commit leave the message in its queue, so that the container decides what becomes of it.
+    pub(crate) fn without_acknowledgement(mut self) -> Self {
+        self.lock.keep_messages();
+        self
+    }
+}
+
 impl InboxTransaction for Step {
-    fn commit(self: Box<Self>, work: Work<'_>) -> BoxFuture<'_, Result<(), InboxError>> {
+    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>> {
         let Self { transaction, turn, store, lock, instance, can_return } = *self;
         Box::pin(async move {
             let mut transaction = Arc::into_inner(transaction).ok_or(InboxError::StillInUse)?.into_inner();
@@ -92,13 +102,13 @@ impl InboxTransaction for Step {
                 lock.forget::<Any>(&mut transaction).await?;
             }
             let route = store.outbox.route();
-            for message in work.sends {
+            for message in sends {
                 let mut message = Arc::unwrap_or_clone(message);
                 envelope::strip(&mut message);
                 route.send::<Any>(&mut transaction, message, Some(&instance.sender())).await?;
             }
             let saved = in_time(instance.save(&mut transaction, route)).await?;
-            commit(route, transaction, work.deliveries).await?;
+            lock.commit(transaction).await?;
             drop(turn);
             store.announce(saved);
             Ok(())
