@@ -23,7 +23,6 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     let scheme = match load.client {
         Client::Stomp => "stomp",
         Client::Mqtt => "mqtt",
-        Client::Ramqp => "amqp",
         _ if load.safeguards.tls => "ssl",
         _ => "tcp",
     };
@@ -49,7 +48,6 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
         Client::Stomp => return stomp::measure(&load).await,
         Client::Mqtt => return mqtt::measure(&load).await,
         Client::Spring => programs::java(directory)?,
-        Client::Ramqp => programs::rust_peer("rust", "ramqp")?,
         Client::Ruststream => programs::rust_peer("rust", "ruststream")?,
     };
     // A peer's driver rejects the options that it does not support.

@@ -8,7 +8,6 @@ use crate::driver::Shape;
 pub(crate) enum Client {
     Corriere,
     Spring,
-    Ramqp,
     Ruststream,
     Stomp,
     Mqtt,
@@ -19,7 +18,6 @@ pub(crate) enum ServerKind {
     Corriere,
     Activemq,
     Mosquitto,
-    Ramqp,
 }
 
 /// The work that a listener does besides receiving.

@@ -37,7 +37,7 @@ impl Server {
         Self::start_with(kind, "tcp", Safeguards::default(), directory)
     }
 
-    /// Starts a broker that accepts the protocol with the URL scheme `scheme`. The ramqp broker always uses AMQP.
+    /// Starts a broker that accepts the protocol with the URL scheme `scheme`.
     pub(super) fn start_with(
         kind: ServerKind,
         scheme: &str,
@@ -45,12 +45,11 @@ impl Server {
         directory: &Path,
     ) -> Result<Self> {
         let (address, admin) = (free_address()?, free_address()?);
-        let mut url = format!("{}://{address}", if kind == ServerKind::Ramqp { "amqp" } else { scheme });
+        let mut url = format!("{scheme}://{address}");
         let mut command = match kind {
             ServerKind::Corriere => Command::new(corriere_server()?),
             ServerKind::Activemq => java(directory)?,
             ServerKind::Mosquitto => Command::new("/usr/sbin/mosquitto"),
-            ServerKind::Ramqp => ramqp_broker()?,
         };
         match kind {
             ServerKind::Corriere => command
@@ -64,9 +63,6 @@ impl Server {
                 let file = directory.join("mosquitto.conf");
                 fs::write(&file, format!("listener {} {}\n{settings}", address.port(), address.ip()))?;
                 command.arg("-c").arg(file)
-            }
-            ServerKind::Ramqp => {
-                command.args(["--listen", &address.to_string(), "--data-dir"]).arg(directory)
             }
         };
         if safeguards != Safeguards::default() {
@@ -203,13 +199,4 @@ pub(super) fn rust_peer(package: &str, name: &str) -> Result<Command> {
         .env("SQLX_OFFLINE", "true");
     command.current_dir(Path::new(PEERS).join(package)).env("CARGO_TARGET_DIR", built("peers")?);
     Ok(command)
-}
-
-fn ramqp_broker() -> Result<Command> {
-    let program = built("peers/bin/ramqp-brokerd")?;
-    if !program.exists() {
-        let install = "install ramqp-broker --version 0.9.5 --features store-redb --locked --root";
-        run(Command::new("cargo").args(install.split(' ')).arg(built("peers")?))?;
-    }
-    Ok(Command::new(program))
 }

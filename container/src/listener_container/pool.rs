@@ -112,7 +112,7 @@ pub(super) struct Summary {
     replaced: usize,
     awaiting_redelivery: usize,
     /// The workers that can take a new message: they are neither occupied nor waiting for a redelivery.
-    available: usize,
+    pub(super) available: usize,
     /// The available workers that are [idle](Occupancy::Idle).
     pub(super) idle: usize,
     pub(super) subscribed: usize,

@@ -24,9 +24,12 @@ use crate::controls::{Admission, Controls, SLOW_ADMISSION};
 use crate::listener::{AckMode, Shutdown};
 use crate::middleware::Pause;
 
-/// How long a backlog must persist before another worker is added. The delay avoids starting workers for
-/// short bursts, which usually end before a new worker is ready.
+/// How long a backlog lasts before the pool first grows, a worker waits before it counts as idle, and a handler runs before
+/// its worker may return prefetched messages. A shorter burst usually ends before another worker could help.
 const BACKLOG_THRESHOLD: Duration = Duration::from_millis(50);
+/// How long a handler runs before its worker also returns prefetched messages for a worker that is only briefly free. Under
+/// steady traffic, no worker becomes idle.
+const SLOW_HANDLER_THRESHOLD: Duration = Duration::from_millis(250);
 /// How long a handler may keep its worker's prefetched messages from other processes, if returning them costs nothing.
 const HANDOVER_THRESHOLD: Duration = Duration::from_secs(1);
 /// The default prefetch size of batch listeners and manually acknowledging listeners. They cannot use
@@ -711,19 +714,20 @@ impl Worker {
             ContainerState::Paused => can_release && !self.keeps_groups_in_pause(window),
             ContainerState::Stopping | ContainerState::Stopped => true,
         });
-        // A sleeping handler causes no wake-ups, unless messages wait behind it while the pool could handle them.
+        // A sleeping handler is woken only if messages wait behind it, and then ever more rarely.
         let others = async {
             let mut spare_capacity = self.shared.spare_capacity.subscribe();
+            let started_at = tokio::time::Instant::now();
             let mut pause = BACKLOG_THRESHOLD;
             loop {
                 let due = tokio::time::Instant::now() + pause;
-                // The sender is owned by `shared`, so the channel cannot close during this wait.
-                _ = spare_capacity.wait_for(|has_spare| *has_spare).await;
+                let patience = started_at.elapsed().max(SLOW_HANDLER_THRESHOLD);
+                _ = tokio::time::timeout(patience, spare_capacity.wait_for(|has_spare| *has_spare)).await;
                 consumer.wait_until_buffered().await;
                 tokio::time::sleep_until(due).await;
                 // A shared non-durable subscription would end if this consumer were its last one.
                 if consumer.has_buffered()
-                    && self.find_or_start_worker()
+                    && self.find_or_start_worker(started_at.elapsed())
                     && can_release
                     && !keeps_consumer
                     && self.may_rebalance(window)
@@ -844,9 +848,14 @@ impl Worker {
             && !destination.consumer_exclusive()
     }
 
-    /// Starts more workers if the pool needs them, and returns whether it has a new or an idle one.
-    fn find_or_start_worker(&self) -> bool {
-        self.shared.grow() || self.shared.pool().summary().idle > 0
+    /// Starts more workers if the pool needs them. Returns whether one could take the messages behind a handler that has
+    /// been running for `elapsed`.
+    fn find_or_start_worker(&self, elapsed: Duration) -> bool {
+        if self.shared.grow() {
+            return true;
+        }
+        let pool = self.shared.pool().summary();
+        pool.idle > 0 || (pool.available > 0 && elapsed >= SLOW_HANDLER_THRESHOLD)
     }
 }
 

@@ -183,7 +183,7 @@ fn starting_a_container_outside_a_tokio_runtime_fails() {
 }
 
 #[tokio::test]
-async fn sleeping_handlers_are_not_woken() {
+async fn sleeping_handlers_are_hardly_woken() {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -206,11 +206,47 @@ async fn sleeping_handlers_are_not_woken() {
             .unwrap();
         app.template().unwrap().to("work").convert_and_send_batch(&vec!["sleep"; messages]).await.unwrap();
         wait_until("all sleep", || app.listener_registry().get("sleeper").unwrap().status().busy == 8).await;
-        tokio::time::sleep(secs(1) / 2).await;
+        tokio::time::sleep(secs(1)).await;
         let before = polls.load(Ordering::Relaxed);
         tokio::time::sleep(secs(1)).await;
-        // Each worker may still have one timer from the time in which the pool grew.
-        assert!(polls.load(Ordering::Relaxed) - before <= 8, "concurrency {concurrency}");
+        // A worker with a backlog looks for a free one whenever its handler's time has doubled.
+        assert!(polls.load(Ordering::Relaxed) - before <= 2 * 8, "concurrency {concurrency}");
         app.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn messages_behind_a_slow_handler_move_to_a_worker_that_is_never_idle_for_long() {
+    #[jms_listener(queue = "work", concurrency = "2-2", prefetch = 10)]
+    async fn mixed(text: String, log: Bean<Log>) {
+        log.add(&text);
+        if text == "slow" {
+            log.pass_gate().await;
+        }
+    }
+
+    let fixture = Fixture::new().await;
+    let _container = fixture.start_with(mixed::DEF, |_| {}).await;
+    fixture.send("work", "slow").await;
+    fixture.log.wait_for(1).await;
+    for _ in 0..20 {
+        fixture.send("work", "quick").await;
+    }
+    let traffic = async {
+        loop {
+            fixture.send("work", "steady").await;
+            tokio::time::sleep(secs(1) / 100).await;
+        }
+    };
+    let quick_ones = async {
+        for count in 1.. {
+            if fixture.log.wait_for(count).await.iter().filter(|text| *text == "quick").count() == 20 {
+                break;
+            }
+        }
+    };
+    tokio::select! {
+        () = traffic => {}
+        () = corriere_tests::client_helpers::or_timeout(quick_ones) => {}
     }
 }

@@ -17,8 +17,6 @@ use crate::driver::order::Details;
 use crate::process::run_for_json;
 
 const ORDERS: &str = "orders";
-/// With these, the idle application has ten listeners.
-const IDLE_QUEUES: [&str; 9] = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -94,16 +92,13 @@ pub(super) async fn measure(options: &Options) -> Result<Value> {
             &options.workers.to_string(),
         ]));
     }
-    let mut listeners = vec![match scenario {
+    let listener = match scenario {
         Scenario::Effect => book_order::DEF,
         Scenario::Slow => on_slow_order::DEF,
         _ => on_order::DEF,
-    }];
-    if scenario == Scenario::Idle {
-        listeners.extend(IDLE_QUEUES.map(|name| ListenerDef::new(name, async |_: Order| {}).queue(name)));
-    }
+    };
     let app = Application::without_config()
-        .listeners(listeners)
+        .listeners(listener)
         .set("data_sources.db.url", url.as_str())
         .set("data_sources.db.max_connections", CONNECTIONS)
         .set("listeners.orders.concurrency", options.workers.to_string())

@@ -26,7 +26,6 @@ pub(super) const CONNECTIONS: u32 = 26;
 const SLOW_CALL: Duration = Duration::from_millis(100);
 const LATENCY_JOBS: usize = 5_000;
 const LATENCY_JOBS_PER_SECOND: f64 = 200.0;
-const IDLE_TIME: Duration = Duration::from_secs(15);
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 static CREATED: AtomicU64 = AtomicU64::new(0);
@@ -48,8 +47,6 @@ pub(super) enum Scenario {
     Keyed,
     /// Time each job from just before its `COMMIT` until its handler starts, for 5,000 jobs at 200 a second.
     Latency,
-    /// Count the statements of workers that have nothing to do.
-    Idle,
 }
 
 pub(super) trait Queue: Send + Sync + 'static {
@@ -141,7 +138,6 @@ pub(super) async fn measure<Q: Queue>(queue: Q, scenario: Scenario, url: &str) -
         Scenario::Insert => bench.insert(10_000).await?,
         Scenario::Produce => bench.produce().await?,
         Scenario::Latency => bench.latency().await?,
-        Scenario::Idle => bench.idle().await?,
     };
     let Tally { duplicates, damaged, out_of_order, .. } = *tally();
     ensure!(duplicates + damaged == 0, "{duplicates} jobs were handled twice, and {damaged} were damaged");
@@ -287,16 +283,6 @@ impl<Q: Queue> Bench<Q> {
         times.sort_unstable();
         let percentile = |percent: usize| times[(times.len() * percent).div_ceil(100) - 1].as_micros() as u64;
         Ok(json!({ "messages": LATENCY_JOBS, "p50_us": percentile(50), "p99_us": percentile(99) }))
-    }
-
-    /// `BEGIN` and `COMMIT` count as statements too.
-    async fn idle(&self) -> Result<Value> {
-        self.start_workers();
-        sleep(Duration::from_secs(3)).await;
-        let before = self.counters().await?;
-        sleep(IDLE_TIME).await;
-        let statements = self.counters().await?.statements - before.statements;
-        Ok(json!({ "statements_per_s": round(statements / IDLE_TIME.as_secs_f64()) }))
     }
 }
 

@@ -25,7 +25,7 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the ping at a connection's release stands in for the one before its next use.
 const PING_VALIDITY: Duration = Duration::from_millis(5);
-/// The same for a handler's transaction. If that cannot begin, its message only waits.
+/// How long after its release a handler's connection needs no ping. If it is dead, the message only waits.
 const HANDLER_PING_VALIDITY: Duration = Duration::from_millis(250);
 pub(super) const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 

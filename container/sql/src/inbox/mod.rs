@@ -29,9 +29,9 @@ use crate::outbox::{Outbox, Route, keys};
 /// A handler argument that applies the handler's database changes exactly once per message.
 ///
 /// The argument dereferences to a connection with an open transaction, so pass `&mut *inbox` to `sqlx`. The
-/// transaction has already locked the message's deduplication key. If the handler returns `Ok`, the
+/// transaction has already locked the message. If the handler returns `Ok`, the
 /// container writes the handler's sends and its reply to the outbox, commits, and then acknowledges the
-/// message. Otherwise it rolls back. A message whose key is already recorded is acknowledged without calling
+/// message. Otherwise it rolls back. A message that has been handled before is acknowledged without calling
 /// the handler. If the queues are in the same PostgreSQL database, that one commit also sends and acknowledges, and
 /// a key is stored only for a message that could arrive a second time in another row.
 ///

@@ -182,7 +182,7 @@ impl SendStatement {
     }
 }
 
-/// The statement notifies the consumers only if no other open transaction does, and does not tell. It has run by now.
+/// Announces the messages, because the statement does not report whether it has notified. This is harmless if it never ran.
 impl Drop for SendStatement {
     fn drop(&mut self) {
         let Some(queues) = self.recipient.route.as_ref().and_then(|route| route.queues.as_ref()) else {
