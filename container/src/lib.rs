@@ -19,11 +19,11 @@ pub mod listener_container;
 pub mod middleware;
 pub mod observability;
 #[doc(hidden)]
-pub mod retry_table;
-#[doc(hidden)]
 pub mod sends;
 pub mod service;
 pub mod settlement;
+#[doc(hidden)]
+pub mod stored_retries;
 
 #[doc(hidden)]
 pub use application::extension;

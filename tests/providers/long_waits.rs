@@ -10,7 +10,7 @@ use std::time::Duration;
 use corriere::listener::ListenerDef;
 use corriere::prelude::*;
 use corriere::service::State;
-use corriere_container::retry_table::{POLL_INTERVAL, RetryTable, StoredRetry, Wait};
+use corriere_container::stored_retries::{POLL_INTERVAL, RetryTable, StoredRetry, Wait};
 use corriere_core::{Timestamp, identity};
 use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::application_helpers::application_builder;

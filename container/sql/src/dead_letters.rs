@@ -14,9 +14,8 @@ use sha2::{Digest, Sha256};
 use sqlx::any::AnyRow;
 use sqlx::{FromRow, Row};
 
-use crate::database::Database;
 use crate::database::begin::BEGIN_WRITE;
-use crate::database::columns;
+use crate::database::{Database, columns};
 use crate::native_record;
 use crate::outbox::row;
 

@@ -12,8 +12,7 @@ use corriere_database::column;
 use sqlx::{Any, Row};
 
 use crate::database::begin::BEGIN_WRITE;
-use crate::database::columns;
-use crate::database::{Database, LEASE_ROWS, insert_if_new};
+use crate::database::{Database, LEASE_ROWS, columns, insert_if_new};
 use crate::outbox::Route;
 
 /// A job's lease is this many times as long as the others. Its run is cancelled when it cannot renew, so it must outlast a

@@ -11,17 +11,18 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::chain::Chain;
-use super::long_waits::Obstacle;
-use super::shared::Shared;
+use super::holds::watchdog;
+use super::retries::attempt;
+use super::retries::stored::Obstacle;
+use super::state::Shared;
+use super::state::chain::Chain;
 use super::{
-    ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, attempt, drain,
-    due_retries, holds, watchdog,
+    ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, drain, due_retries, holds,
 };
 use crate::hold::Hold;
 use crate::listener::current::ContainerId;
 use crate::listener::{AckMode, Concurrency, ListenerDef, Shutdown};
-use crate::retry_table::{RetryTable, needs_retry_table};
+use crate::stored_retries::{RetryTable, needs_retry_table};
 
 /// A handle to the container that runs one listener. Clones refer to the same container. Dropping the last
 /// handle starts a graceful stop in the background.

@@ -11,9 +11,9 @@ use corriere_core::Connection;
 use corriere_core::client::OwnedSession;
 use futures_util::future::join_all;
 
-use super::report::notify;
-use super::shared::Shared;
-use super::window::Activity;
+use super::settle::report::notify;
+use super::state::Shared;
+use super::state::window::Activity;
 use super::{AbandonedInvocation, ContainerState, DeliveryOutcome, DeliveryReport, StopReport};
 use crate::listener::AckMode;
 use crate::settlement::interrupted;

@@ -15,12 +15,12 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::ContainerState;
-use super::long_waits::{LongWaits, in_time};
-use super::loopback::{Attempt, Loopback};
-use super::offers::Offer;
-use super::shared::Shared;
+use super::retries::loopback::{Attempt, Loopback};
+use super::retries::pending::Offer;
+use super::retries::stored::{LongWaits, in_time};
+use super::state::Shared;
 use crate::lease::Lease;
-use crate::retry_table::{POLL_INTERVAL, StoredRetry, Wait};
+use crate::stored_retries::{POLL_INTERVAL, StoredRetry, Wait};
 
 const CRASHED: &str = "its process ended repeatedly; it may crash its consumers";
 /// Precedes the error of a message whose dead letter could not be sent. It must not run again even if it has attempts left.

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::ListenerContainer;
-pub use super::recorder::{Measurement, PendingRetry, RecentFailure};
+pub use super::state::recorder::{Measurement, PendingRetry, RecentFailure};
 pub use crate::listener::current::ContainerId;
 
 /// A worker that has a session.

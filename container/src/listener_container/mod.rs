@@ -6,14 +6,21 @@
 //!
 //! The container acknowledges a message only after the handler has succeeded or has asked for the message to
 //! be discarded. Messages are acknowledged individually, even in `client` and `manual` mode.
+//!
+//! Each part uses only those below it:
+//!
+//! | Part | Purpose |
+//! | --- | --- |
+//! | `worker` | Receives messages, and calls the handler |
+//! | `container`, `registry`, `inspection` | The handles that applications and the console hold |
+//! | `drain`, `due_retries`, `holds` | The tasks beside the workers: stopping, leasing stored retries, and watching |
+//! | `settle` | Sends a handler's outputs, acknowledges, and reports the outcome |
+//! | `state` | What all of these share |
+//! | `connection`, `retries` | The connections to the broker, and the messages that wait outside it |
+//! | `settings`, `status`, `failure`, `observer`, `error` | Plain data |
 
-mod attempt;
-mod batcher;
-mod chain;
-mod connection_source;
-mod connector;
+mod connection;
 mod container;
-mod dispatch;
 mod drain;
 mod due_retries;
 mod error;
@@ -21,37 +28,22 @@ mod failure;
 mod holds;
 #[doc(hidden)]
 pub mod inspection;
-mod lanes;
-mod long_waits;
-mod loopback;
-mod loss;
-mod loss_record;
-#[cfg(feature = "metrics")]
-mod metrics;
 mod observer;
-mod offers;
-mod pool;
-mod recorder;
 mod registry;
-mod reply;
-mod report;
-mod retry;
+mod retries;
 mod settings;
-mod settler;
-mod shared;
-mod span;
+mod settle;
+mod state;
 mod status;
-mod watchdog;
-mod window;
 mod worker;
 
 pub use container::{ListenerContainer, Suspend};
 pub use error::ContainerError;
 pub use observer::{DeliveryObserver, DeliveryReport, SlowListener};
 pub(crate) use registry::{ContainerSet, WeakContainerSet};
-pub(crate) use retry::Retry;
 pub use settings::ContainerSettings;
 pub use status::{AbandonedInvocation, ContainerState, ContainerStatus, StopReport};
+pub(crate) use worker::retry::Retry;
 
 pub use crate::hold::{Hold, HoldReason};
 pub use crate::settlement::DeliveryOutcome;

@@ -11,8 +11,7 @@ use sqlx::Row;
 use sqlx::any::AnyRow;
 
 use super::{Database, insert_if_new};
-use crate::database::columns::{bounded, text};
-use crate::database::columns::{duration, millis};
+use crate::database::columns::{bounded, duration, millis, text};
 
 /// The lifetime of an entry that does not expire.
 pub(super) const FOREVER_MILLIS: i64 = i64::MAX / 2;

@@ -9,7 +9,7 @@ use corriere_core::{ConnectionFactory, ConnectionId};
 use corriere_database::{DataSource, Dialect};
 
 use super::schema::postgres_sources;
-use crate::outbox::broker_record::{BrokerName, EMBEDDED};
+use crate::outbox::relay::broker_record::{BrokerName, EMBEDDED};
 use crate::outbox::{Queues, Target};
 
 /// The file in an embedded broker's data directory by which the broker is recognised after a restart.

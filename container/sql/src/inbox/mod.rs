@@ -22,8 +22,7 @@ pub(crate) use self::key_lock::KeyLock;
 pub(crate) use self::layer::WatchTransaction;
 pub(crate) use self::unit_of_work::UnitOfWork;
 use crate::database::begin::BEGIN_WRITE;
-use crate::database::columns;
-use crate::database::{Driver, HandlerTransaction};
+use crate::database::{Driver, HandlerTransaction, columns};
 use crate::outbox::{Outbox, Route, keys};
 
 /// A handler argument that applies the handler's database changes exactly once per message.

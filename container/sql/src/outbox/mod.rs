@@ -1,6 +1,5 @@
 //! The transactional outbox.
 
-pub(crate) mod broker_record;
 mod delay;
 mod delay_store;
 mod entry;
@@ -8,16 +7,12 @@ mod holds;
 mod install;
 pub(crate) mod keys;
 mod operations;
-mod publish;
 #[cfg_attr(not(feature = "postgres"), path = "no_queues.rs")]
 mod queues;
-mod recipient;
-mod relay;
+pub(crate) mod relay;
 mod route;
 pub(crate) mod row;
 mod send;
-mod send_target;
-mod statement;
 pub(crate) mod tables;
 mod withdraw;
 
@@ -36,16 +31,16 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::broker_record::{BrokerName, BrokerRecord};
 pub use self::keys::MESSAGE_KEY;
 pub use self::operations::FailingRow;
 pub(crate) use self::queues::{Claimed, Queues, Refusal};
 pub(crate) use self::relay::OutboxOptions;
 use self::relay::Relay;
+use self::relay::broker_record::{BrokerName, BrokerRecord};
+use self::relay::send_target::SendTarget;
 pub(crate) use self::route::Route;
 pub use self::send::SendInTransaction;
-use self::send_target::SendTarget;
-pub use self::statement::SendStatement;
+pub use self::send::statement::SendStatement;
 pub use self::tables::OutboxStatus;
 use self::tables::Tables;
 use crate::database::Database;

@@ -9,8 +9,7 @@ use sqlx::any::AnyRow;
 
 use super::Outbox;
 use super::row::stored;
-use crate::database::columns::duration;
-use crate::database::columns::text;
+use crate::database::columns::{duration, text};
 
 const MAX_LISTED_ROWS: usize = 100;
 

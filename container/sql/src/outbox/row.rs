@@ -12,8 +12,7 @@ use corriere_provider_kit::plain::row::Stored;
 use sqlx::any::AnyRow;
 
 use super::keys::{self, MESSAGE_KEY};
-use crate::database::Driver;
-use crate::database::columns;
+use crate::database::{Driver, columns};
 
 /// The limit on a row's headers and properties. It leaves room for the message id and the `JMSXUserID` that the
 /// message gets when it is published.

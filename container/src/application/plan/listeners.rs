@@ -22,7 +22,7 @@ use crate::config::{ConfigError, DEFAULT_CONTAINER, ListenerConfig, Setting, kno
 use crate::job::JobSettings;
 use crate::listener::{Concurrency, ListenerDef};
 use crate::listener_container::ContainerSettings;
-use crate::retry_table::{needs_retry_table, stores_retries};
+use crate::stored_retries::{needs_retry_table, stores_retries};
 
 /// A listener with its effective settings.
 ///

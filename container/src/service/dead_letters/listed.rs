@@ -9,8 +9,7 @@ use super::model::Filter;
 use super::owner::Owner;
 use super::source;
 use crate::service::model::Operation;
-use crate::service::source::Backend;
-use crate::service::source::{Listing, ListingBuilder, MAX_PAGE_BYTES, Query, Source};
+use crate::service::source::{Backend, Listing, ListingBuilder, MAX_PAGE_BYTES, Query, Source};
 
 pub(super) struct Listed {
     pub(super) owner: Arc<Owner>,

@@ -15,10 +15,9 @@ use corriere_templates::JmsTemplate;
 use tokio::task::coop::consume_budget;
 
 use crate::service::model::{Operation, QueuedMessage};
-use crate::service::source::Backend;
 use crate::service::source::{
-    ACTIVEMQ_BROWSE_LIMIT, Listing, ListingBuilder, MAX_EXAMINED_MESSAGES, MAX_PAGE_BYTES, Query, Source,
-    select_by_ids,
+    ACTIVEMQ_BROWSE_LIMIT, Backend, Listing, ListingBuilder, MAX_EXAMINED_MESSAGES, MAX_PAGE_BYTES, Query,
+    Source, select_by_ids,
 };
 
 /// How long to wait for a message that is to be deleted.

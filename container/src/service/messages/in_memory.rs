@@ -9,8 +9,7 @@ use super::summary::QueueSummary;
 use crate::listener_container::ListenerContainer;
 use crate::service::instances::{Command, EncodedListing, Instance, Member};
 use crate::service::model::{Operation, State};
-use crate::service::source::Backend;
-use crate::service::source::{Listing, Query, Source};
+use crate::service::source::{Backend, Listing, Query, Source};
 
 /// The retries of one listener in one instance.
 #[derive(Debug)]

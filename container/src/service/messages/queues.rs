@@ -18,8 +18,7 @@ use crate::listener_container::{ContainerSettings, ListenerContainer};
 use crate::service::instances::Member;
 use crate::service::model::{Count, State};
 use crate::service::query_locks::QueryLocks;
-use crate::service::source::Backend;
-use crate::service::source::Source;
+use crate::service::source::{Backend, Source};
 
 const BROWSED: &str = "this broker shows running messages, short retries and due reminders as waiting, and ActiveMQ shows \
     only the first 400";

@@ -10,10 +10,9 @@ use corriere_core::{DiscardReason, Timestamp};
 
 use super::summary::QueueSummary;
 use crate::listener_container::ListenerContainer;
-use crate::retry_table::{RetryTable, StoredRetry};
 use crate::service::model::{Count, Operation, QueuedMessage, State};
-use crate::service::source::Backend;
-use crate::service::source::{Listing, ListingBuilder, MAX_PAGE_BYTES, Query, Source, row_ids};
+use crate::service::source::{Backend, Listing, ListingBuilder, MAX_PAGE_BYTES, Query, Source, row_ids};
+use crate::stored_retries::{RetryTable, StoredRetry};
 
 const BATCH_MESSAGES: usize = 500;
 /// How long a retry must be overdue to show that no other application runs it either.

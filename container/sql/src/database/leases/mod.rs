@@ -26,8 +26,7 @@ use tokio_util::sync::CancellationToken;
 use self::renewer::keep_renewing;
 use super::service_store::FOREVER_MILLIS;
 use super::{Database, Statement, insert_if_new};
-use crate::database::columns::millis;
-use crate::database::columns::{bounded, text};
+use crate::database::columns::{bounded, millis, text};
 
 /// The end of a query for all leases, to which conditions can be added with `AND`.
 pub(crate) const LEASE_ROWS: &str = "FROM corriere_service WHERE kind = 'lease'";

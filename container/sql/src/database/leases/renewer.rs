@@ -18,8 +18,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use super::{LEASE_ROWS, RowKey};
 use crate::database::Database;
-use crate::database::columns::text;
-use crate::database::columns::{duration, millis};
+use crate::database::columns::{duration, millis, text};
 use crate::database::failover::{PING_TIMEOUT, RECONNECT_INTERVAL};
 use crate::database::service_store::FOREVER_MILLIS;
 

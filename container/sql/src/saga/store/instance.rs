@@ -10,9 +10,8 @@ use sqlx::{Any, AnyConnection, Row};
 use super::envelope::{self, Envelope, deduplication_key};
 use super::record::{Event, EventKind, Queued, Record, Status};
 use super::tables::{HELD_ROW, RESEND_INTERVAL, TIMEOUT_PREFIX, reschedule, send_copy};
-use crate::database::Driver;
-use crate::database::columns;
 use crate::database::columns::{blob, text};
+use crate::database::{Driver, columns};
 use crate::outbox::keys::{self};
 use crate::outbox::{Route, row};
 

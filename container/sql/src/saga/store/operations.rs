@@ -8,8 +8,7 @@ use sqlx::Row;
 use sqlx::any::AnyRow;
 
 use super::{EventKind, Instance, SagaStore, Status};
-use crate::database::columns::millis;
-use crate::database::columns::text;
+use crate::database::columns::{millis, text};
 
 const MAX_LISTED_INSTANCES: usize = 500;
 /// Counting by state reads each row, which takes seconds for a million. An index on the state would slow every step

@@ -12,9 +12,8 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use super::envelope::{self, deduplication_key};
 use super::tables::BEGIN;
 use super::{Instance, SagaStore, Shared};
-use crate::database::HandlerTransaction;
-use crate::database::columns;
 use crate::database::failover::in_time;
+use crate::database::{HandlerTransaction, columns};
 use crate::inbox::{Inbox, InboxError, InboxTransaction, KeyLock};
 
 /// The lock of each instance that a step of this process uses or waits for, by saga and key.

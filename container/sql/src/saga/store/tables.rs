@@ -8,8 +8,7 @@ use sqlx::{Any, AnyConnection, AnyPool, Row, Transaction};
 
 use super::record::{Record, Status};
 use crate::database::begin::{BeginStatement, begin};
-use crate::database::columns::millis;
-use crate::database::columns::{blob, text};
+use crate::database::columns::{blob, millis, text};
 use crate::database::{Database, Driver};
 use crate::outbox::Route;
 use crate::outbox::row::stored;

@@ -1,0 +1,144 @@
+//! Publishes one batch of outbox rows.
+//!
+//! Message groups are published concurrently. Within a group, a row is sent only after the broker has confirmed
+//! the previous row. Two relays that overlap after a lease has expired can therefore publish duplicates, but the
+//! first copies of a group's messages still arrive in order.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::provider::{Capability, ProviderError};
+use corriere_core::{Destination, DiscardReason, JmsError, Producer, SendOptions, Session, Timestamp};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout};
+
+use crate::database::columns;
+use crate::outbox::delay;
+use crate::outbox::holds::Holds;
+use crate::outbox::row::take_marks;
+use crate::outbox::tables::{BatchResult, OutboxRow};
+
+/// Publishes `rows`. Takes at most 60% of the `lease` duration, so that the lease does not expire meanwhile.
+pub(crate) async fn publish(
+    session: &Session,
+    rows: Vec<OutboxRow>,
+    holds: &Holds,
+    lease: Duration,
+    now: Timestamp,
+) -> BatchResult {
+    let (mut groups, mut positions) = (Vec::<Vec<OutboxRow>>::new(), HashMap::new());
+    for row in rows {
+        let position = *positions.entry(row.group.clone()).or_insert(groups.len());
+        match groups.get_mut(position).filter(|_| !row.group.is_empty()) {
+            Some(group) => group.push(row),
+            None => groups.push(vec![row]),
+        }
+    }
+    let batch = Batch {
+        session,
+        holds,
+        lease,
+        start: Instant::now(),
+        now,
+        producers: Mutex::default(),
+        result: Mutex::default(),
+    };
+    join_all(groups.into_iter().map(|group| batch.publish_group(group))).await;
+    batch.result.into_inner()
+}
+
+enum Handled {
+    Published,
+    DelayedUntil(Timestamp),
+}
+
+struct Batch<'a> {
+    session: &'a Session,
+    holds: &'a Holds,
+    lease: Duration,
+    start: Instant,
+    /// The application's time at the start.
+    now: Timestamp,
+    /// One producer per destination, because a full destination blocks all later sends of the same producer.
+    producers: Mutex<HashMap<Destination, Arc<OnceCell<Producer>>>>,
+    result: Mutex<BatchResult>,
+}
+
+impl Batch<'_> {
+    async fn publish_group(&self, rows: Vec<OutboxRow>) {
+        for row in rows {
+            let id = row.id;
+            match self.publish_row(row).await {
+                Ok(Handled::Published) => self.result.lock().published.push(id),
+                Ok(Handled::DelayedUntil(due)) => self.result.lock().delayed.push((id, due)),
+                Err(error) => return self.result.lock().failed.push((id, error)),
+            }
+            if self.start.elapsed() > self.lease / 10 {
+                return;
+            }
+        }
+    }
+
+    async fn publish_row(&self, row: OutboxRow) -> Result<Handled, String> {
+        let mut message = row.message.decode().ok_or("the `headers` column is corrupt")?;
+        take_marks(&mut message, self.session.connection().capabilities());
+        let mut age = row.age;
+        if row.was_delayed {
+            age = delay::release(&mut message, age);
+        } else if !self.session.connection().capabilities().has(Capability::Scheduling)
+            && let Some(due) = delay::due_time(&message, self.now)
+        {
+            return Ok(Handled::DelayedUntil(due));
+        }
+        let headers = message.headers();
+        let destination = headers.destination.as_ref().ok_or("the row has no destination")?;
+        if let Some(listener) = self.holds.listener_for(destination) {
+            self.count_rejection(destination);
+            return Err(format!(
+                "listener `{listener}` cannot subscribe, and would miss this message to {destination}"
+            ));
+        }
+        // An expired message is still sent, so that the broker applies its expiry policy.
+        let remaining = |lifetime: Duration| lifetime.saturating_sub(age).max(Duration::from_millis(1));
+        // The message already carries its delivery time, so it needs no delay.
+        let options = SendOptions::default()
+            .with_delivery_mode(headers.delivery_mode)
+            .with_priority(headers.priority)
+            .with_time_to_live(
+                headers.expiration.map(|expiration| remaining(expiration.since(headers.timestamp))),
+            )
+            .with_timeout(self.lease / 10)
+            .with_synchronous(true);
+        let producer = Arc::clone(self.producers.lock().entry(destination.clone()).or_default());
+        let send = async {
+            let producer =
+                producer.get_or_try_init(|| self.session.create_producer(Some(destination))).await?;
+            // Only some of the rows for one destination may be answers.
+            producer.send_with(Some(destination), &message, &options).await
+        };
+        let limit = self.lease / 2;
+        let error = match timeout(limit, send).await {
+            Ok(Ok(_)) => return Ok(Handled::Published),
+            Ok(Err(JmsError::Provider(ProviderError::InvalidDestination { .. })))
+                if destination.is_temporary() =>
+            {
+                DiscardReason::TemporaryDeleted.count(1);
+                tracing::warn!(%destination, "outbox row dropped: its temporary destination was deleted");
+                return Ok(Handled::Published);
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => {
+                format!("the broker did not confirm the send within {limit:?} (half of `lease`)")
+            }
+        };
+        self.count_rejection(destination);
+        Err(error)
+    }
+
+    fn count_rejection(&self, destination: &Destination) {
+        *self.result.lock().rejections.entry(columns::bounded(destination.to_string())).or_default() += 1;
+    }
+}

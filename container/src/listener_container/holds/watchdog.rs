@@ -1,0 +1,73 @@
+//! Logs the handlers that do not return, and whatever holds a listener back without having logged that itself.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use corriere_core::text::Escaped;
+
+use crate::display;
+use crate::hold::{Hold, HoldReason};
+use crate::listener_container::state::Shared;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time after which the same kind of hold is logged again. A listener can be at its limit all day.
+const REPEAT_INTERVAL: Duration = Duration::from_mins(10);
+
+/// Returns when the container stops. It looks at intervals, so that a message needs no timer of its own.
+pub(crate) async fn watch(shared: Arc<Shared>) {
+    let interval = CHECK_INTERVAL.min(shared.settings.options.stall_threshold);
+    let mut previous_check = Instant::now();
+    let mut logged_at = HashMap::<(HoldReason, bool), Instant>::new();
+    while tokio::time::timeout(interval, shared.wait_for_stop()).await.is_err() {
+        let now = Instant::now();
+        log_new_stalls(&shared, previous_check, now);
+        previous_check = now;
+        let Some(hold) = super::status(&shared).hold else { continue };
+        let kind = (hold.reason, hold.is_fault);
+        if !has_own_line(&hold) && logged_at.get(&kind).is_none_or(|time| time.elapsed() >= REPEAT_INTERVAL) {
+            logged_at.insert(kind, now);
+            log_hold(shared.listener.id, &hold);
+        }
+    }
+}
+
+/// Logs one warning for each invocation that has exceeded the stall threshold since `previous_check`.
+fn log_new_stalls(shared: &Shared, previous_check: Instant, now: Instant) {
+    let threshold = shared.settings.options.stall_threshold;
+    let windows = shared.pool().windows();
+    for invocation in windows.into_iter().flat_map(|(_, window)| window.activities()) {
+        let is_stalled_at = |time: Instant| time.duration_since(invocation.started_at) >= threshold;
+        if is_stalled_at(now) && !is_stalled_at(previous_check) {
+            tracing::warn!(
+                listener = shared.listener.id,
+                message_id = invocation.delivery.headers().jms_message_id(),
+                "handler has not returned after {threshold:?}; set `timeout` to cancel stalled handlers, \
+                 or raise `stall_threshold`"
+            );
+        }
+    }
+}
+
+/// Returns whether the event that began `hold` has been logged.
+fn has_own_line(hold: &Hold) -> bool {
+    match hold.reason {
+        HoldReason::Paused | HoldReason::Disconnected | HoldReason::CircuitBreaker | HoldReason::Stalled => {
+            true
+        }
+        // The line about the message does not say that its hold has become a fault.
+        HoldReason::BlockingRetry | HoldReason::RateLimited => !hold.is_fault,
+        _ => false,
+    }
+}
+
+fn log_hold(listener: &str, hold: &Hold) {
+    let reason = hold.reason;
+    let until = hold.until.map(display::time);
+    let description = Escaped(&hold.description);
+    if hold.is_fault {
+        tracing::warn!(listener, %reason, until, "listener held back: {description}");
+    } else {
+        tracing::info!(listener, %reason, until, "listener held back: {description}");
+    }
+}

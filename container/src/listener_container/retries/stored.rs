@@ -1,0 +1,272 @@
+//! Moves messages that must wait for a long time from their broker to the data source.
+//!
+//! Most brokers cannot delay a redelivery, so the message would stay unacknowledged in this process, which bounds their
+//! number and forgets their delays. The row commits before the acknowledgement. `due_retries` takes it from there.
+
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow};
+use corriere_core::attempts::Attempts;
+use corriere_core::message::must_stay_in_broker;
+use corriere_core::provider::{Capability, Cause, CauseKind};
+use corriere_core::{Clock, Delivery, Destination, Message, RedeliveryPolicy};
+use parking_lot::Mutex;
+
+use crate::beans::Beans;
+use crate::listener::AckMode;
+use crate::listener_container::ContainerSettings;
+use crate::stored_retries::{RetryTable, Wait};
+
+/// How long a message waits in the process, in all. ActiveMQ's six quick retries fit, but no delay of `patient`.
+const MAX_LOCAL_WAIT: Duration = Duration::from_secs(8);
+/// Keeps a statement below every database's limit on parameters.
+const MAX_INSERTED_MESSAGES: usize = 1_000;
+/// Bounds [`LongWaits::failed_once`], which never learns of a success.
+const MAX_REMEMBERED_IDS: usize = 10_000;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the workers leave the database alone after it has failed, so that it does not slow them down.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(15);
+
+/// A listener's access to its stored retries.
+#[derive(Debug)]
+pub(crate) struct LongWaits {
+    pub(crate) table: Arc<dyn RetryTable>,
+    pub(crate) owner: String,
+    pub(crate) policy: RedeliveryPolicy,
+    /// Whether the data source accepts further retries.
+    is_enabled: bool,
+    /// What keeps the listener's retries in the process, unless the broker turns out to store them itself.
+    obstacle: Option<Obstacle>,
+    is_job: bool,
+    has_warned: AtomicBool,
+    clock: Clock,
+    /// The ids of the messages in the process with one failure. Their delivery count is that of one which is only flagged.
+    failed_once: Mutex<HashSet<String>>,
+    /// When and why the latest request has failed.
+    outage: Mutex<Option<(Instant, String)>>,
+    /// Why a row has found no way to its dead-letter queue, and until when that counts as a problem.
+    stuck_letter: Mutex<Option<(Instant, String)>>,
+}
+
+/// A guarantee that a listener would lose if its retries waited in a data source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// The broker commits the sends together with the acknowledgement, but could not with the deletion of a row.
+    AtomicCommit,
+    /// Only the broker knows the dead-letter queue, and it moves only the messages that it has.
+    UnknownDeadLetterQueue,
+}
+
+impl Obstacle {
+    fn of(settings: &ContainerSettings) -> Option<Self> {
+        let profile = settings.factory.profile();
+        if profile.has_atomic_transactions && settings.acknowledge == AckMode::Transacted {
+            Some(Self::AtomicCommit)
+        } else if profile.chooses_dead_letter_queues && settings.dead_letter_queue.is_none() {
+            Some(Self::UnknownDeadLetterQueue)
+        } else {
+            None
+        }
+    }
+
+    /// Describes the consequence, and the settings that change it.
+    pub(crate) fn advice(self) -> &'static str {
+        match self {
+            Self::AtomicCommit => {
+                "its retries wait in the process, where a restart ends their delays, because a stored one could not commit \
+                 atomically with the listener's sends; to store them, use an `Inbox` instead of `ack = \"transacted\"`"
+            }
+            Self::UnknownDeadLetterQueue => {
+                "its long retries cannot wait in the data source, because only the broker knows its dead-letter queue; set the \
+                 listener's `dead_letter_queue`, or the data source's `store_retries = false` to let them wait in the process"
+            }
+        }
+    }
+}
+
+/// Returns the sum of the first thousand delays of a message that keeps failing.
+fn total_delay(policy: &RedeliveryPolicy) -> Duration {
+    let retries = 1..=policy.maximum_redeliveries.unwrap_or(u32::MAX).min(1_000);
+    retries.map(|failures| policy.delay_after(failures)).fold(Duration::ZERO, Duration::saturating_add)
+}
+
+impl LongWaits {
+    /// Returns `None` if there is no table, as under the test kit, whose broker keeps the retries.
+    pub(crate) fn of(settings: &ContainerSettings, beans: &Beans) -> Option<Self> {
+        let table = beans.named::<dyn RetryTable>(settings.retry_data_source.as_ref()?).ok()?.into_arc();
+        // The listener's id is no part of it, so that renaming a function strands nothing.
+        let mut owner = vec![settings.destination.to_string()];
+        owner.extend(settings.subscriber().properties().map(|(_, value)| value.to_owned()));
+        owner.extend(settings.selector.as_ref().map(ToString::to_string));
+        Some(Self {
+            table,
+            owner: owner.join(" "),
+            policy: settings.redelivery_policy(),
+            is_enabled: settings.stores_retries,
+            obstacle: Obstacle::of(settings),
+            is_job: settings.job.is_some(),
+            has_warned: AtomicBool::new(false),
+            clock: settings.clock.clone(),
+            failed_once: Mutex::default(),
+            outage: Mutex::default(),
+            stuck_letter: Mutex::default(),
+        })
+    }
+
+    /// Returns the obstacle if the listener has asked for longer waits than the default, and expects them to be stored.
+    pub(crate) fn obstacle_to_long_retries(&self) -> Option<Obstacle> {
+        let default = total_delay(&RedeliveryPolicy::default().with_default_backoff());
+        let is_long = total_delay(&self.policy.for_message(false)) > default;
+        let would_store = self.is_enabled && !self.policy.blocks_consumer(CauseKind::Failure, false);
+        // A job has only inherited its policy, and its next occurrence makes up for a retry that ends early.
+        if is_long && would_store && !self.is_job { self.obstacle } else { None }
+    }
+
+    /// Warns once if a listener's long retries stay in the process.
+    pub(crate) fn warn_about_obstacle(&self) {
+        if !self.has_warned.swap(true, Ordering::Relaxed)
+            && let Some(obstacle) = self.obstacle_to_long_retries()
+        {
+            tracing::warn!(
+                source = self.owner.as_str(),
+                "the listener's redelivery policy is longer than the default, but {}",
+                obstacle.advice()
+            );
+        }
+    }
+
+    /// Stores those of `deliveries` that should not wait in the process, and returns them. The caller acknowledges these,
+    /// and releases the others.
+    pub(crate) async fn store<'a>(
+        &self,
+        deliveries: &'a [Delivery],
+        delay: Option<Duration>,
+        cause: &Cause,
+    ) -> Vec<&'a Delivery> {
+        let mut stored = Vec::new();
+        for deliveries in deliveries.chunks(MAX_INSERTED_MESSAGES) {
+            let (mut chosen, mut rows) = (Vec::new(), Vec::<(&Message, Wait)>::new());
+            for delivery in deliveries {
+                if let Some(wait) = self.long_wait(delivery, delay, cause) {
+                    chosen.push(delivery);
+                    rows.push((delivery.message(), wait));
+                }
+            }
+            if rows.is_empty() {
+                continue;
+            }
+            match in_time(self.table.add(&self.owner, &rows)).await {
+                Ok(()) => stored.extend(chosen),
+                Err(error) => self.report_outage(&error),
+            }
+        }
+        stored
+    }
+
+    /// Returns the next wait of `delivery`, unless that stays in the process.
+    fn long_wait(&self, delivery: &Delivery, delay: Option<Duration>, cause: &Cause) -> Option<Wait> {
+        if !self.may_store(delivery, cause.kind) {
+            return None;
+        }
+        let id = delivery.headers().jms_message_id();
+        let mut failed_once = self.failed_once.lock();
+        let failures = match delivery.delivery_count() {
+            // In doubt, the message gets one attempt more instead of one fewer.
+            2 => u32::from(id.as_ref().is_some_and(|id| failed_once.remove(id))),
+            count => count.saturating_sub(1),
+        };
+        let wait = self.next_wait(delivery, failures, delay, cause).ok()?;
+        // Its earlier delays count too, because RabbitMQ limits how long it stays unacknowledged.
+        if wait.delay.saturating_mul(wait.failures.max(1)) > MAX_LOCAL_WAIT && self.outage().is_none() {
+            return Some(wait);
+        }
+        if wait.failures == 1 {
+            if failed_once.len() >= MAX_REMEMBERED_IDS {
+                failed_once.clear();
+            }
+            failed_once.extend(id);
+        }
+        None
+    }
+
+    fn may_store(&self, delivery: &Delivery, cause: CauseKind) -> bool {
+        let must_wait = match cause {
+            CauseKind::Postponed => true,
+            CauseKind::Failure => !delivery.is_last_attempt(),
+            // The first such failure is retried at once.
+            CauseKind::Conversion => delivery.delivery_count() > 1 && !delivery.is_last_attempt(),
+            _ => false,
+        };
+        let capabilities = delivery.session().connection().capabilities();
+        let is_grouped = delivery.group_id().is_some() && capabilities.has(Capability::MessageGroups);
+        // The provider can find that the queue has one active consumer. A standby would run a stored retry too.
+        let is_exclusive =
+            delivery.headers().destination.as_ref().is_some_and(Destination::consumer_exclusive);
+        let holds_back = is_grouped || is_exclusive || self.policy.blocks_consumer(cause, false);
+        if !must_wait || holds_back || delivery.is_settled() || capabilities.has(Capability::BrokerRedelivery)
+        {
+            return false;
+        }
+        self.warn_about_obstacle();
+        self.is_enabled && self.obstacle.is_none() && !must_stay_in_broker(delivery)
+    }
+
+    /// Records that a request has failed. Messages wait in the process until none has for a while.
+    pub(crate) fn report_outage(&self, error: &anyhow::Error) {
+        let problem = format!("cannot store or run the retries in the data source: {error}");
+        if self.outage().is_none() {
+            tracing::warn!(source = self.owner.as_str(), "{problem}");
+        }
+        *self.outage.lock() = Some((Instant::now(), problem));
+    }
+
+    /// Records that the broker has refused the letter of a row. That degrades the listener's health for `duration`.
+    pub(crate) fn report_stuck_letter(&self, error: &anyhow::Error, duration: Duration) {
+        let problem =
+            format!("a stored retry has used up its attempts, but cannot be dead-lettered: {error}");
+        *self.stuck_letter.lock() = Some((Instant::now() + duration, problem));
+    }
+
+    /// Describes what keeps stored retries from running or from ending.
+    pub(crate) fn problem(&self) -> Option<String> {
+        let stuck = self.stuck_letter.lock().clone().filter(|(until, _)| Instant::now() < *until);
+        self.outage().or(stuck.map(|(_, problem)| problem))
+    }
+
+    fn outage(&self) -> Option<String> {
+        let (failed_at, problem) = self.outage.lock().clone()?;
+        (failed_at.elapsed() < OUTAGE_PAUSE).then_some(problem)
+    }
+
+    /// Returns the wait after another attempt of a message with earlier `failures`, or their final number if it was the last.
+    pub(crate) fn next_wait(
+        &self,
+        message: &Message,
+        failures: u32,
+        delay: Option<Duration>,
+        cause: &Cause,
+    ) -> Result<Wait, u32> {
+        // A row does not record the one conversion failure that is free, so each counts.
+        let mut attempts = Attempts::resume(failures, true, false);
+        let seed = RandomState::new().hash_one(failures);
+        let outcome = attempts.record_failure(cause.kind, delay, &self.policy.for_message(false), seed);
+        let delay = outcome.delay().ok_or(attempts.failures())?;
+        let time_to_live =
+            message.headers().expiration.map_or(Duration::MAX, |it| it.since(self.clock.now()));
+        Ok(Wait {
+            delay: delay.min(time_to_live),
+            failures: attempts.failures(),
+            error: cause.text.to_string(),
+        })
+    }
+}
+
+/// Fails if a request to the database or the broker hangs.
+pub(crate) async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
+    response.map_err(|_| anyhow!("no response within {REQUEST_TIMEOUT:?}"))?
+}

@@ -1,0 +1,9 @@
+//! Everything after a handler has returned: its reply, the acknowledgement, and the report of the outcome.
+//!
+//! This folder may use a worker's session and the container's `state`. It never receives, and leaves each decision to the
+//! [settlement machine](crate::settlement).
+
+pub(super) mod reply;
+pub(super) mod report;
+pub(super) mod settler;
+pub(super) mod span;

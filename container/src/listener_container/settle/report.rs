@@ -1,0 +1,235 @@
+//! Reports the outcomes of messages to their spans, the log, the counters, the observer and the pool.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use corriere_core::panic::catch_panic_sync;
+use corriere_core::provider::{Capability, CauseKind, RetryDelays};
+use corriere_core::{DiscardReason, Session};
+#[cfg(feature = "metrics")]
+use corriere_templates::telemetry::metrics::SecondsSince;
+
+use super::span;
+use crate::display;
+use crate::listener_container::DeliveryReport;
+use crate::listener_container::state::pool::BlockingRetry;
+use crate::listener_container::state::window::{Call, Job, SentReply};
+use crate::listener_container::state::{Counters, Shared};
+use crate::settlement::{DeliveryOutcome, Failure, FailureReport, Report};
+
+/// Reports the outcome of one handler call.
+#[inline]
+pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
+    if let Some(call) = job.call.take() {
+        end_call(*call, report);
+    }
+    match report {
+        Report::Handled(outcome) => {
+            span::record(&job.span, *outcome, None, false);
+            let handled = shared.counters.handled.load(Ordering::Relaxed);
+            shared.recorder.on_handled(job.deliveries(), job.started_at, handled);
+            measure(shared, &job, *outcome);
+            if shared.settings.observer.is_some() {
+                return notify_each(shared, &job, *outcome, None);
+            }
+            // Nothing would read the reports, which cost a copy of each message's ids.
+            shared.counters.handled.fetch_add(job.deliveries().len() as u64, Ordering::Relaxed);
+        }
+        Report::Requeued(failure) => report_requeued(shared, &job, failure.as_deref()),
+        Report::Failed(failure) => {
+            span::record(&job.span, failure.outcome, Some(&failure.text), failure.panicked);
+            let outcome = match (failure.outcome, &job.failed_attempt) {
+                (DeliveryOutcome::Redelivered, Some(attempt)) if attempt.next.is_none() => {
+                    DeliveryOutcome::DeadLettered
+                }
+                (outcome, _) => outcome,
+            };
+            shared.recorder.on_failed(&job.delivery, job.started_at, outcome, &failure.text);
+            measure(shared, &job, outcome);
+            if failure.outcome == DeliveryOutcome::Discarded
+                && let Some(destination) = &job.delivery.headers().destination
+            {
+                DiscardReason::Application.record(destination, 1);
+            }
+            if !failure.is_repetition {
+                log_failure(shared, &job, outcome, &failure.text);
+            }
+            notify_each(shared, &job, failure.outcome, Some(failure));
+        }
+    }
+}
+
+#[cfg(feature = "metrics")]
+#[inline]
+fn measure(shared: &Shared, job: &Job, outcome: DeliveryOutcome) {
+    for _ in job.deliveries() {
+        shared.metrics.record(outcome, SecondsSince(job.started_at));
+    }
+}
+
+#[cfg(not(feature = "metrics"))]
+fn measure(_: &Shared, _: &Job, _: DeliveryOutcome) {}
+
+/// Ends the span of the reply, and releases what the invocation holds.
+fn end_call(call: Call, report: &Report) {
+    let Some(SentReply { observation, id, rejection }) = call.reply else { return };
+    match (report, rejection) {
+        (Report::Handled(_), _) => observation.finish(&Ok(id)),
+        (Report::Failed(_), Some(error)) => observation.finish(&Err(error)),
+        (Report::Failed(_) | Report::Requeued(_), _) => {}
+    }
+}
+
+fn report_requeued(shared: &Shared, job: &Job, failure: Option<&Failure>) {
+    let (listener, outcome) = (shared.listener.id, DeliveryOutcome::Redelivered);
+    let _entered = job.span.enter();
+    match failure {
+        Some(failure) if !failure.is_interrupted => {
+            span::record(&job.span, outcome, Some(&failure.text), failure.panicked);
+            let (size, error) = (job.deliveries().len(), &failure.text);
+            tracing::warn!(listener, size, error, "batch failed; retrying in smaller batches");
+        }
+        Some(failure) => {
+            span::record(&job.span, outcome, None, false);
+            tracing::info!(
+                listener,
+                reason = failure.text,
+                "the handler stopped early; its message will be redelivered"
+            );
+        }
+        None => span::record(&job.span, outcome, None, false),
+    }
+}
+
+fn notify_each(shared: &Shared, job: &Job, outcome: DeliveryOutcome, failure: Option<&FailureReport>) {
+    let elapsed = job.started_at.elapsed();
+    for delivery in job.deliveries() {
+        let report = DeliveryReport {
+            listener: shared.listener.id,
+            message_id: delivery.headers().message_id.clone(),
+            preserved_id: delivery.headers().preserved_id.clone(),
+            delivery_count: delivery.delivery_count(),
+            outcome,
+            panicked: failure.is_some_and(|failure| failure.panicked),
+            failure: failure.map(|failure| failure.text.clone()),
+            elapsed,
+        };
+        notify(shared, &report);
+    }
+}
+
+/// Writes the one line about a failed or postponed message, which says what happens next.
+fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str) {
+    let listener = shared.listener.id;
+    let message_id = job.delivery.headers().jms_message_id();
+    let trace_id = span::trace_id(&job.span, &job.delivery);
+    let attempt = job.failed_attempt.as_deref();
+    let next = match outcome {
+        DeliveryOutcome::Redelivered | DeliveryOutcome::Stored => attempt.and_then(|attempt| attempt.next),
+        _ => None,
+    };
+    let clock = &shared.settings.clock;
+    let retry_in = next.map(|next| display::duration(next.delay));
+    let retry_at = next.map(|next| display::time(clock.now().saturating_add(next.delay)));
+    // The message gets no further attempt if it expires first.
+    let expires_at = match (next, job.delivery.headers().expiration) {
+        (Some(next), Some(expiration)) if expiration.since(clock.now()) < next.delay => {
+            Some(display::time(expiration))
+        }
+        _ => None,
+    };
+    let blocking = next.is_some_and(|next| next.blocks_worker).then_some(true);
+    let chain = shared.chain();
+    // An open circuit breaker postpones the messages that fail.
+    let has_fault = chain.pause(clock).is_some_and(|pause| pause.fault.is_some());
+    if next.is_some_and(|next| next.cause == CauseKind::Postponed) && !has_fault {
+        let reason = error;
+        match chain.rate_limited.hold(Duration::ZERO).and_then(|hold| hold.until).map(display::time) {
+            Some(held_until) => tracing::warn!(
+                listener,
+                message_id,
+                trace_id,
+                reason,
+                retry_in,
+                retry_at,
+                expires_at,
+                held_until,
+                "message postponed; the listener is rate limited"
+            ),
+            None => tracing::info!(
+                listener,
+                message_id,
+                trace_id,
+                reason,
+                retry_in,
+                retry_at,
+                expires_at,
+                blocking,
+                "message postponed"
+            ),
+        }
+        return;
+    }
+    let outcome = match outcome {
+        _ if next.is_some_and(|next| next.cause != CauseKind::Failure) => {
+            "returned without using up the attempt"
+        }
+        DeliveryOutcome::Redelivered => "returned to the broker",
+        DeliveryOutcome::Stored => "stored for another attempt",
+        DeliveryOutcome::DeadLettered => "dead-lettered",
+        DeliveryOutcome::Discarded => "discarded",
+        DeliveryOutcome::Settled | DeliveryOutcome::FailedAfterSettling => "already settled",
+        DeliveryOutcome::LeftToListener | DeliveryOutcome::Unsettled => "not settled",
+    };
+    tracing::warn!(
+        listener,
+        message_id,
+        trace_id,
+        attempt = attempt.map_or(job.delivery.delivery_count(), |attempt| attempt.number),
+        max_attempts = attempt.and_then(|attempt| attempt.limit),
+        error,
+        outcome,
+        retry_in,
+        retry_at,
+        expires_at,
+        blocking,
+        server_may_override = attempt.is_some_and(|attempt| attempt.may_server_override).then_some(true),
+        "listener failed"
+    );
+}
+
+/// Tells the pool that the worker has released the message of `job`. The broker may send the worker nothing during the
+/// redelivery delay, so it cannot see a backlog build up.
+pub(crate) fn await_redelivery(shared: &Arc<Shared>, worker: u64, job: &Job, error: &str) {
+    let blocker = match job.failed_attempt.as_ref().and_then(|attempt| attempt.next) {
+        Some(next) if next.blocks_worker => {
+            BlockingRetry::of(&job.delivery, next, error, &shared.settings.clock)
+        }
+        _ => None,
+    };
+    shared.pool().await_redelivery(worker, blocker);
+    shared.grow();
+}
+
+/// Returns whether each consumer redelivers by itself, as on ActiveMQ. Closing it then ends its delays, and puts its
+/// messages behind those that were returned before. Our broker keeps delays and places itself, and the provider kit keeps
+/// them for all workers together.
+pub(crate) fn redelivers_in_consumer(shared: &Shared, session: &Session) -> bool {
+    !session.connection().capabilities().has(Capability::BrokerRedelivery)
+        && shared.settings.factory.profile().retry_delays == RetryDelays::HeldByConsumer
+}
+
+/// Records a delivery's outcome in the container's counters and reports it to the observer.
+pub(crate) fn notify(shared: &Shared, report: &DeliveryReport) {
+    let counts = &shared.counters;
+    Counters::increment(if report.failure.is_none() { &counts.handled } else { &counts.failed });
+    if report.panicked {
+        Counters::increment(&counts.panicked);
+    }
+    if let Some(observer) = &shared.settings.observer
+        && let Err(panic) = catch_panic_sync(|| observer.on_delivery(report))
+    {
+        tracing::error!(listener = shared.listener.id, panic, "delivery observer panicked");
+    }
+}

@@ -1,0 +1,534 @@
+//! Carries out what a worker's [settlement machine](crate::settlement) asks for, and decides nothing itself.
+//!
+//! An action is carried out at once. A step is a second future on the worker's task, so it advances whenever the worker
+//! or its handler suspends.
+
+use std::future::{pending, poll_fn};
+use std::mem::take;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Context;
+use std::time::Duration;
+
+use corriere_core::client::{Output, OwnedSession, Rejected, Rejection, run_handler};
+use corriere_core::panic::catch_panic;
+use corriere_core::provider::{AckKind, Capability, Cause, CauseKind};
+use corriere_core::{Clock, Delivery, JmsError, Session};
+use futures_util::future::{Either, select, try_join_all};
+use parking_lot::MutexGuard;
+use tracing::{Instrument, Span};
+
+use super::report;
+use crate::listener::{BoxFuture, ListenerError};
+use crate::listener_container::ContainerState;
+use crate::listener_container::failure::{self, ReplyError};
+use crate::listener_container::retries::attempt::FailedAttempt;
+use crate::listener_container::retries::stored::LongWaits;
+use crate::listener_container::state::Shared;
+use crate::listener_container::state::chain::Chain;
+use crate::listener_container::state::window::{Call, Job, Window, WorkerMachine};
+use crate::middleware::HandlerPanic;
+use crate::settlement::{
+    self, Action, Custody, DeliveryOutcome, Disposition, Ending, Release, Remedy, Report, Resolution, Run,
+    Setup, Step, Transaction,
+};
+
+pub(crate) struct Settler<'a> {
+    shared: &'a Arc<Shared>,
+    chain: &'a Chain,
+    pub(crate) worker: u64,
+    pub(crate) window: Arc<Window>,
+    pub(crate) long_waits: Option<&'a LongWaits>,
+    clock: Clock,
+    /// Whether the pool may take the worker to be waiting for a redelivery.
+    has_released: AtomicBool,
+    /// Whether a call has failed, or its messages have gone back to the broker without an outcome.
+    has_failed: AtomicBool,
+}
+
+impl<'a> Settler<'a> {
+    pub(crate) fn new(shared: &'a Arc<Shared>, chain: &'a Chain, worker: u64, session: &Session) -> Self {
+        let window = Window::new(session, |session| setup(shared, session));
+        shared.pool().set_window(worker, Some(Arc::clone(&window)));
+        Self {
+            shared,
+            chain,
+            worker,
+            window,
+            long_waits: chain.long_waits.as_deref(),
+            clock: session.connection().clock().clone(),
+            // The worker's previous session may have released one.
+            has_released: AtomicBool::new(true),
+            has_failed: AtomicBool::new(false),
+        }
+    }
+
+    /// Runs `work`, and takes the machine's steps whenever it is suspended.
+    pub(crate) async fn run_with<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
+        let mut step = None;
+        let running = poll_fn(|context| {
+            self.window.poll_task(context.waker(), || {
+                // `work` can use up the task's budget, so the broker's responses come first.
+                if step.is_some() {
+                    self.advance(&mut step, context);
+                }
+                let poll = work.as_mut().poll(context);
+                if step.is_none() && self.window.is_busy() {
+                    self.advance(&mut step, context);
+                }
+                poll
+            })
+        });
+        self.window.blocked_time.measure(running).await
+    }
+
+    /// Records that the handler has returned. Returns whether the worker should yield to the runtime.
+    #[inline]
+    pub(crate) fn finish(&self, ending: Ending, call: Option<Box<Call>>, reply: Option<Output>) -> bool {
+        if matches!(ending, Ending::Succeeded { .. }) {
+            self.chain.rate_limited.on_progress();
+        }
+        let mut machine = self.window.lock();
+        if let Some(reply) = reply {
+            let bytes = reply.size();
+            machine.on_output(reply, bytes);
+        }
+        if call.is_some()
+            && let Some(job) = machine.newest()
+        {
+            job.call = call;
+        }
+        machine.on_finished(ending);
+        let has_acks_to_transmit = self.act(&mut machine);
+        has_acks_to_transmit || (machine.has_earlier() && machine.should_yield(self.clock.monotonic()))
+    }
+
+    /// Waits until the worker may receive another message, or has none left.
+    pub(crate) async fn wait_for_room(&self, prefetch: u32) {
+        let is_ready = |machine: &WorkerMachine| {
+            machine.is_empty() || machine.has_room(prefetch, self.clock.monotonic())
+        };
+        if is_ready(&self.window.lock()) {
+            return;
+        }
+        // A slow broker would otherwise shrink the prefetch window that hides it.
+        self.session().stop_measuring();
+        self.window.wait_until(is_ready).await;
+    }
+
+    /// Returns whether a message has been released for redelivery since the last call.
+    #[inline]
+    pub(crate) fn take_released(&self) -> bool {
+        // Loading first spares almost every message a locked instruction.
+        self.has_released.load(Ordering::Relaxed) && self.has_released.swap(false, Ordering::Relaxed)
+    }
+
+    /// Returns whether a call has failed since this method was last called. A postponement is no failure.
+    pub(crate) fn take_failed(&self) -> bool {
+        self.has_failed.swap(false, Ordering::Relaxed)
+    }
+
+    #[inline]
+    fn session(&self) -> &OwnedSession {
+        &self.window.session
+    }
+
+    /// Carries out the actions that are due. Returns whether acks wait for the provider's task.
+    fn act(&self, machine: &mut MutexGuard<'_, WorkerMachine>) -> bool {
+        let mut has_acks_to_transmit = false;
+        while let Some(action) = machine.next_action() {
+            match action {
+                Action::Acknowledge(len) => {
+                    let (first, last) = (machine.message(0), machine.message(len - 1));
+                    let result = self.session().acknowledge(&first.delivery, last.last_delivery());
+                    machine.on_acknowledged(result.map(|is_flushed| has_acks_to_transmit |= is_flushed));
+                }
+                Action::Requeue(len) => {
+                    self.session().requeue(deliveries(machine, 0, len), &settlement::overtaken());
+                }
+                Action::ReportError(error) => {
+                    MutexGuard::unlocked(machine, || self.shared.report_error(&error));
+                }
+                Action::Report(job, report) => MutexGuard::unlocked(machine, || self.report(job, &report)),
+            }
+        }
+        self.window.publish(machine);
+        has_acks_to_transmit
+    }
+
+    #[inline]
+    fn report(&self, job: Job, report: &Report) {
+        match report {
+            Report::Requeued(_) => self.has_failed.store(true, Ordering::Relaxed),
+            Report::Failed(failure) if failure.outcome == DeliveryOutcome::Redelivered => {
+                self.has_released.store(true, Ordering::Relaxed);
+                let next = job.failed_attempt.as_ref().and_then(|attempt| attempt.next);
+                if next.is_some_and(|next| next.cause != CauseKind::Postponed) {
+                    self.has_failed.store(true, Ordering::Relaxed);
+                }
+                report::await_redelivery(self.shared, self.worker, &job, &failure.text);
+            }
+            Report::Handled(_) | Report::Failed(_) => {}
+        }
+        report::report(self.shared, job, report);
+    }
+
+    /// Polls `step`, and starts further ones until one has to wait or there is none.
+    fn advance<'s>(&'s self, step: &mut Option<BoxFuture<'s, ()>>, context: &mut Context<'_>) {
+        loop {
+            if let Some(running) = step {
+                if running.as_mut().poll(context).is_pending() {
+                    return;
+                }
+                *step = None;
+                self.act(&mut self.window.lock());
+                self.window.notify();
+            }
+            let next = self.window.lock().next_step(self.clock.monotonic());
+            *step = Some(match next {
+                Some(Step::Send(run)) => Box::pin(self.send(run)),
+                Some(Step::Prepare) => Box::pin(self.prepare()),
+                Some(Step::Commit(run)) if run.transaction == Transaction::Session => {
+                    Box::pin(self.commit_session())
+                }
+                Some(Step::Commit(run)) => Box::pin(self.commit(run)),
+                Some(Step::Confirm) => Box::pin(self.confirm()),
+                Some(Step::Resolve { rejection, is_alone }) => Box::pin(self.resolve(rejection, is_alone)),
+                Some(Step::BackOff(delay, error)) => Box::pin(self.back_off(delay, error)),
+                Some(Step::Release(release)) => Box::pin(self.release(*release)),
+                Some(Step::Recover(cause, delay)) => Box::pin(self.recover(cause, delay)),
+                None => return,
+            });
+        }
+    }
+
+    async fn send(&self, run: Run) {
+        let session = self.session();
+        let mut sending = session.sending();
+        {
+            let mut machine = self.window.lock();
+            let shared = (run.transaction == Transaction::Shared).then(|| session.begin());
+            for (position, (job, outputs)) in machine.oldest(run.len).enumerate() {
+                if let Some(transaction) = &shared {
+                    sending.submit_in(transaction, 0, outputs, run.len == 1);
+                } else if run.transaction == Transaction::Each {
+                    let own = job.transaction.insert(Box::new(session.begin()));
+                    sending.submit_in(own, position, outputs, true);
+                } else {
+                    sending.submit(position, outputs);
+                }
+            }
+            if let (Some(transaction), Some((job, _))) = (shared, machine.oldest(1).next()) {
+                job.transaction = Some(Box::new(transaction));
+            }
+        }
+        if let Some(rejections) = self.await_broker(run, pin!(sending.rejections())).await {
+            self.window.lock().on_sent(rejections);
+        }
+    }
+
+    async fn prepare(&self) {
+        let Some((mut call, scope)) = self.borrow_call() else { return };
+        let is_transacted = self.session().session().is_transacted();
+        let commit = async {
+            {
+                let participants = pin!(call.invocation.commit_participants());
+                catch_panic(|| participants).await.map_err(HandlerPanic)??;
+            }
+            if !is_transacted {
+                self.run_success_actions(call.invocation.take_success_actions()).await;
+            }
+            Ok::<(), ListenerError>(())
+        };
+        call.error = self.run_user_code(scope, pin!(commit)).await.err();
+        let has_committed = call.error.is_none();
+        self.return_call(call).on_prepared(has_committed);
+    }
+
+    async fn commit(&self, run: Run) {
+        let session = self.session();
+        let acks_each = match run.transaction {
+            _ if !session.session().is_transacted() => 0,
+            Transaction::Each => 1,
+            _ => run.len,
+        };
+        let commits: Vec<_> = {
+            let mut machine = self.window.lock();
+            let open =
+                |(position, (job, _)): (usize, (&mut Job, _))| Some((position, *job.transaction.take()?));
+            let transactions: Vec<_> = machine.oldest(run.len).enumerate().filter_map(open).collect();
+            let commit = |(position, transaction)| {
+                session.commit(position, transaction, deliveries(&machine, position, acks_each))
+            };
+            transactions.into_iter().map(commit).collect()
+        };
+        let rejections = async {
+            let mut rejections = Vec::new();
+            for commit in commits {
+                rejections.extend(commit.rejection().await);
+            }
+            rejections
+        };
+        if let Some(rejections) = self.await_broker(run, pin!(rejections)).await {
+            self.window.lock().on_committed(rejections);
+        }
+    }
+
+    async fn commit_session(&self) {
+        let Some((mut call, scope)) = self.borrow_call() else { return };
+        let mut rejections = Vec::new();
+        match self.session().session().commit().await {
+            Ok(()) if call.invocation.has_success_actions() => {
+                let actions = self.run_success_actions(call.invocation.take_success_actions());
+                self.run_user_code(scope, pin!(actions)).await;
+            }
+            Ok(()) => {}
+            Err(error) => {
+                rejections.push(Rejection { position: 0, what: Rejected::Commit, error, is_held: false });
+            }
+        }
+        self.return_call(call).on_committed(rejections);
+    }
+
+    async fn confirm(&self) {
+        let deliveries: Vec<_> = deliveries(&self.window.lock(), 0, 1).cloned().collect();
+        // The handler may already have acknowledged a message.
+        let unsettled: Vec<_> = deliveries.iter().filter(|delivery| !delivery.is_settled()).collect();
+        let result = try_join_all(unsettled.into_iter().map(Delivery::acknowledge_pipelined)).await;
+        self.window.lock().on_acknowledged(result.map(drop));
+    }
+
+    async fn resolve(&self, rejection: Option<Box<Rejection>>, is_alone: bool) {
+        let Some((delivery, is_batch)) = self.with_oldest(|job| (job.delivery.clone(), job.batch.is_some()))
+        else {
+            return;
+        };
+        let Some((mut call, scope)) = self.borrow_call() else { return };
+        let error = match rejection.map(|rejection| (rejection.what, rejection.error)) {
+            Some((Rejected::Reply, error)) => ReplyError(error).into(),
+            Some((Rejected::Send | Rejected::Commit, error)) => error.into(),
+            None => call.error.take().expect("a failed call has its error"),
+        };
+        let (failure, refusal) = {
+            let handler = self.chain.error_handler.as_deref();
+            let resolve = pin!(failure::resolve(error, &mut call.invocation, is_batch, handler));
+            let resolve = self.run_user_code(scope, resolve);
+            if is_alone { resolve.await } else { self.session().handle_rejection(resolve).await }
+        };
+        call.refusal = refusal;
+        call.custody = failure.custody;
+        match failure.disposition {
+            Disposition::RateLimited { delay } => self.chain.rate_limited.begin(delay, &failure.text),
+            Disposition::DeadLetter | Disposition::Discard => self.chain.rate_limited.on_progress(),
+            Disposition::Redeliver { .. } | Disposition::Postpone { .. } => {}
+        }
+        let is_suspended = self.shared.state() != ContainerState::Running;
+        let resolution = Resolution { failure, is_settled: delivery.is_settled(), is_suspended };
+        self.return_call(call).on_resolved(resolution);
+    }
+
+    /// Records what becomes of the oldest message, which is about to be released with `ack`.
+    fn note_release(&self, ack: &AckKind) {
+        let custody = |job: &Job| job.call.as_ref().map_or(Custody::Broker, |call| call.custody);
+        let Some((delivery, custody)) = self.with_oldest(|job| (job.delivery.clone(), custody(job))) else {
+            return;
+        };
+        // This may ask the broker for its policy, which must not happen under the machine's lock.
+        let attempt = FailedAttempt::new(&self.shared.settings, &delivery, ack, custody);
+        match (ack, attempt.next) {
+            (AckKind::Redelivered { cause, .. }, Some(next)) => {
+                self.shared.recorder.on_retry(
+                    &delivery,
+                    &cause.text,
+                    next.is_delay_known.then_some(next.delay),
+                );
+            }
+            _ => self.shared.recorder.forget_retry(&delivery),
+        }
+        self.with_oldest(|job| job.failed_attempt = Some(Box::new(attempt)));
+    }
+
+    /// Returns those of `deliveries` that now wait in the data source, and need an ack instead of the `release`.
+    async fn store<'d>(&self, deliveries: &'d [Delivery], release: &AckKind) -> Vec<&'d Delivery> {
+        let stored = match (self.long_waits, release) {
+            (Some(waits), AckKind::Redelivered { delay, cause }) => {
+                waits.store(deliveries, *delay, cause).await
+            }
+            _ => Vec::new(),
+        };
+        if stored.len() < deliveries.len()
+            && report::redelivers_in_consumer(self.shared, self.session().session())
+            && let Some(next) = self.with_oldest(|job| job.failed_attempt.as_ref()?.next).flatten()
+        {
+            self.shared.pool().start_local_delay(self.worker, next.delay);
+        }
+        stored
+    }
+
+    async fn back_off(&self, delay: Duration, error: Box<JmsError>) {
+        let (listener, error) = (self.shared.listener.id, error.to_string());
+        tracing::warn!(listener, error, ?delay, "an output does not fit; retrying");
+        tokio::select! {
+            () = tokio::time::sleep(delay) => {}
+            () = self.shared.wait_for_suspension(Duration::ZERO) => {}
+        }
+        self.window.lock().on_backed_off();
+    }
+
+    async fn release(&self, Release { mut kind, rolls_back, is_final }: Release) {
+        let parts = |job: &mut Job| {
+            let refusal = job.call.as_mut().map(|call| take(&mut call.refusal)).unwrap_or_default();
+            (job.delivery.clone(), job.span.clone(), refusal)
+        };
+        let Some((delivery, span, refusal)) = self.with_oldest(parts) else { return };
+        self.note_release(&kind);
+        if let AckKind::Redelivered { cause, .. } | AckKind::Poison { cause } = &mut kind {
+            cause.is_logged = true;
+        }
+        if !self.store(std::slice::from_ref(&delivery), &kind).await.is_empty() {
+            kind = AckKind::Standard;
+        }
+        let result = self.session().release(&delivery, kind, rolls_back).await;
+        match &result {
+            Ok(()) if is_final => {
+                let Shared { settings, listener, .. } = &**self.shared;
+                refusal.tell_caller(settings, listener, &delivery).instrument(span).await;
+            }
+            Ok(()) => {}
+            Err(error) => span.in_scope(|| {
+                let listener = self.shared.listener.id;
+                tracing::warn!(listener, %error, "cannot report the failure to the broker; the message will be redelivered");
+            }),
+        }
+        self.window.lock().on_released(result);
+    }
+
+    async fn recover(&self, cause: Cause, delay: Duration) {
+        if cause.kind == CauseKind::Postponed {
+            let kind = AckKind::Redelivered { delay: Some(delay), cause: cause.clone() };
+            self.note_release(&kind);
+            let batch = self.with_oldest(|job| job.deliveries().to_vec()).unwrap_or_default();
+            for delivery in self.store(&batch, &kind).await {
+                if let Err(error) = self.session().release(delivery, AckKind::Standard, false).await {
+                    return self.window.lock().on_released(Err(error));
+                }
+            }
+        }
+        let result = self.session().recover_after(cause, delay).await;
+        self.window.lock().on_released(result);
+    }
+
+    /// Waits for the broker's answer to a step of `run`. Returns `None` if the machine has given up on it.
+    async fn await_broker(
+        &self,
+        run: Run,
+        answer: Pin<&mut impl Future<Output = Vec<Rejection>>>,
+    ) -> Option<Vec<Rejection>> {
+        let given_up = pin!(async {
+            if let Some(patience) = run.patience {
+                self.shared.wait_for_suspension(patience).await;
+                let mut machine = self.window.lock();
+                match (machine.on_blocked(), deliveries(&machine, 0, 1).next()) {
+                    (Some(Remedy::GiveUp(_)), _) => return,
+                    (Some(Remedy::CloseConsumer), Some(delivery)) => self.session().close_consumer(delivery),
+                    _ => {}
+                }
+            }
+            pending::<()>().await;
+        });
+        // Unlike `tokio::select!`, this looks at the answer even if the task has used up its budget.
+        let Either::Left((rejections, _)) = select(answer, given_up).await else { return None };
+        for Rejection { position, error, .. } in &rejections {
+            if let Some((job, _)) = self.window.lock().oldest(run.len).nth(*position) {
+                // Dropping the transaction rolls it back.
+                job.transaction = None;
+                if let Some(reply) = job.call.as_mut().and_then(|call| call.reply.as_mut()) {
+                    reply.rejection = Some(error.clone());
+                }
+            }
+        }
+        Some(rejections)
+    }
+
+    async fn run_success_actions(&self, actions: Vec<BoxFuture<'static, ()>>) {
+        for action in actions {
+            if let Err(panic) = catch_panic(|| action).await {
+                tracing::error!(listener = self.shared.listener.id, panic, "`on_success` action panicked");
+            }
+        }
+    }
+
+    /// Runs `code` with the session, the inputs and the span that the message's handler had.
+    async fn run_user_code<F: Future>(&self, scope: Scope, code: Pin<&mut F>) -> F::Output {
+        let inputs = self.shared.settings.send_chain.inputs(&scope.deliveries);
+        inputs.scope(run_handler(self.session().session(), code)).instrument(scope.span).await
+    }
+
+    /// Returns `None` if the worker has been abandoned, which ends its step.
+    fn with_oldest<T>(&self, read: impl FnOnce(&mut Job) -> T) -> Option<T> {
+        self.window.lock().oldest(1).next().map(|(job, _)| read(job))
+    }
+
+    /// Takes the call of the oldest message, so that user code can use it without the machine's lock.
+    fn borrow_call(&self) -> Option<(Box<Call>, Scope)> {
+        self.with_oldest(|job| {
+            let call = job.call.take().expect("a message that needs more than an ack has its call");
+            let scope = Scope { deliveries: call.invocation.deliveries().to_vec(), span: job.span.clone() };
+            (call, scope)
+        })
+    }
+
+    /// Reverses [`Self::borrow_call`], and locks the machine for the step's result.
+    fn return_call(&self, call: Box<Call>) -> MutexGuard<'_, WorkerMachine> {
+        let mut machine = self.window.lock();
+        if let Some((job, _)) = machine.oldest(1).next() {
+            job.call = Some(call);
+        }
+        machine
+    }
+}
+
+impl Drop for Settler<'_> {
+    fn drop(&mut self) {
+        // The window is empty unless the worker has been aborted or has panicked.
+        self.window.abandon();
+        self.shared.pool().set_window(self.worker, None);
+    }
+}
+
+/// The context of a handler call, for the user code that runs after it.
+struct Scope {
+    deliveries: Vec<Delivery>,
+    span: Span,
+}
+
+/// Returns the deliveries of `len` messages of the window, from `position` on.
+#[inline]
+fn deliveries(machine: &WorkerMachine, position: usize, len: usize) -> impl Iterator<Item = &Delivery> {
+    machine.unsettled().skip(position).take(len).flat_map(|unsettled| unsettled.message.deliveries())
+}
+
+fn setup(shared: &Shared, session: &OwnedSession) -> Setup {
+    let Shared { listener, settings, .. } = shared;
+    let profile = settings.factory.profile();
+    let remedy = if !settings.can_release_prefetch() {
+        None
+    } else if session.session().connection().capabilities().has(Capability::BrokerRedelivery) {
+        Some(Remedy::CloseConsumer)
+    } else {
+        session.send_timeout().map(Remedy::GiveUp)
+    };
+    Setup {
+        listener: listener.id,
+        mode: settings.acknowledge,
+        is_batch: listener.batch,
+        prefetch: settings.prefetch,
+        waits_for_acks: session.waits_for_acks(),
+        is_non_blocking: settings.options.redelivery.non_blocking == Some(true),
+        orders_ungrouped: settings.redelivery_policy().orders_ungrouped(),
+        has_atomic_commits: profile.has_atomic_transactions,
+        can_pipeline_outputs: profile.can_pipeline_outputs,
+        remedy,
+    }
+}

@@ -1,0 +1,104 @@
+//! Assembles the middleware and the error handler of a listener.
+
+use std::fmt;
+use std::sync::Arc;
+
+use corriere_core::Clock;
+use corriere_core::panic::catch_panic_sync;
+
+use crate::beans::{Bean, BeanError, Beans};
+use crate::listener_container::ContainerSettings;
+use crate::listener_container::retries::stored::LongWaits;
+use crate::middleware::{
+    ApplicationMiddleware, CircuitBreaker, DEFAULT_ERROR_HANDLER, ErrorHandler, FetchSchemas,
+    IdempotentConsumer, KeyStore, MemoryKeyStore, Middleware, Pause, RateLimit, RateLimited, Timeout,
+};
+
+/// The beans, middleware and error handler that a container uses when it calls the listener's handler.
+#[derive(Default)]
+pub(crate) struct Chain {
+    pub(crate) beans: Arc<Beans>,
+    /// The middleware, outermost first.
+    pub(crate) layers: Vec<Arc<dyn Middleware>>,
+    pub(crate) error_handler: Option<Bean<dyn ErrorHandler>>,
+    pub(crate) rate_limited: Arc<RateLimited>,
+    pub(crate) long_waits: Option<Arc<LongWaits>>,
+}
+
+impl Chain {
+    pub(crate) fn new(
+        settings: &ContainerSettings,
+        is_batch: bool,
+        beans: Arc<Beans>,
+    ) -> Result<Self, BeanError> {
+        let ContainerSettings { options, clock, destination, .. } = settings;
+        let mut layers = settings.layers.clone();
+        if settings.converter.schemas().is_some() {
+            layers.insert(0, Arc::new(FetchSchemas));
+        }
+        if let Some(job) = &settings.job {
+            layers.push(Arc::clone(job) as _);
+        }
+        if let Some(limit) = options.rate_limit
+            && (!limit.shared || settings.controls.is_none())
+        {
+            layers.push(Arc::new(RateLimit::new(limit.per / limit.messages.max(1), clock.clone())));
+        }
+        let rate_limited = Arc::new(RateLimited::new(clock.clone()));
+        if is_batch || options.rate_limit.is_some() {
+            // These listeners can keep a message waiting for a long time between taking it and calling the handler.
+            layers.push(Arc::clone(&rate_limited) as _);
+        }
+        layers.extend(beans.all::<ApplicationMiddleware>().map(|bean| Arc::clone(&bean.0)));
+        for name in options.middleware.iter().flat_map(|names| &names.value) {
+            layers.push(beans.named::<dyn Middleware>(name)?.into_arc());
+        }
+        if let Some(idempotent) = &options.idempotent {
+            let store = match &idempotent.store {
+                Some(name) => beans.named::<dyn KeyStore>(&name.value)?.into_arc(),
+                None => Arc::new(MemoryKeyStore::new(idempotent.capacity as usize)),
+            };
+            layers.push(Arc::new(IdempotentConsumer::new(idempotent.key.clone(), store)));
+        }
+        if let Some(breaker) = &options.circuit_breaker {
+            layers.push(Arc::new(CircuitBreaker::new(breaker, destination.is_topic(), clock.clone())));
+        }
+        if let Some(timeout) = options.timeout {
+            layers.push(Arc::new(Timeout::new(timeout)));
+        }
+        let error_handler = match beans
+            .named(options.error_handler.as_ref().map_or(DEFAULT_ERROR_HANDLER, |name| &name.value))
+        {
+            Err(BeanError::NoSuchName { .. }) if options.error_handler.is_none() => None,
+            result => Some(result?),
+        };
+        let long_waits = LongWaits::of(settings, &beans).map(Arc::new);
+        Ok(Self { beans, layers, error_handler, rate_limited, long_waits })
+    }
+
+    /// Returns the chain of a listener that never runs in this process, which may lack the beans of its middleware.
+    pub(crate) fn without_middleware(settings: &ContainerSettings, beans: Arc<Beans>) -> Self {
+        Self { long_waits: LongWaits::of(settings, &beans).map(Arc::new), beans, ..Self::default() }
+    }
+
+    /// Returns the pause that the middleware or a rate-limited handler requests, if any. If several layers request a pause, a
+    /// pause caused by a fault (such as an open circuit breaker) takes precedence over rate limiting.
+    #[inline]
+    pub(crate) fn pause(&self, clock: &Clock) -> Option<Pause> {
+        if self.layers.is_empty() && !self.rate_limited.is_set() { None } else { self.longest_pause(clock) }
+    }
+
+    fn longest_pause(&self, clock: &Clock) -> Option<Pause> {
+        let pauses = self.layers.iter().filter_map(|layer| catch_panic_sync(|| layer.pause()).ok()?);
+        pauses
+            .chain(self.rate_limited.pause())
+            .filter(|pause| clock.steady() < pause.until)
+            .max_by_key(|pause| (pause.fault.is_some(), pause.until))
+    }
+}
+
+impl fmt::Debug for Chain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Chain").field("beans", &self.beans).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,394 @@
+//! Bookkeeping for a container's workers.
+
+use std::collections::BTreeMap;
+use std::ops::{Add, Sub};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use corriere_core::provider::CauseKind;
+use corriere_core::{Clock, Delivery, Timestamp};
+use tokio::task::AbortHandle;
+
+use super::recorder::{DUE_RETRY_LIFETIME, shorten};
+use super::window::Window;
+use crate::listener::Concurrency;
+use crate::listener_container::retries::attempt::NextAttempt;
+
+/// Tracks a container's workers and decides when to add or retire one.
+#[derive(Debug)]
+pub(crate) struct Pool {
+    concurrency: Concurrency,
+    last_id: u64,
+    workers: BTreeMap<u64, Entry>,
+    /// The totals of `workers`. A pool can have thousands, so a change must not count them again.
+    summary: Summary,
+}
+
+/// Whether a worker has something to do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Occupancy {
+    /// The worker is starting, paused, or waiting for a message or a limit.
+    #[default]
+    Free,
+    /// The worker has waited for a message for so long that the others should return what they have prefetched.
+    Idle,
+    /// The worker is handling messages.
+    Occupied,
+}
+
+/// The state of one worker.
+#[derive(Debug, Default)]
+struct Entry {
+    subscribed: bool,
+    occupancy: Occupancy,
+    /// When the worker asked the broker for a consumer, until it has an answer.
+    subscribing_since: Option<Instant>,
+    /// Whether the worker only finishes the handler of a lost message. It does not count towards the concurrency.
+    is_replaced: bool,
+    /// The unsettled messages of the worker's session, if it has one.
+    window: Option<Arc<Window>>,
+    /// Whether the worker released its last message for redelivery. With blocking redelivery, it receives
+    /// nothing else until the delay has passed.
+    awaits_redelivery: bool,
+    blocking_retry: Option<BlockingRetry>,
+    /// The start and the length of the last delay to end, among those that would end with the worker's consumer.
+    local_delay: Option<(Instant, Duration)>,
+    task: Option<AbortHandle>,
+}
+
+/// A message whose retries keep a worker from receiving any other.
+#[derive(Clone, Debug)]
+pub(crate) struct BlockingRetry {
+    pub(crate) message_id: String,
+    /// The time of the first failure.
+    pub(crate) since: Instant,
+    /// The time at which the broker removes the message, which ends the wait.
+    expiration: Option<Timestamp>,
+    /// The steady time of the next attempt, or `None` if only the broker knows it.
+    pub(crate) due_at: Option<Timestamp>,
+    /// The delay without jitter. Jitter can at most double it.
+    delay: Duration,
+    pub(crate) cause: CauseKind,
+    /// The error of the latest attempt.
+    pub(crate) error: String,
+}
+
+impl BlockingRetry {
+    /// Returns `None` if the message has no id.
+    pub(crate) fn of(delivery: &Delivery, next: NextAttempt, error: &str, clock: &Clock) -> Option<Self> {
+        let headers = delivery.headers();
+        Some(Self {
+            message_id: headers.jms_message_id()?,
+            since: Instant::now(),
+            expiration: headers.expiration,
+            due_at: next.is_delay_known.then(|| clock.steady().saturating_add(next.delay)),
+            delay: next.delay,
+            cause: next.cause,
+            error: shorten(error),
+        })
+    }
+}
+
+impl Entry {
+    /// Returns the retry that holds up this worker, unless it has expired or has gone to another consumer.
+    fn blocking_retry(&self, clock: &Clock) -> Option<&BlockingRetry> {
+        let retry = self.blocking_retry.as_ref()?;
+        let has_expired = retry.expiration.is_some_and(|expiration| expiration <= clock.now());
+        let is_overdue = retry.due_at.is_some_and(|due_at| {
+            clock.steady().since(due_at).saturating_sub(retry.delay) > DUE_RETRY_LIFETIME
+        });
+        if has_expired || (is_overdue && self.awaits_redelivery) { None } else { Some(retry) }
+    }
+
+    fn is_available(&self) -> bool {
+        !self.is_replaced && self.occupancy != Occupancy::Occupied && !self.awaits_redelivery
+    }
+}
+
+/// Worker counts by state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Summary {
+    pub(crate) workers: usize,
+    replaced: usize,
+    awaiting_redelivery: usize,
+    /// The workers that can take a new message: they are neither occupied nor waiting for a redelivery.
+    pub(crate) available: usize,
+    /// The available workers that are [idle](Occupancy::Idle).
+    pub(crate) idle: usize,
+    pub(crate) subscribed: usize,
+    /// The workers that are subscribed, or have closed their consumer only until their handler returns.
+    pub(crate) ready: usize,
+}
+
+impl Summary {
+    /// Applies `operation`, an addition or a subtraction, to each count and to what `worker` contributes to it.
+    fn apply(&mut self, worker: &Entry, operation: fn(usize, usize) -> usize) {
+        let is_handling = worker.occupancy == Occupancy::Occupied && !worker.is_replaced;
+        for (count, includes_worker) in [
+            (&mut self.workers, true),
+            (&mut self.replaced, worker.is_replaced),
+            (&mut self.awaiting_redelivery, worker.awaits_redelivery),
+            (&mut self.available, worker.is_available()),
+            (&mut self.idle, worker.is_available() && worker.occupancy == Occupancy::Idle),
+            (&mut self.subscribed, worker.subscribed),
+            (&mut self.ready, worker.subscribed || is_handling),
+        ] {
+            *count = operation(*count, usize::from(includes_worker));
+        }
+    }
+}
+
+impl Pool {
+    pub(crate) fn new(concurrency: Concurrency) -> Self {
+        Self { concurrency, last_id: 0, workers: BTreeMap::new(), summary: Summary::default() }
+    }
+
+    pub(crate) fn concurrency(&self) -> Concurrency {
+        self.concurrency
+    }
+
+    pub(crate) fn set_concurrency(&mut self, concurrency: Concurrency) {
+        self.concurrency = concurrency;
+    }
+
+    pub(crate) fn summary(&self) -> Summary {
+        self.summary
+    }
+
+    /// Returns whether a worker is idle, or another one could be started.
+    pub(crate) fn has_spare_capacity(&self) -> bool {
+        self.summary.idle > 0 || self.size() < self.concurrency.upper()
+    }
+
+    /// Changes a worker in a way that the summary shows.
+    fn change(&mut self, id: u64, change: impl FnOnce(&mut Entry)) {
+        let Some(worker) = self.workers.get_mut(&id) else { return };
+        self.summary.apply(worker, usize::sub);
+        change(worker);
+        self.summary.apply(worker, usize::add);
+    }
+
+    pub(crate) fn set_occupancy(&mut self, id: u64, occupancy: Occupancy) {
+        self.change(id, |worker| worker.occupancy = occupancy);
+    }
+
+    /// Returns the window of each worker that has a session, with the worker's id.
+    pub(crate) fn windows(&self) -> Vec<(u64, Arc<Window>)> {
+        self.workers.iter().filter_map(|(id, worker)| Some((*id, worker.window.clone()?))).collect()
+    }
+
+    /// Adds a worker if the pool is below its minimum size, and returns the new worker's id.
+    pub(crate) fn add_missing(&mut self) -> Option<u64> {
+        if self.size() >= self.concurrency.lower() {
+            return None;
+        }
+        Some(self.add())
+    }
+
+    /// Enlarges the pool by half if it [may grow](Self::may_grow), and returns the ids of the new workers.
+    pub(crate) fn grow(&mut self) -> Vec<u64> {
+        if !self.may_grow() {
+            return Vec::new();
+        }
+        let size = self.size();
+        let added = (size / 2).clamp(1, self.concurrency.upper() - size);
+        (0..added).map(|_| self.add()).collect()
+    }
+
+    /// Returns whether the pool is below its maximum size, and at most a tenth of it is available. A large pool always has
+    /// some workers that are between two messages.
+    pub(crate) fn may_grow(&self) -> bool {
+        let size = self.size();
+        size < self.concurrency.upper() && self.summary.available <= size / 10
+    }
+
+    fn add(&mut self) -> u64 {
+        self.last_id += 1;
+        let worker = Entry::default();
+        self.summary.apply(&worker, usize::add);
+        self.workers.insert(self.last_id, worker);
+        self.last_id
+    }
+
+    /// Returns the number of workers that count towards the concurrency.
+    fn size(&self) -> usize {
+        self.summary.workers - self.summary.replaced
+    }
+
+    /// Returns `false` once replaced workers could double the concurrency. A flapping connection would pile them up.
+    pub(crate) fn may_replace(&self) -> bool {
+        self.summary.replaced < self.concurrency.upper()
+    }
+
+    /// Adds a worker in the place of `id`, and returns the new worker's id.
+    pub(crate) fn replace(&mut self, id: u64) -> u64 {
+        self.change(id, |worker| {
+            worker.is_replaced = true;
+            worker.subscribed = false;
+        });
+        self.add()
+    }
+
+    pub(crate) fn is_replaced(&self, id: u64) -> bool {
+        self.workers.get(&id).is_some_and(|worker| worker.is_replaced)
+    }
+
+    pub(crate) fn set_task(&mut self, id: u64, task: AbortHandle) {
+        if let Some(worker) = self.workers.get_mut(&id) {
+            worker.task = Some(task);
+        }
+    }
+
+    pub(crate) fn set_subscribed(&mut self, id: u64, subscribed: bool) {
+        self.change(id, |worker| worker.subscribed = subscribed);
+    }
+
+    pub(crate) fn set_subscribing_since(&mut self, id: u64, since: Option<Instant>) {
+        if let Some(worker) = self.workers.get_mut(&id) {
+            worker.subscribing_since = since;
+        }
+    }
+
+    /// Returns the longest time for which a worker has been waiting for the broker to open its consumer.
+    pub(crate) fn longest_wait_for_a_consumer(&self) -> Duration {
+        let earliest = self.workers.values().filter_map(|worker| worker.subscribing_since).min();
+        earliest.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    pub(crate) fn set_window(&mut self, id: u64, window: Option<Arc<Window>>) {
+        if let Some(worker) = self.workers.get_mut(&id) {
+            worker.window = window;
+        }
+    }
+
+    /// Marks the worker as unavailable until it receives a message. `blocker` is the released message, if the worker
+    /// receives no other in the meantime.
+    pub(crate) fn await_redelivery(&mut self, id: u64, mut blocker: Option<BlockingRetry>) {
+        self.change(id, |worker| worker.awaits_redelivery = true);
+        let Some(worker) = self.workers.get_mut(&id) else { return };
+        if let (Some(new), Some(previous)) = (&mut blocker, &worker.blocking_retry)
+            && new.message_id == previous.message_id
+        {
+            new.since = previous.since;
+        }
+        worker.blocking_retry = blocker;
+    }
+
+    /// Records that the worker has received a message, after it had released one.
+    pub(crate) fn on_received(&mut self, id: u64) {
+        self.change(id, |worker| worker.awaits_redelivery = false);
+    }
+
+    /// Records that the worker has handled that message. Unless it has released it too, nothing holds the worker up.
+    pub(crate) fn on_handled(&mut self, id: u64) {
+        if let Some(worker) = self.workers.get_mut(&id)
+            && !worker.awaits_redelivery
+        {
+            worker.blocking_retry = None;
+        }
+    }
+
+    /// Records a redelivery delay that lasts only as long as the worker's consumer.
+    pub(crate) fn start_local_delay(&mut self, id: u64, delay: Duration) {
+        if let Some(worker) = self.workers.get_mut(&id)
+            && worker.local_delay.is_none_or(|(start, length)| length.saturating_sub(start.elapsed()) < delay)
+        {
+            worker.local_delay = Some((Instant::now(), delay));
+        }
+    }
+
+    /// Returns whether closing the worker's consumer would redeliver a message early, and so waste an attempt.
+    pub(crate) fn has_local_delay(&self, id: u64) -> bool {
+        let delay = self.workers.get(&id).and_then(|worker| worker.local_delay);
+        delay.is_some_and(|(start, length)| start.elapsed() < length)
+    }
+
+    /// Returns the message that has held up a worker for the longest time.
+    pub(crate) fn oldest_blocking_retry(&self, clock: &Clock) -> Option<BlockingRetry> {
+        let retries = self.workers.values().filter_map(|worker| worker.blocking_retry(clock));
+        retries.min_by_key(|retry| retry.since).cloned()
+    }
+
+    pub(crate) fn forget_blocking_retries(&mut self, is_gone: impl Fn(&BlockingRetry) -> bool) {
+        for worker in self.workers.values_mut() {
+            worker.blocking_retry.take_if(|retry| is_gone(retry));
+        }
+    }
+
+    /// Returns whether the pool had the worker.
+    pub(crate) fn remove(&mut self, id: u64) -> bool {
+        let Some(worker) = self.workers.remove(&id) else { return false };
+        self.summary.apply(&worker, usize::sub);
+        true
+    }
+
+    pub(crate) fn contains(&self, id: u64) -> bool {
+        self.workers.contains_key(&id)
+    }
+
+    pub(crate) fn has_surplus(&self) -> bool {
+        self.size() > self.concurrency.upper()
+    }
+
+    /// Removes the worker if the pool exceeds its maximum size. Returns `true` if the worker was removed.
+    pub(crate) fn retire_surplus(&mut self, id: u64) -> bool {
+        self.retire(id, self.concurrency.upper())
+    }
+
+    /// Removes the idle worker `id` if the pool exceeds its minimum size. Returns `true` if the worker was
+    /// removed.
+    ///
+    /// The last available worker is kept for new messages while another worker waits for a redelivery. If
+    /// `keep_last_idle` is set, it is also kept while the others are busy.
+    pub(crate) fn retire_idle(&mut self, id: u64, keep_last_idle: bool) -> bool {
+        let is_last_available =
+            self.summary.available == 1 && self.workers.get(&id).is_some_and(Entry::is_available);
+        if is_last_available && (keep_last_idle || self.summary.awaiting_redelivery > 0) {
+            return false;
+        }
+        self.retire(id, self.concurrency.lower())
+    }
+
+    fn retire(&mut self, id: u64, bound: usize) -> bool {
+        self.size() > bound && self.remove(id)
+    }
+
+    pub(crate) fn tasks(&self) -> Vec<AbortHandle> {
+        self.workers.values().filter_map(|worker| worker.task.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn occupied_pool_reaches_a_large_maximum_in_few_steps() {
+        let mut pool = Pool::new(Concurrency::new(1, 500));
+        let mut added = Vec::from_iter(pool.add_missing());
+        for _ in 0..16 {
+            assert!(!pool.may_grow(), "the new workers are idle");
+            for id in added {
+                pool.await_redelivery(id, None);
+            }
+            added = pool.grow();
+        }
+        assert_eq!(pool.summary().workers, 500);
+    }
+
+    #[test]
+    fn worker_count_stays_within_the_concurrency_limits() {
+        let mut pool = Pool::new(Concurrency::new(2, 3));
+        let first = pool.add_missing().unwrap();
+        let second = pool.add_missing().unwrap();
+        assert_eq!(pool.add_missing(), None);
+        assert!(!pool.may_grow(), "both workers are idle");
+        assert!(!pool.retire_idle(first, false) && !pool.retire_surplus(second));
+
+        pool.set_concurrency(Concurrency::ONE);
+        assert!(pool.retire_surplus(first));
+        assert!(!pool.retire_surplus(second));
+        assert!(!pool.contains(first) && pool.contains(second));
+        assert_eq!(pool.summary(), Summary { workers: 1, available: 1, ..Summary::default() });
+    }
+}

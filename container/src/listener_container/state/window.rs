@@ -1,0 +1,429 @@
+//! Shares a worker's settlement machine with its handlers, the pool and the shutdown task.
+
+use std::fmt;
+use std::mem::take;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+use corriere_core::client::{
+    Access, BlockedTime, LossWatch, Output, OwnedSession, RunTransaction, SessionOwner,
+};
+use corriere_core::provider::ConsumerProblem;
+use corriere_core::{Delivery, JmsError, MessageId, Session};
+use corriere_templates::telemetry::SendObservation;
+use futures_util::task::AtomicWaker;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tracing::Span;
+
+use crate::listener::{BoxFuture, Invocation, ListenerError, ListenerThread};
+use crate::listener_container::failure::Refusal;
+use crate::listener_container::retries::attempt::FailedAttempt;
+use crate::settlement::{self, Arrival, Custody, Machine, Setup, Turn, Unsettled};
+
+/// How long a handler may block the worker's task while it waits for earlier messages, which that task must settle.
+const MAX_BLOCKED_WAIT: Duration = Duration::from_secs(5);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(100);
+
+pub(crate) type WorkerMachine = Machine<Job, Output>;
+
+/// All deliveries of a batch, or `None` for a single message.
+pub(crate) type Gathered = Option<Arc<Vec<Delivery>>>;
+
+/// What a worker keeps about a message, or a batch, until it has an outcome. Every message moves this value several
+/// times, so its rarely used parts are behind pointers.
+pub(crate) struct Job {
+    /// The message, or the first one of the batch.
+    pub(crate) delivery: Delivery,
+    pub(crate) batch: Gathered,
+    pub(crate) started_at: Instant,
+    /// Whether an operator has asked for the end of the handler.
+    pub(crate) is_cancelled: bool,
+    pub(crate) span: Span,
+    /// Tracks whether a blocking handler is still running. `None` for an asynchronous handler.
+    pub(crate) thread: Option<Arc<ListenerThread>>,
+    /// Set when the handler has returned, unless only an ack remains. A step that runs user code borrows it.
+    pub(crate) call: Option<Box<Call>>,
+    /// The open transaction of the run that begins with this message.
+    pub(crate) transaction: Option<Box<RunTransaction>>,
+    /// Set when the message is released after a failure.
+    pub(crate) failed_attempt: Option<Box<FailedAttempt>>,
+}
+
+impl Job {
+    #[inline]
+    pub(crate) fn deliveries(&self) -> &[Delivery] {
+        deliveries_of(&self.delivery, &self.batch)
+    }
+
+    #[inline]
+    pub(crate) fn last_delivery(&self) -> &Delivery {
+        self.deliveries().last().unwrap_or(&self.delivery)
+    }
+}
+
+#[inline]
+pub(crate) fn deliveries_of<'a>(first: &'a Delivery, batch: &'a Gathered) -> &'a [Delivery] {
+    match batch {
+        Some(batch) => batch,
+        None => std::slice::from_ref(first),
+    }
+}
+
+/// What a participant, the error handler and the sender of a request need to know about a handler call.
+pub(crate) struct Call {
+    pub(crate) invocation: Invocation,
+    /// The error of the handler or its participant, until it is resolved.
+    pub(crate) error: Option<ListenerError>,
+    pub(crate) refusal: Refusal,
+    pub(crate) custody: Custody,
+    pub(crate) reply: Option<SentReply>,
+}
+
+/// A reply whose span ends with the outcome of its input.
+pub(crate) struct SentReply {
+    pub(crate) observation: SendObservation,
+    pub(crate) id: MessageId,
+    /// The broker's latest error.
+    pub(crate) rejection: Option<JmsError>,
+}
+
+/// A message that a worker is handling or settling.
+#[derive(Clone, Debug)]
+pub(crate) struct Activity {
+    pub(crate) delivery: Delivery,
+    pub(crate) started_at: Instant,
+    /// Whether the handler has succeeded, so that the message only waits for its reply or commit.
+    pub(crate) has_succeeded: bool,
+    pub(crate) thread: Option<Arc<ListenerThread>>,
+}
+
+/// The unsettled messages of one session.
+///
+/// Lock the machine before the session, and run no user code under its lock.
+pub(crate) struct Window {
+    pub(crate) session: OwnedSession,
+    /// Measures the sends that the worker's handlers await.
+    pub(crate) blocked_time: BlockedTime,
+    machine: Mutex<WorkerMachine>,
+    /// Notified when a step has ended.
+    changed: Notify,
+    cancelled: Notify,
+    // Copies of the machine's answers, which `publish` updates once the outcomes have been reported.
+    has_current: AtomicBool,
+    has_earlier: AtomicBool,
+    is_broken: AtomicBool,
+    task: Task,
+    abandoned: Mutex<Vec<Activity>>,
+}
+
+/// Lets a waiting operation find out whether the worker's task still runs.
+#[derive(Default)]
+struct Task {
+    waker: AtomicWaker,
+    is_being_polled: AtomicBool,
+    /// Whether the task must notify [`Window::changed`] when it next suspends.
+    is_probed: AtomicBool,
+}
+
+impl Window {
+    /// Takes over `session`. `setup` describes it to the machine.
+    pub(crate) fn new(session: &Session, setup: impl FnOnce(&OwnedSession) -> Setup) -> Arc<Self> {
+        Arc::new_cyclic(|window: &Weak<Self>| {
+            let owner: Weak<Self> = window.clone();
+            let session = OwnedSession::new(session, owner);
+            Self {
+                machine: Mutex::new(Machine::new(setup(&session))),
+                session,
+                blocked_time: BlockedTime::default(),
+                changed: Notify::new(),
+                cancelled: Notify::new(),
+                has_current: AtomicBool::new(false),
+                has_earlier: AtomicBool::new(false),
+                is_broken: AtomicBool::new(false),
+                task: Task::default(),
+                abandoned: Mutex::default(),
+            }
+        })
+    }
+
+    #[inline]
+    pub(crate) fn lock(&self) -> MutexGuard<'_, WorkerMachine> {
+        self.machine.lock()
+    }
+
+    /// Adds a message whose handler is about to start.
+    #[inline]
+    pub(crate) fn add(&self, job: Job, arrival: Arrival) {
+        let mut machine = self.lock();
+        machine.on_received(job, arrival);
+        self.has_current.store(true, Ordering::Release);
+    }
+
+    /// Lets the session and the pool see the machine's state.
+    #[inline]
+    pub(crate) fn publish(&self, machine: &WorkerMachine) {
+        let has_earlier = machine.has_earlier();
+        if has_earlier != self.has_earlier() {
+            self.session.set_has_earlier(has_earlier);
+            self.has_earlier.store(has_earlier, Ordering::Release);
+        }
+        self.has_current.store(machine.has_current(), Ordering::Release);
+        self.is_broken.store(machine.is_broken(), Ordering::Release);
+    }
+
+    pub(crate) fn notify(&self) {
+        self.changed.notify_waiters();
+    }
+
+    /// Returns whether the worker is running a handler, or waiting for a message that is alone.
+    #[inline]
+    pub(crate) fn has_current(&self) -> bool {
+        self.has_current.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the worker has left unsettled messages behind.
+    #[inline]
+    pub(crate) fn has_earlier(&self) -> bool {
+        self.has_earlier.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn is_busy(&self) -> bool {
+        // A message that the worker leaves behind becomes an earlier one before it ceases to be the current one.
+        self.has_current() || self.has_earlier()
+    }
+
+    #[inline]
+    pub(crate) fn is_broken(&self) -> bool {
+        self.is_broken.load(Ordering::Acquire)
+    }
+
+    /// Waits until `is_ready` holds after a step. Cancel safe.
+    pub(crate) async fn wait_until(&self, is_ready: impl Fn(&WorkerMachine) -> bool) {
+        loop {
+            // The future sees every `notify_waiters` call after its creation.
+            let changed = self.changed.notified();
+            if is_ready(&self.lock()) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Waits until the messages that the worker has left behind have an outcome. Cancel safe.
+    pub(crate) async fn flush(&self) {
+        self.wait_until(|machine| !machine.has_earlier()).await;
+    }
+
+    /// Asks the worker to cancel its handler, if that has the message `id`. Returns whether it has.
+    pub(crate) fn cancel(&self, id: &str) -> Result<bool, &'static str> {
+        let mut machine = self.lock();
+        let is_running = machine.unsettled().any(|it| it.is_current && !it.has_succeeded);
+        let Some(job) = machine.newest() else { return Ok(false) };
+        let has_message =
+            job.deliveries().iter().any(|it| it.headers().jms_message_id().as_deref() == Some(id));
+        if !is_running || !has_message {
+            return Ok(false);
+        }
+        if job.thread.is_some() {
+            return Err("its handler is a plain `fn`, which cannot be cancelled; restart the instance");
+        }
+        if job.batch.is_some() {
+            return Err("the message is part of a batch; set `timeout`, which splits a batch that hangs");
+        }
+        job.is_cancelled = true;
+        self.cancelled.notify_one();
+        Ok(true)
+    }
+
+    /// Waits until the current handler must be [cancelled](Self::cancel).
+    pub(crate) async fn cancellation(&self) {
+        loop {
+            self.cancelled.notified().await;
+            // The request may have come too late for an earlier message.
+            if self.lock().newest().is_some_and(|job| job.is_cancelled) {
+                return;
+            }
+        }
+    }
+
+    /// Runs `poll`, which polls the worker's task.
+    #[inline]
+    pub(crate) fn poll_task<T>(&self, waker: &Waker, poll: impl FnOnce() -> T) -> T {
+        self.task.is_being_polled.store(true, Ordering::Relaxed);
+        let result = poll();
+        self.task.is_being_polled.store(false, Ordering::Relaxed);
+        // Only an operation that waits for earlier messages probes the task.
+        if self.has_earlier() {
+            self.task.waker.register(waker);
+            if self.task.is_probed.swap(false, Ordering::SeqCst) {
+                self.notify();
+            }
+        }
+        result
+    }
+
+    /// Returns the oldest of the earlier messages, and the current one.
+    pub(crate) fn activities(&self) -> Vec<Activity> {
+        // A provider can call the application's error handler under this lock, and that may ask for the status.
+        self.machine
+            .try_lock_for(STATUS_TIMEOUT)
+            .map(|machine| activities(machine.unsettled()))
+            .unwrap_or_default()
+    }
+
+    /// Returns whether an output has been refused for space, and is being sent again.
+    pub(crate) fn is_resending(&self) -> bool {
+        self.machine.try_lock_for(STATUS_TIMEOUT).is_some_and(|machine| machine.is_resending())
+    }
+
+    /// Returns how long an output, a commit or a send that the handler awaits has been waiting for the broker's answer.
+    pub(crate) fn time_unanswered(&self) -> Duration {
+        let now = self.session.session().connection().clock().monotonic();
+        let machine = self.machine.try_lock_for(STATUS_TIMEOUT);
+        machine
+            .map_or(Duration::ZERO, |machine| machine.time_unanswered(now))
+            .max(self.blocked_time.present_wait())
+    }
+
+    /// Returns whether the provider reports that messages which wait for a retry have filled its window.
+    pub(crate) fn is_full_of_retries(&self) -> bool {
+        self.machine.try_lock_for(STATUS_TIMEOUT).is_some_and(|_machine| self.session.is_full_of_retries())
+    }
+
+    /// Returns what the provider reports about the health of the worker's consumer.
+    pub(crate) fn problem(&self) -> Option<ConsumerProblem> {
+        let mut machine = self.machine.try_lock_for(STATUS_TIMEOUT)?;
+        // A worker that waits for something else, such as the commit of an inbox, has not noticed this yet.
+        let watch = machine.newest().map(|job| LossWatch::new(&job.delivery, job.last_delivery()));
+        if watch.is_some_and(|watch| watch.is_disconnected()) {
+            return Some(ConsumerProblem::Down("the connection to the broker was lost".into()));
+        }
+        self.session.problem()
+    }
+
+    /// Requeues the earlier messages of a worker that has ended. The current one is left for [`Self::take_abandoned`].
+    pub(crate) fn abandon(&self) {
+        let unsettled = {
+            let mut machine = self.lock();
+            let unsettled = machine.on_abandoned();
+            let earlier = unsettled.iter().filter(|it| !it.is_current).map(|it| &it.message.delivery);
+            self.session.requeue(earlier, &settlement::interrupted());
+            self.publish(&machine);
+            unsettled
+        };
+        self.notify();
+        let borrowed = unsettled.iter().map(|it| Unsettled {
+            message: &it.message,
+            has_succeeded: it.has_succeeded,
+            is_current: it.is_current,
+        });
+        self.abandoned.lock().extend(activities(borrowed));
+    }
+
+    /// Returns the activities that [`Self::abandon`] has ended.
+    pub(crate) fn take_abandoned(&self) -> Vec<Activity> {
+        take(&mut self.abandoned.lock())
+    }
+
+    async fn take_turn(&self, operation: &'static str, access: Access) -> Result<(), JmsError> {
+        let refuse = |reason: &str| Err(JmsError::illegal_state(operation, reason.to_owned()));
+        let waiter = Waiter::begin(self);
+        let mut sending = self.session.sending();
+        let mut is_probe_due = true;
+        loop {
+            let changed = self.changed.notified();
+            {
+                let mut machine = self.lock();
+                match machine.take_turn(access) {
+                    Turn::Wait => {}
+                    Turn::Granted(held) => break sending.submit(0, &held),
+                    Turn::Refused => {
+                        return refuse(
+                            "an earlier message must be redelivered first; this message will follow it",
+                        );
+                    }
+                }
+            }
+            if Handle::try_current().is_err() {
+                changed.await;
+                continue;
+            }
+            // The wait would never end if the handler were blocking the worker's task, as in a `block_on` call.
+            if is_probe_due {
+                self.task.is_probed.store(true, Ordering::SeqCst);
+                self.task.waker.wake();
+            }
+            let has_timed_out = tokio::time::timeout(MAX_BLOCKED_WAIT, changed).await.is_err();
+            if has_timed_out && is_probe_due && self.task.is_being_polled.load(Ordering::Relaxed) {
+                self.lock().on_thread_blocked();
+                return refuse(
+                    "the `async` handler blocks its thread, so earlier messages cannot be settled; await the call, or \
+                     make the handler a plain `fn`",
+                );
+            }
+            is_probe_due = has_timed_out;
+        }
+        drop(waiter);
+        match sending.rejections().await.pop() {
+            Some(rejection) => Err(rejection.error),
+            None => Ok(()),
+        }
+    }
+}
+
+fn activities<'a>(unsettled: impl Iterator<Item = Unsettled<&'a Job>>) -> Vec<Activity> {
+    let shown = unsettled.enumerate().filter(|(position, it)| *position == 0 || it.is_current);
+    let activity = |(_, it): (usize, Unsettled<&Job>)| Activity {
+        delivery: it.message.delivery.clone(),
+        started_at: it.message.started_at,
+        has_succeeded: it.has_succeeded,
+        thread: it.message.thread.clone(),
+    };
+    shown.map(activity).collect()
+}
+
+impl SessionOwner for Window {
+    fn hold(&self, bytes: usize, prepare: &mut dyn FnMut() -> Output) -> bool {
+        let mut machine = self.lock();
+        let can_hold = machine.can_hold(bytes);
+        if can_hold {
+            machine.on_output(prepare(), bytes);
+        }
+        can_hold
+    }
+
+    fn try_turn(&self, access: Access) -> bool {
+        let mut machine = self.lock();
+        !machine.has_held_outputs() && matches!(machine.take_turn(access), Turn::Granted(_))
+    }
+
+    fn wait_for_turn(&self, operation: &'static str, access: Access) -> BoxFuture<'_, Result<(), JmsError>> {
+        Box::pin(self.take_turn(operation, access))
+    }
+}
+
+impl fmt::Debug for Window {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Window").field("is_busy", &self.is_busy()).finish_non_exhaustive()
+    }
+}
+
+/// An operation that waits for its turn until this value is dropped.
+struct Waiter<'a>(&'a Window);
+
+impl<'a> Waiter<'a> {
+    fn begin(window: &'a Window) -> Self {
+        window.lock().on_wait_began();
+        Self(window)
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.lock().on_wait_ended();
+    }
+}

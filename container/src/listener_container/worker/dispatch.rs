@@ -1,0 +1,207 @@
+//! Calls the handler for one delivery or batch, and passes its result to the settlement machine.
+//!
+//! Panics in user code are caught. User code includes the handler, the observer, and the `Display` and `Drop`
+//! implementations of handler errors.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use corriere_core::client::{LossWatch, Output};
+use corriere_core::{Delivery, Message};
+use tracing::{Instrument, Span};
+
+use super::loss::RunningCall;
+use crate::controls::{Admission, Permit};
+use crate::listener::{HANDLED_MESSAGE, Invocation, ListenerError, ListenerThread, Outcome, Shutdown};
+use crate::listener_container::failure::Refusal;
+use crate::listener_container::settle::settler::Settler;
+use crate::listener_container::settle::{reply, span};
+use crate::listener_container::state::Shared;
+use crate::listener_container::state::chain::Chain;
+use crate::listener_container::state::window::{Call, Gathered, Job, SentReply, Window, deliveries_of};
+use crate::middleware::Next;
+use crate::settlement::{Arrival, Custody, Ending};
+
+const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What the worker knows about a delivery or batch that is in its window.
+pub(crate) struct Admitted {
+    pub(crate) started_at: Instant,
+    pub(crate) count: usize,
+    pub(crate) is_grouped: bool,
+    pub(crate) is_redelivered: bool,
+    pub(crate) is_dead_letter: bool,
+    span: Span,
+    pub(crate) thread: Option<Arc<ListenerThread>>,
+    /// The call's share of `shared_concurrency`.
+    permit: Option<Permit>,
+}
+
+/// Adds `delivery`, or the `batch` that begins with it, to the window. The worker counts as busy from now on.
+#[inline]
+pub(crate) fn admit(
+    shared: &Shared,
+    window: &Window,
+    delivery: &Delivery,
+    batch: &Gathered,
+    admission: Option<Admission>,
+) -> Admitted {
+    let deliveries = deliveries_of(delivery, batch);
+    let arrival = Arrival {
+        count: deliveries.len(),
+        bytes: delivery.size(),
+        is_redelivered: deliveries.iter().any(|delivery| delivery.headers().redelivered()),
+        is_last_attempt: delivery.is_last_attempt(),
+        group: group_of(delivery),
+    };
+    let admitted = Admitted {
+        span: span::start(shared.listener.id, &shared.settings, deliveries),
+        started_at: Instant::now(),
+        count: arrival.count,
+        is_grouped: arrival.group.is_some(),
+        is_redelivered: arrival.is_redelivered,
+        is_dead_letter: false,
+        thread: shared.listener.blocking.then(Arc::default),
+        permit: admission.and_then(|admission| admission.begin(arrival.count)),
+    };
+    let job = Job {
+        delivery: delivery.clone(),
+        batch: batch.clone(),
+        started_at: admitted.started_at,
+        is_cancelled: false,
+        span: admitted.span.clone(),
+        thread: admitted.thread.clone(),
+        call: None,
+        transaction: None,
+        failed_attempt: None,
+    };
+    window.add(job, arrival);
+    admitted
+}
+
+/// Returns a hash of the message's group. A collision only makes a handler run again needlessly.
+#[inline]
+fn group_of(message: &Message) -> Option<u64> {
+    Some(BuildHasherDefault::<DefaultHasher>::new().hash_one(message.group_id()?))
+}
+
+/// Calls the handler, and returns when the worker is free for the next message. Returns whether the worker should
+/// yield to the runtime first.
+pub(crate) async fn handle(
+    shared: &Arc<Shared>,
+    chain: &Chain,
+    settler: &Settler<'_>,
+    shutdown: &Shutdown,
+    admitted: &mut Admitted,
+    delivery: Delivery,
+    batch: Gathered,
+) -> bool {
+    let permit = admitted.permit.take();
+    let session = &settler.window.session;
+    let span = &admitted.span;
+    // The session must stay open until a message that is alone has been settled.
+    let _running = session.enter_handler();
+    let converter = Arc::clone(&shared.settings.converter);
+    let watch = LossWatch::new(&delivery, deliveries_of(&delivery, &batch).last().unwrap_or(&delivery));
+    // No other consumer gets a dead letter that is being retried.
+    let can_return = shared.settings.outlives_connection() && !admitted.is_dead_letter;
+    let shutdown = shutdown.watching(can_return.then(|| watch.clone()));
+    let mut invocation = Invocation::new(shared.listener.id, delivery, converter, Arc::clone(&chain.beans));
+    (invocation.thread, invocation.shutdown) = (admitted.thread.clone(), Some(shutdown));
+    invocation.is_dead_letter = admitted.is_dead_letter;
+    if let Some(batch) = batch {
+        invocation.set_deliveries(batch.to_vec());
+    }
+    if admitted.is_redelivered {
+        // Another worker may still be running the lost delivery of this message.
+        shared.losses.wait_for_grace_periods().await;
+        for delivery in invocation.deliveries() {
+            delivery.attempt_recorded().await;
+        }
+    }
+    let inputs = shared.settings.send_chain.inputs(invocation.deliveries());
+    let outcome = {
+        let handled = invocation.delivery().clone();
+        // Pinning the future keeps each wrapper from storing and copying it.
+        let called = pin!(Next::new(&chain.layers, &shared.listener).run(&mut invocation));
+        let called = pin!(HANDLED_MESSAGE.scope(handled, called));
+        let called = pin!(async {
+            if inputs.is_empty() && span.is_none() {
+                called.await
+            } else {
+                inputs.clone().scope(called).instrument(span.clone()).await
+            }
+        });
+        let started_at = admitted.started_at;
+        RunningCall { shared, chain, settler, watch: &watch, permit: permit.as_ref(), can_return, started_at }
+            .run(called)
+            .await
+    };
+    if admitted.is_redelivered && !watch.is_lost() {
+        shared.losses.remove(invocation.delivery());
+    }
+    let has_participant = invocation.has_participant() || invocation.has_success_actions();
+    let should_yield = match outcome {
+        // Only the ack remains, so no user code can need the call any more.
+        Outcome::Handled { reply: None } if !has_participant && !session.session().is_transacted() => {
+            settler.finish(Ending::Succeeded { has_participant, needs_session: false }, None, None)
+        }
+        Outcome::Handled { reply: None } => finish(settler, invocation, has_participant, Ok(None)),
+        Outcome::Handled { reply: Some(reply) } => {
+            let prepare = || reply::prepare(shared, session, invocation.delivery(), *reply);
+            let result = span.in_scope(|| inputs.sync_scope(prepare));
+            finish(settler, invocation, has_participant, result)
+        }
+        Outcome::Failed(error) => finish(settler, invocation, has_participant, Err(error)),
+    };
+    if settler.window.has_current() {
+        settler.window.wait_until(|machine| !machine.has_current()).await;
+    }
+    if let (Some(permit), Some(thread)) = (permit, &admitted.thread)
+        && thread.is_running()
+    {
+        tokio::spawn(keep_permit(shared.listener.id, permit, Arc::clone(thread)));
+    }
+    should_yield
+}
+
+/// Holds the permit of a blocking handler that runs on after its timeout.
+async fn keep_permit(listener: &'static str, _permit: Permit, thread: Arc<ListenerThread>) {
+    tracing::warn!(listener, "the handler's thread counts towards `shared_concurrency` until it returns");
+    while thread.is_running() {
+        tokio::time::sleep(THREAD_CHECK_INTERVAL).await;
+    }
+}
+
+/// Passes on the result of a call that a later step may need.
+fn finish(
+    settler: &Settler<'_>,
+    invocation: Invocation,
+    has_participant: bool,
+    result: Result<Option<(Output, SentReply)>, ListenerError>,
+) -> bool {
+    let session = &settler.window.session;
+    let is_transacted = session.session().is_transacted();
+    let call = |invocation, error, reply| {
+        Some(Box::new(Call {
+            invocation,
+            error,
+            refusal: Refusal::default(),
+            custody: Custody::Broker,
+            reply,
+        }))
+    };
+    let (output, reply) = match result {
+        Ok(reply) => reply.unzip(),
+        Err(error) => return settler.finish(Ending::Failed, call(invocation, Some(error), None), None),
+    };
+    let needs_session =
+        output.as_ref().is_some_and(Output::needs_session) || (is_transacted && session.has_other_work());
+    settler.finish(
+        Ending::Succeeded { has_participant, needs_session },
+        call(invocation, None, reply),
+        output,
+    )
+}

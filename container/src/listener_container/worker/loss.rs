@@ -1,0 +1,132 @@
+//! Ends the work on a message that the broker has taken back, and keeps its listener receiving.
+//!
+//! ```text
+//! lost: `Shutdown` is requested ── grace ──┬── must not run twice at once ──→ the handler is cancelled
+//!                                          └── otherwise ──→ it may finish, and a new worker takes its place
+//! ```
+//!
+//! A message that will not come again, because it is settled or its subscription has ended, is not lost. Its handler is left
+//! alone, but its worker is replaced too if the connection has failed.
+
+use std::future::{pending, poll_fn};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use corriere_core::Delivery;
+use corriere_core::client::LossWatch;
+
+use crate::controls::Permit;
+use crate::listener::{ListenerError, Outcome};
+use crate::listener_container::failure::Cancelled;
+use crate::listener_container::settle::settler::Settler;
+use crate::listener_container::state::Shared;
+use crate::listener_container::state::chain::Chain;
+
+/// How long the handler of a lost message has to stop by itself, in real time.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
+
+/// A handler call whose message can get lost.
+pub(crate) struct RunningCall<'a> {
+    pub(crate) shared: &'a Arc<Shared>,
+    pub(crate) chain: &'a Chain,
+    pub(crate) settler: &'a Settler<'a>,
+    pub(crate) watch: &'a LossWatch,
+    pub(crate) permit: Option<&'a Permit>,
+    /// Whether the broker delivers the message again after a loss.
+    pub(crate) can_return: bool,
+    pub(crate) started_at: Instant,
+}
+
+impl RunningCall<'_> {
+    /// Runs `handler` until it returns or must be cancelled.
+    pub(crate) async fn run(&self, mut handler: Pin<&mut impl Future<Output = Outcome>>) -> Outcome {
+        let mut supervision = pin!(self.supervise());
+        let mut has_suspended = false;
+        poll_fn(|context| {
+            let polled = handler.as_mut().poll(context);
+            has_suspended |= polled.is_pending();
+            // Most handlers never suspend. One that has just stopped on request must still have its loss counted.
+            if has_suspended
+                && let Poll::Ready(error) = supervision.as_mut().poll(context)
+                && polled.is_pending()
+            {
+                return Poll::Ready(Outcome::Failed(error));
+            }
+            polled
+        })
+        .await
+    }
+
+    /// Returns when the handler must be cancelled, with the reason.
+    async fn supervise(&self) -> ListenerError {
+        let message_lost = async {
+            self.watch.wait_until(|watch| self.is_lost() || watch.is_disconnected()).await;
+            Box::pin(self.handle_loss()).await;
+        };
+        let permit_lost = async {
+            match self.permit {
+                Some(permit) if !self.shared.listener.blocking => permit.revoked().await,
+                _ => pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = message_lost => ListenerError::redeliver("the broker has taken the message back").into_interruption(),
+            () = permit_lost => ListenerError::redeliver("another instance has taken the permit").into_interruption(),
+            () = self.settler.window.cancellation() => ListenerError::dead_letter(Cancelled),
+        }
+    }
+
+    fn is_lost(&self) -> bool {
+        self.can_return && self.watch.is_lost()
+    }
+
+    async fn handle_loss(&self) {
+        let Self { shared, settler, .. } = self;
+        let deliveries =
+            settler.window.lock().newest().map(|job| job.deliveries().to_vec()).unwrap_or_default();
+        // A shutdown may have abandoned the worker.
+        let Some(first) = deliveries.first() else { return pending().await };
+        let (listener, message_id) = (shared.listener.id, first.headers().jms_message_id());
+        let grace = self.is_lost().then(|| shared.losses.add(first, self.started_at.elapsed()));
+        tokio::time::sleep(GRACE_PERIOD).await;
+        if self.is_lost() && self.must_cancel(&deliveries) {
+            tracing::warn!(
+                listener,
+                message_id,
+                "the broker has taken the message back; cancelling its handler"
+            );
+            return;
+        }
+        drop(grace);
+        tracing::warn!(
+            listener,
+            message_id,
+            "the message can no longer be acknowledged; its handler may finish"
+        );
+        // On a connection that still works, the consumer would keep prefetched messages from the new worker.
+        settler.window.flush().await;
+        settler.window.session.close_consumer(first);
+        // A handler that cannot be cancelled must not add a worker with each lost connection either.
+        while !shared.pool().may_replace() {
+            tokio::time::sleep(GRACE_PERIOD).await;
+        }
+        shared.replace(settler.worker);
+        pending::<()>().await;
+    }
+
+    fn must_cancel(&self, deliveries: &[Delivery]) -> bool {
+        if self.shared.listener.blocking {
+            // Its thread would run on, and a shutdown would no longer wait for it.
+            return false;
+        }
+        deliveries.iter().any(|delivery| delivery.group_id().is_some())
+            || self.shared.settings.destination.consumer_exclusive()
+            || self.shared.settings.keeps_queue_order()
+            || self.permit.is_some()
+            || self.chain.layers.iter().any(|layer| layer.excludes_others())
+            || !self.shared.pool().may_replace()
+    }
+}

@@ -1,0 +1,129 @@
+//! Lets a listener's workers handle dead letters between the messages of their consumers.
+//!
+//! A resend would reach every subscriber of a topic, and every consumer group on Kafka. So the letter goes straight to a
+//! worker, which gives it a session of its own on a [`Loopback`] connection. From there it takes the path of any message:
+//! the middleware, the handler and the settlement machine. The ack that would go to the broker is the result.
+//!
+//! Workers learn of a retry as they learn of a pause, so that a listener without one does no work for this.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use corriere_core::provider::AckKind;
+use corriere_core::{Delivery, JmsError, Message, with_session};
+use tokio::sync::oneshot;
+
+use super::dispatch;
+use crate::controls::Admission;
+use crate::listener::Shutdown;
+use crate::listener_container::retries::loopback::{Attempt, Loopback};
+use crate::listener_container::retries::pending::Offer;
+use crate::listener_container::settle::settler::Settler;
+use crate::listener_container::state::Shared;
+use crate::listener_container::state::chain::Chain;
+use crate::listener_container::{ContainerState, ListenerContainer};
+
+/// A running retry of one listener. There must be at most one at a time.
+#[derive(Debug)]
+pub(crate) struct Retry {
+    shared: Arc<Shared>,
+    loopback: Loopback,
+}
+
+impl Retry {
+    /// Connects for the sends of the handlers. The retry does not keep `container` running.
+    pub(crate) async fn begin(container: ListenerContainer) -> Result<Self, JmsError> {
+        let shared = Arc::clone(container.shared());
+        drop(container);
+        let loopback = Loopback::connect(&shared.settings.factory).await?;
+        shared.offers.begin(loopback.clone());
+        Ok(Self { shared, loopback })
+    }
+
+    /// Has a worker handle `message`, and returns the ack that settles it. Returns `None` if nothing has settled it.
+    pub(crate) async fn attempt(
+        &self,
+        message: &Arc<Message>,
+        delivery_count: u32,
+        is_last: bool,
+    ) -> Option<AckKind> {
+        let (verdict, settled) = oneshot::channel();
+        self.shared.offers.add(Attempt {
+            message: Arc::clone(message),
+            delivery_count,
+            is_last,
+            lease: None,
+            verdict,
+        });
+        self.wake_workers();
+        settled.await.ok()
+    }
+
+    /// Makes idle workers look for attempts. Call it regularly, because one can become free to start at any time.
+    pub(crate) fn wake_workers(&self) {
+        if self.shared.offers.has_waiting() {
+            self.shared.state.send_modify(|_| {});
+        }
+    }
+
+    /// Ends the attempts that no worker has taken.
+    pub(crate) fn withdraw(&self) {
+        self.shared.offers.withdraw();
+    }
+
+    pub(crate) fn is_listener_running(&self) -> bool {
+        self.shared.state() == ContainerState::Running
+    }
+
+    /// Returns the error that keeps the workers from taking attempts, or their handlers from sending.
+    pub(crate) fn connection_error(&self) -> Option<String> {
+        if !self.loopback.connection.is_open() {
+            return Some("the connection to the broker was lost".to_owned());
+        }
+        self.shared.connector.failure()
+    }
+}
+
+impl Drop for Retry {
+    fn drop(&mut self) {
+        self.shared.offers.end();
+        self.shared.state.send_modify(|_| {});
+    }
+}
+
+/// Handles an offer as `worker`, whose own window is empty. The caller must give that window back to the pool.
+pub(crate) async fn handle(
+    shared: &Arc<Shared>,
+    chain: &Chain,
+    shutdown: &Shutdown,
+    worker: u64,
+    Offer { loopback, attempts, is_dead_letter }: Offer,
+    admission: Option<Admission>,
+) -> Result<(), JmsError> {
+    // Another instance may have the rows by now.
+    if attempts.iter().flat_map(|attempt| &attempt.lease).any(|lease| lease.is_in_doubt()) {
+        return Ok(());
+    }
+    let session = loopback.connection.create_session(shared.settings.acknowledge.session_mode()).await?;
+    let consumer = loopback.consumer(&session, attempts).await?;
+    let received = std::iter::from_fn(|| consumer.try_receive_unacked());
+    let deliveries = Vec::from_iter(received.map(Delivery::with_pipelined_ack));
+    let Some(delivery) = deliveries.first().cloned() else { return Ok(()) };
+    let batch = (deliveries.len() > 1).then(|| Arc::new(deliveries));
+    let mut settler = Settler::new(shared, chain, worker, &session);
+    // Whoever has made the offer keeps the message for its next attempt.
+    settler.long_waits = None;
+    let handled = async {
+        let mut admitted = dispatch::admit(shared, &settler.window, &delivery, &batch, admission);
+        admitted.is_dead_letter = is_dead_letter;
+        if shared.offers.has_waiting() {
+            shared.grow();
+        }
+        dispatch::handle(shared, chain, &settler, shutdown, &mut admitted, delivery, batch).await;
+        settler.window.flush().await;
+    };
+    let handled = pin!(with_session(session.clone(), handled));
+    // The session ends with its last handle, which a `manual` listener may still have.
+    settler.run_with(handled).await;
+    Ok(())
+}
