@@ -2,13 +2,11 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use corriere_core::provider::{Capability, RetryChange, RetryRequest, WaitingRetry};
 use corriere_templates::MessageConverter;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::holds::watchdog;
@@ -21,7 +19,7 @@ use super::{
 };
 use crate::hold::Hold;
 use crate::listener::current::ContainerId;
-use crate::listener::{AckMode, Concurrency, ListenerDef, Shutdown};
+use crate::listener::{AckMode, Concurrency, ListenerDef};
 use crate::stored_retries::{RetryTable, needs_retry_table};
 
 /// A handle to the container that runs one listener. Clones refer to the same container. Dropping the last
@@ -100,7 +98,7 @@ impl ListenerContainer {
             return Err(ContainerError::SendOnly { listener: self.listener().id.to_owned() });
         }
         if !self.is_current() {
-            let mut state = self.shared().state.subscribe();
+            let mut state = self.shared().lifecycle.subscribe();
             // The watch sender is owned by `self`, so the channel cannot close during this wait.
             let _ = state.wait_for(|state| *state != ContainerState::Stopping).await;
         }
@@ -110,17 +108,7 @@ impl ListenerContainer {
 
     fn start_workers(&self) {
         let shared = self.shared();
-        let started = shared.state.send_if_modified(|state| {
-            let can_start = *state == ContainerState::Stopped && !shared.is_closed.load(Ordering::SeqCst);
-            if can_start {
-                *shared.report.lock() = watch::Sender::new(None);
-                *shared.shutdown.lock() = Shutdown::default();
-                let is_paused = shared.pause.lock().is_some();
-                *state = if is_paused { ContainerState::Paused } else { ContainerState::Running };
-            }
-            can_start
-        });
-        if !started {
+        if !shared.lifecycle.start() {
             return;
         }
         let Shared { listener, settings, .. } = &**shared;
@@ -136,18 +124,18 @@ impl ListenerContainer {
             retries = attempt::describe_schedule(settings, listener.saga.is_some()),
             "listener started"
         );
-        if shared.state() == ContainerState::Paused {
+        if shared.lifecycle.state() == ContainerState::Paused {
             tracing::warn!(
                 listener = listener.id,
                 "the listener is paused for the whole service until it is resumed"
             );
         }
-        shared.connection_failures.store(0, Ordering::Relaxed);
+        shared.connector.reset_failure_count();
         shared.chain().rate_limited.end();
         shared.runtime().spawn(watchdog::watch(Arc::clone(shared)));
         if let Some(waits) = shared.chain().long_waits.clone() {
             let task = shared.runtime().spawn(due_retries::feed(Arc::clone(shared), waits));
-            *shared.stored_retry_task.lock() = Some(AbortOnDropHandle::new(task));
+            *shared.lifecycle.stored_retry_task.lock() = Some(AbortOnDropHandle::new(task));
         }
         shared.fill();
     }
@@ -207,7 +195,8 @@ impl ListenerContainer {
     #[must_use]
     pub fn is_receiving(&self) -> bool {
         let shared = self.shared();
-        shared.state() == ContainerState::Running && shared.chain().pause(&shared.settings.clock).is_none()
+        shared.lifecycle.state() == ContainerState::Running
+            && shared.chain().pause(&shared.settings.clock).is_none()
     }
 
     /// Returns the steady time until which middleware has paused the container.
@@ -218,7 +207,7 @@ impl ListenerContainer {
 
     /// Returns the destination of each request that a running handler is waiting for, at most one per handler.
     pub(crate) fn awaited_requests(&self) -> Vec<corriere_core::Destination> {
-        let windows = self.shared().pool().windows();
+        let windows = self.shared().workers.pool().windows();
         let busy = windows.iter().filter(|(_, window)| window.has_current());
         let sessions: Vec<_> = busy.map(|(_, window)| window.session.session().clone()).collect();
         sessions.iter().filter_map(corriere_templates::requests::awaited_by).collect()
@@ -238,12 +227,10 @@ impl ListenerContainer {
         if shared.settings.can_release_prefetch() && self.paused_until().is_some() {
             return;
         }
-        let mut summary = shared.summary.subscribe();
-        let mut state = shared.state.subscribe();
-        let lower = shared.pool().concurrency().lower();
+        let mut state = shared.lifecycle.subscribe();
+        let lower = shared.workers.pool().concurrency().lower();
         tokio::select! {
-            // The watch senders are owned by `shared`, so neither channel can close during this wait.
-            _ = summary.wait_for(|summary| summary.ready >= lower) => {}
+            () = shared.workers.wait_for(|summary| summary.ready >= lower) => {}
             _ = state.wait_for(|state| *state != ContainerState::Running) => {}
         }
     }
@@ -256,7 +243,7 @@ impl ListenerContainer {
     /// after the handler returns. Dropping the future does not cancel the shutdown.
     pub async fn stop(&self) -> StopReport {
         let shared = self.shared();
-        let mut report = shared.report.lock().subscribe();
+        let mut report = shared.lifecycle.stop_report();
         drain::begin(shared);
         if self.is_current() {
             // Waiting inside the handler would deadlock.
@@ -302,13 +289,13 @@ impl ListenerContainer {
 
     /// Returns the service's pause of the listener.
     pub(crate) fn service_pause(&self) -> Option<Hold> {
-        self.shared().pause.lock().clone()
+        self.shared().lifecycle.pause()
     }
 
     /// Applies the beginning or the end of the service's pause. A stopped container keeps it for its next start.
     pub(crate) fn set_service_pause(&self, pause: Option<Hold>) {
         let is_paused = pause.is_some();
-        *self.shared().pause.lock() = pause;
+        self.shared().lifecycle.set_pause(pause);
         _ = if is_paused { self.pause() } else { self.resume() };
     }
 
@@ -322,10 +309,10 @@ impl ListenerContainer {
         let shared = self.shared();
         check_bounds(&shared.listener, &shared.settings, concurrency)?;
         self.check_not_stopped("resize")?;
-        shared.update(|pool| pool.set_concurrency(concurrency));
+        shared.workers.update(|pool| pool.set_concurrency(concurrency));
         shared.fill();
         // Wake idle workers so that they check the new concurrency limits.
-        shared.state.send_modify(|_| {});
+        shared.lifecycle.wake_workers();
         Ok(())
     }
 
@@ -337,12 +324,12 @@ impl ListenerContainer {
 
     /// Returns whether a worker receives nothing until a failed message returns.
     pub(crate) fn has_blocking_retry(&self) -> bool {
-        self.shared().pool().oldest_blocking_retry(&self.settings().clock).is_some()
+        self.shared().workers.pool().oldest_blocking_retry(&self.settings().clock).is_some()
     }
 
     /// Records that the messages which first failed `before` that time will not return.
     pub(crate) fn forget_blocking_retries(&self, before: Instant) {
-        self.shared().pool().forget_blocking_retries(|retry| retry.since < before);
+        self.shared().workers.pool().forget_blocking_retries(|retry| retry.since < before);
     }
 
     /// Returns whether the listener's connection can keep failed messages until their next attempt.
@@ -366,9 +353,9 @@ impl ListenerContainer {
             let gone = HashSet::<_>::from_iter(
                 retries.iter().filter_map(|it| it.message.headers().jms_message_id()),
             );
-            shared.pool().forget_blocking_retries(|retry| gone.contains(&retry.message_id));
+            shared.workers.pool().forget_blocking_retries(|retry| gone.contains(&retry.message_id));
             for retry in &retries {
-                shared.recorder.forget_retry(&retry.message);
+                shared.statistics.recorder.forget_retry(&retry.message);
             }
         }
         retries
@@ -376,7 +363,7 @@ impl ListenerContainer {
 
     /// Cancels the handler of a message, and dead-letters it. Returns whether it was running, or why it cannot be cancelled.
     pub(crate) fn cancel(&self, message_id: &str) -> Result<bool, &'static str> {
-        let windows = self.shared().pool().windows();
+        let windows = self.shared().workers.pool().windows();
         let mut was_running = false;
         for (_, window) in windows {
             was_running |= window.cancel(message_id)?;
@@ -391,7 +378,7 @@ impl ListenerContainer {
     fn set_state(&self, operation: &'static str, new: ContainerState) -> Result<(), ContainerError> {
         // Check and update atomically, so that a concurrent stop is not overwritten.
         let mut stopped = false;
-        let has_changed = self.shared().state.send_if_modified(|state| match state {
+        let has_changed = self.shared().lifecycle.change_state(|state| match state {
             ContainerState::Stopping | ContainerState::Stopped => {
                 stopped = true;
                 false
@@ -407,7 +394,7 @@ impl ListenerContainer {
     }
 
     fn check_not_stopped(&self, operation: &'static str) -> Result<(), ContainerError> {
-        if self.shared().is_stopping() {
+        if self.shared().lifecycle.is_stopping() {
             return Err(ContainerError::Stopped { listener: self.listener().id.to_owned(), operation });
         }
         Ok(())
@@ -439,7 +426,7 @@ impl Suspend for ListenerContainer {
         let shared = self.shared();
         if shared.chain().rate_limited.end() {
             // The workers wait for the end of the hold or for a change of the state.
-            shared.state.send_modify(|_| {});
+            shared.lifecycle.wake_workers();
         }
         self.set_state("resume", ContainerState::Running)
     }

@@ -4,7 +4,6 @@
 //! are requeued first.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use corriere_core::Connection;
@@ -28,16 +27,7 @@ pub(super) fn begin(shared: &Arc<Shared>) {
 }
 
 fn begin_within(shared: &Arc<Shared>, limit: Duration) {
-    let began = shared.state.send_if_modified(|state| match state {
-        ContainerState::Running | ContainerState::Paused => {
-            *state = ContainerState::Stopping;
-            true
-        }
-        ContainerState::Stopping | ContainerState::Stopped => false,
-    });
-    if began {
-        let shutdown = shared.shutdown.lock().clone();
-        shutdown.request();
+    if shared.lifecycle.begin_stop() {
         shared.runtime().spawn(drain(Arc::clone(shared), shared.settings.shutdown_timeout.min(limit)));
     }
 }
@@ -49,34 +39,34 @@ pub(super) fn close(shared: &Arc<Shared>) {
 
 /// Like [`close`], but `limit` caps the shutdown timeout.
 pub(super) fn close_within(shared: &Arc<Shared>, limit: Duration) {
-    shared.is_closed.store(true, Ordering::SeqCst);
+    shared.lifecycle.close();
     begin_within(shared, limit);
-    if shared.state() == ContainerState::Stopped {
+    if shared.lifecycle.state() == ContainerState::Stopped {
         shared.drop_beans_if_closed();
     }
 }
 
 /// Takes the session of a worker that exits, and keeps it if the application may still be processing its messages.
 pub(super) fn leave_session(shared: &Shared, session: &OwnedSession) {
-    if shared.settings.acknowledge == AckMode::Manual && shared.is_stopping() {
-        shared.manual_sessions.lock().push(session.clone());
+    if shared.settings.acknowledge == AckMode::Manual && shared.lifecycle.is_stopping() {
+        shared.lifecycle.manual_sessions.lock().push(session.clone());
     }
 }
 
 /// Simulates a process crash: aborts handlers without releasing their messages or notifying the observer. The
 /// returned future completes the cleanup.
 pub(super) fn kill(shared: &Arc<Shared>) -> impl Future<Output = ()> + use<> {
-    shared.is_closed.store(true, Ordering::SeqCst);
-    shared.stored_retry_task.lock().take();
-    shared.state.send_replace(ContainerState::Stopping);
-    for task in shared.pool().tasks() {
+    shared.lifecycle.close();
+    shared.lifecycle.stored_retry_task.lock().take();
+    shared.lifecycle.abort();
+    for task in shared.workers.pool().tasks() {
         task.abort();
     }
     let shared = Arc::clone(shared);
     async move {
         // A handler that blocks or never yields cannot be aborted.
         let _ = tokio::time::timeout(STEP_TIMEOUT, wait_for_workers(&shared)).await;
-        shared.manual_sessions.lock().clear();
+        shared.lifecycle.manual_sessions.lock().clear();
         drop(shared.connector.take());
         finish(&shared, StopReport::default());
     }
@@ -98,7 +88,7 @@ async fn drain(shared: Arc<Shared>, timeout: Duration) {
 
 /// Waits until the outcomes of the last stored retries are in the data source. After a timeout, their leases lapse.
 async fn record_stored_retries(shared: &Shared) {
-    let task = shared.stored_retry_task.lock().take();
+    let task = shared.lifecycle.stored_retry_task.lock().take();
     if let Some(task) = task {
         _ = tokio::time::timeout(STEP_TIMEOUT, task).await;
     }
@@ -106,23 +96,17 @@ async fn record_stored_retries(shared: &Shared) {
 }
 
 fn finish(shared: &Shared, report: StopReport) {
-    // Take the channel first, because a restart replaces it as soon as the state changes.
-    let channel = shared.report.lock().clone();
-    shared.state.send_replace(ContainerState::Stopped);
-    shared.drop_beans_if_closed();
-    channel.send_replace(Some(report));
+    shared.lifecycle.finish(report, || shared.drop_beans_if_closed());
 }
 
 async fn wait_for_workers(shared: &Shared) {
-    let mut summary = shared.summary.subscribe();
-    // The watch sender is owned by `shared`, so the channel cannot close during this wait.
-    let _ = summary.wait_for(|summary| summary.workers == 0).await;
+    shared.workers.wait_for(|summary| summary.workers == 0).await;
 }
 
 /// Aborts the handlers that exceeded the shutdown timeout, then releases their messages for redelivery.
 async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
-    let windows = shared.pool().windows();
-    for task in shared.pool().tasks() {
+    let windows = shared.workers.pool().windows();
+    for task in shared.workers.pool().tasks() {
         task.abort();
     }
     let workers_stopped = tokio::time::timeout(STEP_TIMEOUT, wait_for_workers(shared));
@@ -160,7 +144,7 @@ async fn release_abandoned(
         "handler did not finish before the shutdown timeout"
     };
     let still_running = invocation.thread.as_ref().is_some_and(|thread| thread.is_running())
-        || shared.pool().contains(worker);
+        || shared.workers.pool().contains(worker);
     let running_for = invocation.started_at.elapsed();
     let was_settled = invocation.delivery.is_settled();
     let outcome = if was_settled && invocation.has_succeeded {
@@ -177,7 +161,7 @@ async fn release_abandoned(
     let headers = invocation.delivery.headers();
     let display_id = headers.jms_message_id().unwrap_or_else(|| "a message without an id".to_owned());
     #[cfg(feature = "metrics")]
-    shared.metrics.record(outcome, invocation.started_at.elapsed());
+    shared.statistics.metrics.record(outcome, invocation.started_at.elapsed());
     notify(
         shared,
         &DeliveryReport {
@@ -203,7 +187,7 @@ async fn release_abandoned(
 /// Closes the connection, but waits at most `limit` because a stuck blocking handler can delay the
 /// close. After the timeout, the close continues in the background.
 async fn close_connection(shared: &Shared, limit: Duration) {
-    let sessions = std::mem::take(&mut *shared.manual_sessions.lock());
+    let sessions = std::mem::take(&mut *shared.lifecycle.manual_sessions.lock());
     let connections = shared.connector.take();
     if connections.is_empty() {
         return;

@@ -31,7 +31,7 @@ const DEAD_LETTER_DELAY: Duration = Duration::from_secs(60);
 /// Runs until the listener stops and the outcomes of its last calls are recorded.
 pub(super) async fn feed(shared: Arc<Shared>, waits: Arc<LongWaits>) {
     let mut feeder = Feeder { shared, waits, loopback: None, lease: None, calls: JoinSet::new() };
-    while !feeder.shared.is_stopping() {
+    while !feeder.shared.lifecycle.is_stopping() {
         match feeder.start_calls().await {
             Ok(true) => continue,
             Ok(false) => {}
@@ -42,10 +42,10 @@ pub(super) async fn feed(shared: Arc<Shared>, waits: Arc<LongWaits>) {
             () = sleep(POLL_INTERVAL) => {
                 // A worker may have gone on to wait for its consumer.
                 if feeder.shared.offers.has_waiting() {
-                    feeder.shared.state.send_modify(|_| {});
+                    feeder.shared.lifecycle.wake_workers();
                 }
             }
-            () = feeder.shared.wait_for_stop() => {}
+            () = feeder.shared.lifecycle.wait_for_stop() => {}
         }
     }
     feeder.shared.offers.withdraw_stored();
@@ -75,13 +75,16 @@ impl Feeder {
         let chain = shared.chain();
         let has_fault = chain.pause(&shared.settings.clock).is_some_and(|it| it.fault.is_some());
         let is_suspended = has_fault || chain.rate_limited.is_active();
-        if shared.state() != ContainerState::Running || is_suspended || shared.connector.failure().is_some() {
+        if shared.lifecycle.state() != ContainerState::Running
+            || is_suspended
+            || shared.connector.failure().is_some()
+        {
             // Another instance may be able to handle them.
             shared.offers.withdraw_stored();
             self.lease = None;
             return Ok(false);
         }
-        let room = shared.pool().concurrency().upper().saturating_sub(self.calls.len());
+        let room = shared.workers.pool().concurrency().upper().saturating_sub(self.calls.len());
         if room == 0 {
             return Ok(false);
         }
@@ -157,7 +160,7 @@ impl Claim {
             let (verdicts, is_divisible) = (self.call(&batch).await, batch.len() > 1);
             if verdicts.iter().any(Option::is_none) {
                 // Such a row is due again at once, and whatever has left it unsettled may do so again.
-                _ = timeout(POLL_INTERVAL, self.shared.wait_for_stop()).await;
+                _ = timeout(POLL_INTERVAL, self.shared.lifecycle.wait_for_stop()).await;
             }
             let mut undecided = Vec::new();
             for (row, verdict) in batch.into_iter().zip(verdicts) {
@@ -222,10 +225,10 @@ impl Claim {
         }
         let shared = &self.shared;
         shared.offers.add_stored(Offer { loopback: self.loopback.clone(), attempts, is_dead_letter: false });
-        if shared.is_stopping() {
+        if shared.lifecycle.is_stopping() {
             shared.offers.withdraw_stored();
         }
-        shared.state.send_modify(|_| {});
+        shared.lifecycle.wake_workers();
         shared.grow();
         join_all(verdicts).await.into_iter().map(Result::ok).collect()
     }

@@ -44,26 +44,26 @@ impl ListenerContainer {
     #[must_use]
     pub fn measure(&self) -> Measurement {
         let shared = self.shared();
-        let handled = shared.counters.handled.load(Ordering::Relaxed);
-        shared.recorder.collect(handled, shared.counters.failed.load(Ordering::Relaxed))
+        let handled = shared.statistics.counters.handled.load(Ordering::Relaxed);
+        shared.statistics.recorder.collect(handled, shared.statistics.counters.failed.load(Ordering::Relaxed))
     }
 
     /// Returns the latest 50 failures, newest first.
     #[must_use]
     pub fn recent_failures(&self) -> Vec<RecentFailure> {
-        self.shared().recorder.failures()
+        self.shared().statistics.recorder.failures()
     }
 
     /// Returns the latest 200 messages that wait for a retry.
     #[must_use]
     pub fn pending_retries(&self) -> Vec<PendingRetry> {
-        self.shared().recorder.retries()
+        self.shared().statistics.recorder.retries()
     }
 
     /// Returns what each worker is doing.
     #[must_use]
     pub fn worker_activities(&self) -> Vec<WorkerActivity> {
-        let windows = self.shared().pool().windows();
+        let windows = self.shared().workers.pool().windows();
         let mut workers = Vec::new();
         for (worker, window) in windows {
             let message = window.activities().pop().map(|activity| ActiveMessage {

@@ -1,5 +1,6 @@
 //! Manages the container's connection and reconnects with backoff.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -29,6 +30,8 @@ pub(crate) struct Connector {
     observed: Mutex<Weak<Connection>>,
     lanes: Lanes,
     failure: watch::Sender<Option<String>>,
+    /// The number of failures since a worker last subscribed.
+    failure_count: AtomicU32,
     /// Cancelled by the first failure that is not an outage.
     refused: CancellationToken,
 }
@@ -43,8 +46,22 @@ impl Connector {
             observed: Mutex::default(),
             lanes: Lanes::new(settings),
             failure: watch::Sender::new(None),
+            failure_count: AtomicU32::new(0),
             refused: CancellationToken::new(),
         }
+    }
+
+    pub(crate) fn failure_count(&self) -> u32 {
+        self.failure_count.load(Ordering::Relaxed)
+    }
+
+    /// Counts a failure to connect or to receive, and returns the previous count.
+    pub(crate) fn count_failure(&self) -> u32 {
+        self.failure_count.fetch_add(1, Ordering::Relaxed)
+    }
+
+    pub(crate) fn reset_failure_count(&self) {
+        self.failure_count.store(0, Ordering::Relaxed);
     }
 
     /// Returns an open connection, retrying until a connection attempt succeeds. If the future is dropped,

@@ -34,9 +34,9 @@ const FULL_OF_RETRIES: &str = "messages that wait for a retry have filled the pr
 
 /// Returns a snapshot of the container's state and counters.
 pub(super) fn status(shared: &Shared) -> ContainerStatus {
-    let state = shared.state();
-    let summary = shared.pool().summary();
-    let mut windows = shared.pool().windows();
+    let state = shared.lifecycle.state();
+    let summary = shared.workers.pool().summary();
+    let mut windows = shared.workers.pool().windows();
     let threshold = shared.settings.options.stall_threshold;
     let is_stalled =
         |window: &Window| window.activities().iter().any(|it| it.started_at.elapsed() >= threshold);
@@ -45,22 +45,22 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
         workers: summary.workers,
         busy: windows.iter().filter(|(_, window)| window.is_busy()).count(),
         subscribed: summary.subscribed,
-        handled: shared.counters.handled.load(Ordering::Relaxed),
-        failed: shared.counters.failed.load(Ordering::Relaxed),
-        panicked: shared.counters.panicked.load(Ordering::Relaxed),
+        handled: shared.statistics.counters.handled.load(Ordering::Relaxed),
+        failed: shared.statistics.counters.failed.load(Ordering::Relaxed),
+        panicked: shared.statistics.counters.panicked.load(Ordering::Relaxed),
         connection_error: shared.connection_error(),
         stalled: windows.iter().filter(|(_, window)| is_stalled(window)).count(),
         hold: None,
-        stuck: shared.losses.problem(),
+        stuck: shared.statistics.losses.problem(),
     };
     if state == ContainerState::Paused {
         status.hold =
-            Some(shared.pause.lock().clone().unwrap_or_else(|| Hold::new(HoldReason::Paused, "paused")));
+            Some(shared.lifecycle.pause().unwrap_or_else(|| Hold::new(HoldReason::Paused, "paused")));
     }
     if state != ContainerState::Running {
         return status;
     }
-    windows.retain(|(worker, _)| !shared.pool().is_replaced(*worker));
+    windows.retain(|(worker, _)| !shared.workers.pool().is_replaced(*worker));
     let windows = Vec::from_iter(windows.into_iter().map(|(_, window)| window));
     match windows.iter().find_map(|window| window.problem()) {
         Some(ConsumerProblem::Down(reason) | ConsumerProblem::Suspended(reason)) => {
@@ -69,7 +69,7 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
         Some(ConsumerProblem::Degraded(reason)) => status.stuck = Some(with_failing_group(&reason, shared)),
         None => {}
     }
-    if status.subscribed == 0 && shared.pool().longest_wait_for_a_consumer() >= MAX_ANSWER_TIME {
+    if status.subscribed == 0 && shared.workers.pool().longest_wait_for_a_consumer() >= MAX_ANSWER_TIME {
         let silence =
             || format!("the broker has not opened the listener's consumer within {MAX_ANSWER_TIME:?}");
         status.connection_error.get_or_insert_with(silence);
@@ -104,14 +104,14 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
     if let Some(pause) = chain.pause(&settings.clock) {
         holds.push(hold_of_pause(pause, &settings.options).ending_at(pause.until, &settings.clock));
     }
-    let retry = shared.pool().oldest_blocking_retry(&settings.clock);
+    let retry = shared.workers.pool().oldest_blocking_retry(&settings.clock);
     holds.extend(retry.map(|retry| hold_of_retry(&retry, shared)));
     if windows.iter().any(|window| window.is_full_of_retries()) {
         holds.push(
             Hold::new(HoldReason::RetryWindowFull, with_failing_group(FULL_OF_RETRIES, shared)).into_fault(),
         );
     }
-    if status.stalled >= shared.pool().concurrency().upper() {
+    if status.stalled >= shared.workers.pool().concurrency().upper() {
         holds.push(
             Hold::new(HoldReason::Stalled, "every handler has exceeded `stall_threshold`").into_fault(),
         );
@@ -174,7 +174,7 @@ fn hold_of_retry(retry: &BlockingRetry, shared: &Shared) -> Hold {
 
 /// Adds to `problem` the group whose waiting retry has failed most often, if there is one.
 fn with_failing_group(problem: &str, shared: &Shared) -> String {
-    let retries = shared.recorder.retries().into_iter();
+    let retries = shared.statistics.recorder.retries().into_iter();
     match retries.filter_map(|retry| Some((retry.attempt, retry.group?))).max() {
         Some((attempt, group)) => {
             format!("{problem}; the key or group `{group}` has failed most often (attempt {attempt})")

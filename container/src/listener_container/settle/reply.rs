@@ -33,7 +33,7 @@ pub(crate) fn prepare(
     else {
         DiscardReason::UnroutableReply.count(1);
         // Warn only once: this is a configuration problem, not specific to this request.
-        if !shared.reply_warning_given.swap(true, Ordering::Relaxed) {
+        if !shared.statistics.has_warned_about_reply.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 listener = shared.listener.id,
                 "dropping reply: the request has no JMSReplyTo and the listener has no `send_to`"

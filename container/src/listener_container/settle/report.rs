@@ -13,9 +13,10 @@ use corriere_templates::telemetry::metrics::SecondsSince;
 use super::span;
 use crate::display;
 use crate::listener_container::DeliveryReport;
+use crate::listener_container::state::Shared;
 use crate::listener_container::state::pool::BlockingRetry;
+use crate::listener_container::state::statistics::Counters;
 use crate::listener_container::state::window::{Call, Job, SentReply};
-use crate::listener_container::state::{Counters, Shared};
 use crate::settlement::{DeliveryOutcome, Failure, FailureReport, Report};
 
 /// Reports the outcome of one handler call.
@@ -27,14 +28,14 @@ pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
     match report {
         Report::Handled(outcome) => {
             span::record(&job.span, *outcome, None, false);
-            let handled = shared.counters.handled.load(Ordering::Relaxed);
-            shared.recorder.on_handled(job.deliveries(), job.started_at, handled);
+            let handled = shared.statistics.counters.handled.load(Ordering::Relaxed);
+            shared.statistics.recorder.on_handled(job.deliveries(), job.started_at, handled);
             measure(shared, &job, *outcome);
             if shared.settings.observer.is_some() {
                 return notify_each(shared, &job, *outcome, None);
             }
             // Nothing would read the reports, which cost a copy of each message's ids.
-            shared.counters.handled.fetch_add(job.deliveries().len() as u64, Ordering::Relaxed);
+            shared.statistics.counters.handled.fetch_add(job.deliveries().len() as u64, Ordering::Relaxed);
         }
         Report::Requeued(failure) => report_requeued(shared, &job, failure.as_deref()),
         Report::Failed(failure) => {
@@ -45,7 +46,7 @@ pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
                 }
                 (outcome, _) => outcome,
             };
-            shared.recorder.on_failed(&job.delivery, job.started_at, outcome, &failure.text);
+            shared.statistics.recorder.on_failed(&job.delivery, job.started_at, outcome, &failure.text);
             measure(shared, &job, outcome);
             if failure.outcome == DeliveryOutcome::Discarded
                 && let Some(destination) = &job.delivery.headers().destination
@@ -64,7 +65,7 @@ pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
 #[inline]
 fn measure(shared: &Shared, job: &Job, outcome: DeliveryOutcome) {
     for _ in job.deliveries() {
-        shared.metrics.record(outcome, SecondsSince(job.started_at));
+        shared.statistics.metrics.record(outcome, SecondsSince(job.started_at));
     }
 }
 
@@ -208,7 +209,7 @@ pub(crate) fn await_redelivery(shared: &Arc<Shared>, worker: u64, job: &Job, err
         }
         _ => None,
     };
-    shared.pool().await_redelivery(worker, blocker);
+    shared.workers.pool().await_redelivery(worker, blocker);
     shared.grow();
 }
 
@@ -222,7 +223,7 @@ pub(crate) fn redelivers_in_consumer(shared: &Shared, session: &Session) -> bool
 
 /// Records a delivery's outcome in the container's counters and reports it to the observer.
 pub(crate) fn notify(shared: &Shared, report: &DeliveryReport) {
-    let counts = &shared.counters;
+    let counts = &shared.statistics.counters;
     Counters::increment(if report.failure.is_none() { &counts.handled } else { &counts.failed });
     if report.panicked {
         Counters::increment(&counts.panicked);

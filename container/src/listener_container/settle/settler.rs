@@ -50,7 +50,7 @@ pub(crate) struct Settler<'a> {
 impl<'a> Settler<'a> {
     pub(crate) fn new(shared: &'a Arc<Shared>, chain: &'a Chain, worker: u64, session: &Session) -> Self {
         let window = Window::new(session, |session| setup(shared, session));
-        shared.pool().set_window(worker, Some(Arc::clone(&window)));
+        shared.workers.pool().set_window(worker, Some(Arc::clone(&window)));
         Self {
             shared,
             chain,
@@ -323,7 +323,7 @@ impl<'a> Settler<'a> {
             Disposition::DeadLetter | Disposition::Discard => self.chain.rate_limited.on_progress(),
             Disposition::Redeliver { .. } | Disposition::Postpone { .. } => {}
         }
-        let is_suspended = self.shared.state() != ContainerState::Running;
+        let is_suspended = self.shared.lifecycle.state() != ContainerState::Running;
         let resolution = Resolution { failure, is_settled: delivery.is_settled(), is_suspended };
         self.return_call(call).on_resolved(resolution);
     }
@@ -338,13 +338,13 @@ impl<'a> Settler<'a> {
         let attempt = FailedAttempt::new(&self.shared.settings, &delivery, ack, custody);
         match (ack, attempt.next) {
             (AckKind::Redelivered { cause, .. }, Some(next)) => {
-                self.shared.recorder.on_retry(
+                self.shared.statistics.recorder.on_retry(
                     &delivery,
                     &cause.text,
                     next.is_delay_known.then_some(next.delay),
                 );
             }
-            _ => self.shared.recorder.forget_retry(&delivery),
+            _ => self.shared.statistics.recorder.forget_retry(&delivery),
         }
         self.with_oldest(|job| job.failed_attempt = Some(Box::new(attempt)));
     }
@@ -361,7 +361,7 @@ impl<'a> Settler<'a> {
             && report::redelivers_in_consumer(self.shared, self.session().session())
             && let Some(next) = self.with_oldest(|job| job.failed_attempt.as_ref()?.next).flatten()
         {
-            self.shared.pool().start_local_delay(self.worker, next.delay);
+            self.shared.workers.pool().start_local_delay(self.worker, next.delay);
         }
         stored
     }
@@ -371,7 +371,7 @@ impl<'a> Settler<'a> {
         tracing::warn!(listener, error, ?delay, "an output does not fit; retrying");
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
-            () = self.shared.wait_for_suspension(Duration::ZERO) => {}
+            () = self.shared.lifecycle.wait_for_suspension(Duration::ZERO) => {}
         }
         self.window.lock().on_backed_off();
     }
@@ -427,7 +427,7 @@ impl<'a> Settler<'a> {
     ) -> Option<Vec<Rejection>> {
         let given_up = pin!(async {
             if let Some(patience) = run.patience {
-                self.shared.wait_for_suspension(patience).await;
+                self.shared.lifecycle.wait_for_suspension(patience).await;
                 let mut machine = self.window.lock();
                 match (machine.on_blocked(), deliveries(&machine, 0, 1).next()) {
                     (Some(Remedy::GiveUp(_)), _) => return,
@@ -493,7 +493,7 @@ impl Drop for Settler<'_> {
     fn drop(&mut self) {
         // The window is empty unless the worker has been aborted or has panicked.
         self.window.abandon();
-        self.shared.pool().set_window(self.worker, None);
+        self.shared.workers.pool().set_window(self.worker, None);
     }
 }
 

@@ -116,7 +116,7 @@ pub(crate) async fn handle(
     }
     if admitted.is_redelivered {
         // Another worker may still be running the lost delivery of this message.
-        shared.losses.wait_for_grace_periods().await;
+        shared.statistics.losses.wait_for_grace_periods().await;
         for delivery in invocation.deliveries() {
             delivery.attempt_recorded().await;
         }
@@ -140,7 +140,7 @@ pub(crate) async fn handle(
             .await
     };
     if admitted.is_redelivered && !watch.is_lost() {
-        shared.losses.remove(invocation.delivery());
+        shared.statistics.losses.remove(invocation.delivery());
     }
     let has_participant = invocation.has_participant() || invocation.has_success_actions();
     let should_yield = match outcome {

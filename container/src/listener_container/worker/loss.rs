@@ -90,7 +90,7 @@ impl RunningCall<'_> {
         // A shutdown may have abandoned the worker.
         let Some(first) = deliveries.first() else { return pending().await };
         let (listener, message_id) = (shared.listener.id, first.headers().jms_message_id());
-        let grace = self.is_lost().then(|| shared.losses.add(first, self.started_at.elapsed()));
+        let grace = self.is_lost().then(|| shared.statistics.losses.add(first, self.started_at.elapsed()));
         tokio::time::sleep(GRACE_PERIOD).await;
         if self.is_lost() && self.must_cancel(&deliveries) {
             tracing::warn!(
@@ -110,7 +110,7 @@ impl RunningCall<'_> {
         settler.window.flush().await;
         settler.window.session.close_consumer(first);
         // A handler that cannot be cancelled must not add a worker with each lost connection either.
-        while !shared.pool().may_replace() {
+        while !shared.workers.pool().may_replace() {
             tokio::time::sleep(GRACE_PERIOD).await;
         }
         shared.replace(settler.worker);
@@ -127,6 +127,6 @@ impl RunningCall<'_> {
             || self.shared.settings.keeps_queue_order()
             || self.permit.is_some()
             || self.chain.layers.iter().any(|layer| layer.excludes_others())
-            || !self.shared.pool().may_replace()
+            || !self.shared.workers.pool().may_replace()
     }
 }

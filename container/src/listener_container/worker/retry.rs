@@ -62,7 +62,7 @@ impl Retry {
     /// Makes idle workers look for attempts. Call it regularly, because one can become free to start at any time.
     pub(crate) fn wake_workers(&self) {
         if self.shared.offers.has_waiting() {
-            self.shared.state.send_modify(|_| {});
+            self.shared.lifecycle.wake_workers();
         }
     }
 
@@ -72,7 +72,7 @@ impl Retry {
     }
 
     pub(crate) fn is_listener_running(&self) -> bool {
-        self.shared.state() == ContainerState::Running
+        self.shared.lifecycle.state() == ContainerState::Running
     }
 
     /// Returns the error that keeps the workers from taking attempts, or their handlers from sending.
@@ -87,7 +87,7 @@ impl Retry {
 impl Drop for Retry {
     fn drop(&mut self) {
         self.shared.offers.end();
-        self.shared.state.send_modify(|_| {});
+        self.shared.lifecycle.wake_workers();
     }
 }
 

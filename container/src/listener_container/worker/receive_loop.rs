@@ -1,0 +1,583 @@
+//! The states through which a worker passes while it has a session.
+
+use std::future::{pending, poll_fn};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use corriere_core::provider::{Capability, ProviderError};
+use corriere_core::{AcknowledgeMode, Delivery, JmsError, Session};
+use futures_util::future::{Either, select};
+use tokio::sync::watch;
+
+use super::batcher::Batcher;
+use super::scaling::Backlog;
+use super::{ActiveConsumer, BACKLOG_THRESHOLD, Next, Worker, close_consumer, dispatch, retry};
+use crate::controls::{Admission, Controls, SLOW_ADMISSION};
+use crate::listener::Shutdown;
+use crate::listener_container::ContainerState;
+use crate::listener_container::settle::report;
+use crate::listener_container::settle::settler::Settler;
+use crate::listener_container::state::chain::Chain;
+use crate::listener_container::state::pool::Occupancy;
+use crate::listener_container::state::window::{Gathered, Window, WorkerMachine, deliveries_of};
+use crate::middleware::Pause;
+
+/// How often a paused topic listener checks whether its connection is still open.
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Waits until the connection of `session` is lost. A paused worker has to check the connection periodically,
+/// because it has no pending receive call that would fail.
+async fn connection_loss(session: &Session) -> JmsError {
+    while session.connection().is_open() {
+        tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
+    }
+    ProviderError::ConnectionLost.into()
+}
+
+/// The states of [`ReceiveLoop::run`].
+enum State<'a> {
+    /// Reads the container's state and the pool size. They hold for all messages until the container reports a change.
+    Reviewing,
+    /// Chooses the next state from the last review, the settler and the middleware.
+    Deciding,
+    /// Receives nothing until the container resumes or, if there is one, the middleware's pause ends.
+    Paused(Option<Pause>),
+    Subscribing,
+    Receiving,
+    /// There is a message or an offer. The worker takes neither until these shared limits let its handler start.
+    AwaitingAdmission(&'a Controls),
+    /// Adds further messages to the batch that begins with this one.
+    Gathering(Delivery),
+    /// Handles this message, or the batch that begins with it.
+    Handling(Delivery, Gathered),
+    /// Handles a retried dead letter or a stored retry, if one can start.
+    Retrying,
+    /// No message has arrived for the idle timeout.
+    Idle,
+    /// The connection or the consumer has failed.
+    Failed(JmsError),
+    Leaving(Next),
+}
+
+/// A worker's use of one session.
+pub(super) struct ReceiveLoop<'a> {
+    worker: &'a Worker,
+    session: &'a Session,
+    chain: &'a Chain,
+    settler: &'a Settler<'a>,
+    window: &'a Window,
+    shutdown: Shutdown,
+    batcher: &'a mut Option<Batcher>,
+    /// The consumer. Only the settler may close it while there are earlier messages, so use `close_consumer`.
+    consumer: Option<ActiveConsumer>,
+    backlog: Backlog,
+    /// What the pool has been told last.
+    occupancy: Occupancy,
+    /// Changes when the container's state or concurrency does. Only `review` marks a change as seen.
+    container_state: watch::Receiver<ContainerState>,
+    /// Whether the container was paused at the last review.
+    is_container_paused: bool,
+    /// Whether the pool could shrink at the last review.
+    is_pool_elastic: bool,
+    /// Whether the pool could have other workers at the last review.
+    may_have_peers: bool,
+    /// Whether dead letters or stored retries were on offer at the last review.
+    is_retrying: bool,
+    /// Offers and new messages take turns, so that neither backlog stops the other.
+    turn: Turn,
+    /// The listener's controls, if they have a limit.
+    limits: Option<&'a Controls>,
+    /// What `limits` have granted for the message or offer that the worker is about to take.
+    admission: Option<Admission>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Turn {
+    Offer,
+    Consumer,
+}
+
+/// Waits until `state` has an unseen change, and leaves it unseen.
+async fn unseen_change(state: &mut watch::Receiver<ContainerState>) {
+    // The worker keeps the sender alive.
+    _ = state.changed().await;
+    state.mark_changed();
+}
+
+impl<'a> ReceiveLoop<'a> {
+    pub(super) fn new(
+        worker: &'a Worker,
+        session: &'a Session,
+        chain: &'a Chain,
+        settler: &'a Settler<'a>,
+        batcher: &'a mut Option<Batcher>,
+        backlog: Backlog,
+    ) -> Self {
+        Self {
+            worker,
+            session,
+            chain,
+            settler,
+            window: &settler.window,
+            shutdown: worker.shared.lifecycle.shutdown(),
+            batcher,
+            consumer: None,
+            backlog,
+            occupancy: Occupancy::Free,
+            container_state: worker.shared.lifecycle.subscribe(),
+            is_container_paused: false,
+            is_pool_elastic: false,
+            may_have_peers: false,
+            is_retrying: false,
+            turn: Turn::Offer,
+            limits: worker.shared.settings.controls.as_deref().filter(|controls| controls.has_limits()),
+            admission: None,
+        }
+    }
+
+    /// Receives messages until an error occurs or the worker must stop.
+    pub(super) async fn run(&mut self) -> Next {
+        let mut state = State::Reviewing;
+        loop {
+            match state {
+                // A worker with a backlog passes through these between its messages.
+                State::Reviewing | State::Deciding => {}
+                State::Handling(..) | State::Retrying => {
+                    self.worker.report(&mut self.occupancy, Occupancy::Occupied)
+                }
+                _ => self.worker.report(&mut self.occupancy, Occupancy::Free),
+            }
+            state = match state {
+                State::Reviewing => self.review().await,
+                State::Deciding => {
+                    // Handling a buffered message may never suspend, so a backlog could otherwise starve other tasks.
+                    tokio::task::coop::consume_budget().await;
+                    if self.window.has_earlier() {
+                        let prefetch = self.consumer.as_ref().map_or(0, |open| open.consumer.prefetch());
+                        self.settler.wait_for_room(prefetch).await;
+                    }
+                    self.decide()
+                }
+                State::Paused(pause) => self.pause(pause).await,
+                State::Subscribing => self.subscribe().await,
+                State::Receiving => self.receive().await,
+                State::AwaitingAdmission(limits) => Box::pin(self.await_admission(limits)).await,
+                State::Gathering(first) => self.gather(first).await,
+                State::Handling(delivery, batch) => self.handle(delivery, batch).await,
+                State::Retrying => Box::pin(self.retry()).await,
+                State::Idle => self.retire_if_idle(),
+                State::Failed(error) => {
+                    self.admission = None;
+                    // The worker must not count as subscribed while it waits to reconnect.
+                    close_consumer(&mut self.consumer, self.window).await;
+                    return self.worker.back_off(self.session, &error).await;
+                }
+                State::Leaving(next) => {
+                    close_consumer(&mut self.consumer, self.window).await;
+                    return next;
+                }
+            };
+        }
+    }
+
+    async fn review(&mut self) -> State<'a> {
+        let Worker { shared, id } = self.worker;
+        let current = *self.container_state.borrow_and_update();
+        if shared.workers.pool().is_replaced(*id) {
+            return State::Leaving(Next::Exit);
+        }
+        if shared.workers.pool().has_surplus() {
+            // A stopping container waits only for the workers in its pool.
+            self.window.flush().await;
+            if shared.workers.pool().retire_surplus(*id) {
+                return State::Leaving(Next::Exit);
+            }
+        }
+        self.is_container_paused = match current {
+            ContainerState::Running => false,
+            ContainerState::Paused => true,
+            ContainerState::Stopping | ContainerState::Stopped => return State::Leaving(Next::Exit),
+        };
+        let concurrency = shared.workers.pool().concurrency();
+        self.is_pool_elastic = concurrency.lower() < concurrency.upper();
+        self.may_have_peers = concurrency.upper() > 1;
+        self.is_retrying = shared.offers.inform(*id);
+        State::Deciding
+    }
+
+    #[inline]
+    fn decide(&self) -> State<'a> {
+        let shared = &self.worker.shared;
+        if self.window.is_broken() {
+            return State::Leaving(Next::NewSession);
+        }
+        if self.container_state.has_changed().unwrap_or(true) {
+            return State::Reviewing;
+        }
+        let pause = if self.is_container_paused { None } else { self.chain.pause(&shared.settings.clock) };
+        let is_paused = self.is_container_paused || pause.is_some();
+        match &self.consumer {
+            // A paused topic listener still subscribes, so that it misses no messages.
+            None if is_paused && !shared.settings.can_release_prefetch() => State::Subscribing,
+            // A consumer would take the oldest message away from the worker whose turn it is.
+            None if !is_paused => self.slow_limits().map_or(State::Subscribing, State::AwaitingAdmission),
+            Some(open)
+                if !is_paused
+                    && self.worker.has_surplus(&open.consumer)
+                    && self.worker.may_rebalance(self.window) =>
+            {
+                State::Subscribing
+            }
+            Some(open)
+                if self.is_retrying
+                    && !is_paused
+                    && (self.turn == Turn::Offer || !open.consumer.has_buffered()) =>
+            {
+                State::Retrying
+            }
+            // With an empty buffer, `receive` does everything that this attempt would do.
+            Some(open) if !is_paused && open.consumer.has_buffered() && self.limits.is_none() => {
+                match open.consumer.try_receive_unacked() {
+                    Some(delivery) => self.take(delivery),
+                    None => State::Receiving,
+                }
+            }
+            Some(_) if !is_paused => State::Receiving,
+            _ => State::Paused(pause),
+        }
+    }
+
+    async fn pause(&mut self, pause: Option<Pause>) -> State<'a> {
+        let settings = &self.worker.shared.settings;
+        self.window.flush().await;
+        // Release prefetched queue messages to other consumers, unless the listener is only throttled or that
+        // would reorder them. A topic subscription must stay open.
+        let keeps_messages = match pause {
+            Some(pause) => pause.fault.is_none() || self.worker.would_reorder(self.window),
+            None => self.worker.keeps_groups_in_pause(self.window),
+        };
+        let is_closed = self.consumer.as_ref().is_some_and(|open| open.consumer.is_closed());
+        if (!keeps_messages || is_closed) && settings.can_release_prefetch() {
+            close_consumer(&mut self.consumer, self.window).await;
+        }
+        // Flush batched acks, so that they are not delayed for the whole pause.
+        if matches!(self.session.mode(), AcknowledgeMode::Auto | AcknowledgeMode::DupsOk)
+            && let Some(open) = &self.consumer
+            && let Err(error) = open.consumer.acknowledge().await
+        {
+            return State::Failed(error);
+        }
+        let end_of_pause = async {
+            match pause {
+                Some(pause) => settings.clock.sleep_until_steady(pause.until).await,
+                None => pending().await,
+            }
+        };
+        tokio::select! {
+            () = unseen_change(&mut self.container_state) => State::Deciding,
+            () = end_of_pause => State::Deciding,
+            error = connection_loss(self.session), if !settings.can_release_prefetch() => State::Failed(error),
+        }
+    }
+
+    /// Opens a consumer. If there already is one, it is closed first, which returns its buffered messages.
+    async fn subscribe(&mut self) -> State<'a> {
+        close_consumer(&mut self.consumer, self.window).await;
+        let Worker { shared, id } = self.worker;
+        shared.workers.pool().set_subscribing_since(*id, Some(Instant::now()));
+        let opened = self.worker.open_consumer(self.session).await;
+        shared.workers.pool().set_subscribing_since(*id, None);
+        match opened {
+            Ok(opened) => self.consumer = Some(opened),
+            Err(error) => return State::Failed(error),
+        }
+        shared.wait_for_startup().await;
+        // The container's state may have changed during the wait.
+        State::Deciding
+    }
+
+    async fn receive(&mut self) -> State<'a> {
+        let Some(open) = &self.consumer else { return State::Subscribing };
+        // Another worker can cause a pause during this wait. The check needs no waker, because it only has to run
+        // before an arriving message is taken.
+        let Self { worker, chain, window, .. } = *self;
+        let clock = &worker.shared.settings.clock;
+        let paused = poll_fn(|_| if chain.pause(clock).is_some() { Poll::Ready(()) } else { Poll::Pending });
+        let limits = self.limits;
+        let arrival = async {
+            match limits {
+                None => open.consumer.receive_unacked().await.map(|it| it.map(Either::Left)),
+                Some(limits) => {
+                    let has_message = Box::pin(open.consumer.wait_for_message()).await?;
+                    Ok(has_message.then_some(Either::Right(limits)))
+                }
+            }
+        };
+        let become_idle = async {
+            tokio::time::sleep(BACKLOG_THRESHOLD).await;
+            worker.report(&mut self.occupancy, Occupancy::Idle);
+            pending().await
+        };
+        tokio::select! {
+            biased;
+            () = unseen_change(&mut self.container_state) => State::Deciding,
+            () = paused => State::Deciding,
+            () = window.wait_until(WorkerMachine::is_held_up), if window.has_earlier() => State::Deciding,
+            arrival = arrival => match arrival {
+                Ok(Some(Either::Left(delivery))) => self.take(delivery),
+                Ok(Some(Either::Right(limits))) => State::AwaitingAdmission(limits),
+                // Application code closed the session or consumer.
+                Ok(None) | Err(JmsError::IllegalState { .. }) => State::Leaving(Next::NewSession),
+                Err(error) => State::Failed(error),
+            },
+            () = clock.sleep(self.worker.shared.settings.idle_timeout), if self.is_pool_elastic => State::Idle,
+            never = become_idle, if self.may_have_peers => never,
+        }
+    }
+
+    /// Waits until the shared limits let a handler start, and then takes a message or an offer for it.
+    async fn await_admission(&mut self, limits: &Controls) -> State<'a> {
+        let shared = &self.worker.shared;
+        let messages = if shared.listener.batch { shared.settings.options.batch.size } else { 1 };
+        let mut state = shared.lifecycle.subscribe();
+        let admission = tokio::select! {
+            biased;
+            _ = state.wait_for(|state| *state != ContainerState::Running) => return State::Reviewing,
+            admission = limits.admit(messages) => admission,
+            error = self.watch_consumer(limits) => return State::Failed(error),
+        };
+        self.admission = Some(admission);
+        let must_subscribe = self.consumer.is_none();
+        if must_subscribe && let State::Failed(error) = self.subscribe().await {
+            return State::Failed(error);
+        }
+        let Some(open) = &self.consumer else { return State::Subscribing };
+        let is_paused = shared.lifecycle.state() != ContainerState::Running
+            || self.chain.pause(&shared.settings.clock).is_some();
+        if is_paused || self.has_lost_admission() {
+            return self.give_admission_back(State::Deciding);
+        }
+        let has_offer = self.is_retrying && shared.offers.has_waiting();
+        if has_offer && self.turn == Turn::Offer {
+            return State::Retrying;
+        }
+        let received = if must_subscribe {
+            open.consumer.receive_unacked_timeout(Duration::ZERO).await
+        } else {
+            Ok(open.consumer.try_receive_unacked())
+        };
+        match received {
+            Ok(Some(delivery)) => self.take(delivery),
+            Ok(None) if has_offer => State::Retrying,
+            // The message has expired or gone elsewhere, or it is a redelivery that waits for earlier acks.
+            Ok(None) => {
+                self.window.flush().await;
+                self.give_admission_back(State::Deciding)
+            }
+            Err(JmsError::IllegalState { .. }) => State::Leaving(Next::NewSession),
+            Err(error) => State::Failed(error),
+        }
+    }
+
+    /// Runs while the worker waits for `limits`, and returns only if the connection is lost.
+    async fn watch_consumer(&mut self, limits: &Controls) -> JmsError {
+        let asked_at = Instant::now();
+        while self.session.connection().is_open() {
+            if (limits.is_slow() || limits.is_stalled(asked_at)) && self.can_close_freely() {
+                close_consumer(&mut self.consumer, self.window).await;
+            }
+            tokio::time::sleep(SLOW_ADMISSION).await;
+        }
+        ProviderError::ConnectionLost.into()
+    }
+
+    /// Returns the listener's limits if they are so slow that a worker has a consumer only to take one message or batch. The
+    /// other messages stay in their queue, where they expire, are overtaken or deleted, and are free for other instances.
+    #[inline]
+    fn slow_limits(&self) -> Option<&'a Controls> {
+        self.limits.filter(|limits| limits.is_slow() && self.can_close_freely())
+    }
+
+    /// Returns whether closing the consumer costs its prefetched messages nothing.
+    fn can_close_freely(&self) -> bool {
+        let settings = &self.worker.shared.settings;
+        let broker_redelivers = self.session.connection().capabilities().has(Capability::BrokerRedelivery);
+        settings.can_release_prefetch()
+            && (settings.has_free_handover()
+                || (broker_redelivers && !settings.destination.consumer_exclusive()))
+    }
+
+    fn has_lost_admission(&self) -> bool {
+        self.admission.as_ref().is_some_and(|admission| !admission.is_valid())
+    }
+
+    fn give_admission_back(&mut self, next: State<'a>) -> State<'a> {
+        if let Some(admission) = self.admission.take() {
+            admission.give_back();
+        }
+        next
+    }
+
+    async fn retry(&mut self) -> State<'a> {
+        let Worker { shared, id } = self.worker;
+        if !shared.offers.has_waiting() {
+            self.is_retrying = shared.offers.inform(*id);
+            return self.give_admission_back(State::Receiving);
+        }
+        if let Some(limits) = self.limits
+            && self.admission.is_none()
+        {
+            return State::AwaitingAdmission(limits);
+        }
+        self.turn = Turn::Consumer;
+        // The pool knows one window for each worker, and the letter needs its own.
+        self.window.flush().await;
+        if self.slow_limits().is_some() {
+            close_consumer(&mut self.consumer, self.window).await;
+        }
+        if self.has_lost_admission() {
+            return self.give_admission_back(State::Deciding);
+        }
+        let workers: Vec<_> = shared.workers.pool().windows().into_iter().map(|(worker, _)| worker).collect();
+        let Some((offer, _entered)) = shared.offers.take(&workers) else {
+            return self.give_admission_back(State::Receiving);
+        };
+        let admission = self.admission.take();
+        if let Err(error) = retry::handle(shared, self.chain, &self.shutdown, *id, offer, admission).await {
+            tracing::warn!(listener = shared.listener.id, %error, "cannot give a retried message to its listener");
+        }
+        shared.workers.pool().set_window(*id, Some(Arc::clone(&self.settler.window)));
+        // The letter waits for its next attempt elsewhere.
+        shared.workers.pool().on_received(*id);
+        shared.workers.pool().on_handled(*id);
+        let may_continue = self.limits.is_none()
+            && !self.container_state.has_changed().unwrap_or(true)
+            && self.chain.pause(&shared.settings.clock).is_none();
+        if !may_continue {
+            return State::Deciding;
+        }
+        match self.consumer.as_ref().and_then(|open| open.consumer.try_receive_unacked()) {
+            Some(delivery) => self.take(delivery),
+            None => State::Deciding,
+        }
+    }
+
+    fn retire_if_idle(&self) -> State<'a> {
+        let Worker { shared, id } = self.worker;
+        let keep_last_idle = self.consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog);
+        if !self.window.has_earlier()
+            && !shared.workers.pool().has_local_delay(*id)
+            && shared.workers.update(|pool| pool.retire_idle(*id, keep_last_idle))
+        {
+            return State::Leaving(Next::Exit);
+        }
+        State::Deciding
+    }
+
+    #[inline]
+    fn take(&self, delivery: Delivery) -> State<'a> {
+        let delivery = delivery.with_pipelined_ack();
+        self.worker.shared.connector.on_received();
+        if self.batcher.is_some() {
+            // A batch is always alone in the window.
+            return State::Gathering(delivery);
+        }
+        State::Handling(delivery, None)
+    }
+
+    async fn gather(&mut self, first: Delivery) -> State<'a> {
+        let mut batch = vec![first.clone()];
+        if let (Some(batcher), Some(open)) = (&*self.batcher, &self.consumer) {
+            // A pause or a stop ends the wait, and the handler gets the messages that have arrived.
+            tokio::select! {
+                biased;
+                () = batcher.fill(&mut batch, &self.window.session, &open.consumer) => {}
+                () = unseen_change(&mut self.container_state) => {}
+            }
+        }
+        State::Handling(first, (batch.len() > 1).then(|| Arc::new(batch)))
+    }
+
+    async fn handle(&mut self, delivery: Delivery, batch: Gathered) -> State<'a> {
+        let Worker { shared, id } = self.worker;
+        // The worker has not suspended since it received the message, so no earlier one can have gone back unnoticed.
+        let mut admitted = dispatch::admit(shared, self.window, &delivery, &batch, self.admission.take());
+        self.turn = Turn::Offer;
+        let _entered = if self.is_retrying {
+            Some(Box::pin(shared.offers.enter(deliveries_of(&delivery, &batch))).await)
+        } else {
+            None
+        };
+        let follows_release = self.settler.take_released();
+        if follows_release {
+            shared.workers.pool().on_received(*id);
+        }
+        let has_buffered = self.consumer.as_ref().is_some_and(|open| open.consumer.has_buffered());
+        if self.backlog.is_sustained(has_buffered, admitted.started_at)
+            || self.consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog)
+        {
+            shared.grow();
+        }
+        // If a retry failed again after its consumer had closed, it would get no delay.
+        let keeps_consumer = admitted.is_redelivered && report::redelivers_in_consumer(shared, self.session);
+        if admitted.is_grouped {
+            shared.statistics.has_groups.store(true, Ordering::Relaxed);
+        }
+        if admitted.is_grouped
+            && !keeps_consumer
+            && self.worker.may_rebalance(self.window)
+            && self.backlog.has_new_workers(shared.workers.pool().summary())
+        {
+            // Groups stay with their consumer, so new workers would get none. Closing it redistributes them.
+            close_consumer(&mut self.consumer, self.window).await;
+        }
+        if self.slow_limits().is_some() {
+            close_consumer(&mut self.consumer, self.window).await;
+        }
+        let should_yield = {
+            let handled = pin!(dispatch::handle(
+                shared,
+                self.chain,
+                self.settler,
+                &self.shutdown,
+                &mut admitted,
+                delivery,
+                batch
+            ));
+            let released =
+                pin!(self.worker.release_prefetch_if_due(&mut self.consumer, self.window, keeps_consumer));
+            match select(handled, released).await {
+                Either::Left((should_yield, _)) => should_yield,
+                Either::Right(((), handled)) => handled.await,
+            }
+        };
+        if follows_release {
+            shared.workers.pool().on_handled(*id);
+        }
+        // A blocking handler keeps running after its timeout. It must not join the next message's transaction.
+        // Any other session is kept, because closing it would discard the messages of a non-durable subscription.
+        let is_in_use = admitted.thread.as_ref().is_some_and(|thread| thread.is_running())
+            && self.session.is_transacted();
+        let is_unusable = is_in_use || self.window.is_broken();
+        if let Some(batcher) = self.batcher {
+            if self.settler.take_failed() || is_unusable {
+                batcher.on_failure(admitted.count);
+            } else {
+                batcher.on_success(admitted.count, admitted.is_redelivered);
+            }
+        }
+        if is_unusable {
+            return State::Leaving(Next::NewSession);
+        }
+        // A pause or a stop returns the prefetched messages first.
+        if should_yield && !self.container_state.has_changed().unwrap_or(true) {
+            // The message's span ends here.
+            drop(admitted);
+            tokio::task::yield_now().await;
+        }
+        State::Deciding
+    }
+}
