@@ -1,4 +1,23 @@
-//! A declarative framework for message-driven services, with its own broker: Spring JMS and ActiveMQ in one crate.
+//! A declarative framework for message-driven services and background jobs, on PostgreSQL, Kafka, RabbitMQ, NATS, ActiveMQ or its own broker.
+//!
+//! # The model
+//!
+//! ```text
+//!            sends             delivers              Ok
+//! template --------> queue ---------------> listener ----> acknowledged
+//!                      ^                      |  |
+//!                      +---- Err: retry ------+  +-------> dead-letter queue
+//!                                            Err, for the last time
+//! ```
+//!
+//! Your code sends a message with a **template**, which is a client that is cheap to clone. A **broker** keeps the
+//! message in a named **queue** until a **listener**, which is one of your functions, has handled it. If the listener
+//! returns `Ok`, the message is **acknowledged**, and leaves the queue. After an error or a panic it is **retried**, by
+//! default six times. If it still fails, it becomes a **dead letter**: it moves to another queue, where you can
+//! inspect it and retry it. A process can crash between the work and the acknowledgement, so a listener must tolerate
+//! a repeat.
+//!
+//! The names come from JMS, Java's standard for messaging, which you need not know.
 //!
 //! ```no_run
 //! // Needs the crate `serde` with `derive`.
@@ -25,15 +44,44 @@
 //! }
 //! ```
 //!
-//! This program runs its own broker, in memory. In `config.toml`, `broker.data_directory = "data"` makes messages
-//! survive a crash, and `connection_factories.default.url = "nats://localhost:4222"` selects another broker, here
-//! with the feature `nats`.
+//! # Brokers
+//!
+//! This program runs its own broker, in memory. In `config.toml`, `broker.data_directory = "data"` makes its messages
+//! survive a crash. To use another broker, enable its Cargo feature and set `connection_factories.default.url`.
+//! Listeners and templates stay the same.
+//!
+//! | Broker | URL | Cargo feature |
+//! | --- | --- | --- |
+//! | Embedded in your process | `vm://local` | `embedded` (default) |
+//! | PostgreSQL | `postgres://user:password@host/db` | `postgres` |
+//! | Kafka | `kafka://host:9092?kafka.group.id=shop.{destination}` | `kafka` |
+//! | RabbitMQ | `rabbitmq://host:5672` | `rabbitmq` |
+//! | NATS JetStream | `nats://host:4222` | `nats` |
+//! | ActiveMQ Classic, Artemis or a Corriere server | `tcp://host:61616` | `activemq` |
+//!
+//! # The guide
+//!
+//! The guide is in the folder `docs/guide` of Corriere's repository, where `SUMMARY.md` lists its chapters. Begin with
+//! these:
+//!
+//! | Chapter | File |
+//! | --- | --- |
+//! | Getting started | `docs/guide/getting-started.md` |
+//! | Concepts | `docs/guide/concepts.md` |
+//! | Tutorial: from orders to e-mails | `docs/guide/tutorial.md` |
+//! | Background work with PostgreSQL | `docs/guide/postgresql.md` |
+//! | Errors and redelivery | `docs/guide/errors.md` |
+//! | Choosing a broker | `docs/guide/providers.md` |
+//!
+//! The configuration reference, `docs/configuration.md`, has every key of `config.toml` with its default.
+//!
+//! # Where to find what
 //!
 //! | To | See |
 //! | --- | --- |
 //! | Handle messages | [`jms_listener`], [`listener`], [`middleware`] |
 //! | Send, receive or request a reply | [`templates::JmsTemplate`] |
-//! | Give listeners a database pool or another service | [`bean`], [`Bean`] |
+//! | Give listeners a shared value (a *bean*), such as a database pool | [`bean`], [`Bean`] |
 //! | Configure, start and stop | [`Application`], [`config`], [`listener_container`] |
 //! | Test a listener | [`test`](macro@test), `testing` (feature `testing`) |
 //! | Send in a database transaction | `sql` (feature `postgres`, `mysql` or `sqlite`) |

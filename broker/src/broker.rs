@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_core::internal::QueueErrorInternals;
 use corriere_core::nearest::nearest;
 use corriere_core::provider::{
     ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, ProviderScheme,
 };
 use corriere_core::{Clock, Destination, DestinationKind, Message, RedeliveryPolicy, Xid};
 use corriere_store::{Backup, BackupError, LifetimeStats, MessageStore, StoreError, SubscriptionName};
+use easy_ext::ext;
 use tokio::runtime::Handle;
 
 use crate::admin::{QueueCursor, QueueError, QueueHandle, job_senders, retained};
@@ -35,33 +37,6 @@ const DESTINATIONS_PER_QUERY: usize = 256;
 pub struct Broker(Arc<BrokerRuntime>);
 
 impl Broker {
-    /// Recovers the contents of `store` and starts a broker. Spawns the broker's timer task on the current
-    /// tokio runtime.
-    ///
-    /// # Errors
-    /// Fails if another broker in this process has the same name, two destination policies have the same
-    /// pattern, a setting is invalid, there is no tokio runtime, or the store cannot be opened.
-    #[doc(hidden)]
-    pub fn start(
-        name: &str,
-        config: BrokerConfig,
-        store: Arc<dyn MessageStore>,
-        clock: Clock,
-    ) -> Result<Self, StartError> {
-        let handle = Handle::try_current().map_err(|_| StartError::NoRuntime { name: name.to_owned() })?;
-        check_policies(name, &config)?;
-        config.validate().map_err(|error| StartError::Setting { name: name.to_owned(), error })?;
-        let name_in_use = || StartError::NameInUse { name: name.to_owned() };
-        if registry::find(name).is_ok() {
-            return Err(name_in_use());
-        }
-        let runtime = BrokerRuntime::new(name, config, store, clock)
-            .map_err(|error| StartError::Store { name: name.to_owned(), error })?;
-        registry::register(&runtime).then_some(()).ok_or_else(name_in_use)?;
-        handle.spawn(BrokerRuntime::run_timer(Arc::downgrade(&runtime)));
-        Ok(Self(runtime))
-    }
-
     /// Returns the sorted names of all brokers running in this process.
     #[must_use]
     pub fn running() -> Vec<String> {
@@ -72,136 +47,6 @@ impl Broker {
     #[must_use]
     pub fn name(&self) -> &str {
         self.0.name()
-    }
-
-    /// Returns the state of the broker and its destinations. The cost does not depend on the number of pending
-    /// messages.
-    ///
-    /// Clients keep running during the call, so two destinations may be described at slightly different times.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn status(&self) -> BrokerStatus {
-        let (mut status, holds) = self.0.query(|machine| (machine.summary(), machine.holds()));
-        (status.store, status.temp_storage) = (self.0.store_usage(), self.0.temp_usage());
-        status.scrub = self.0.scrub_status();
-        let mut probes = Vec::new();
-        let mut destinations = self.destinations();
-        destinations.extend(crate::machine::mailbox_topic());
-        destinations.sort();
-        for chunk in destinations.chunks(DESTINATIONS_PER_QUERY) {
-            let now = self.0.now();
-            self.0.query(|machine| {
-                let describe = |destination| machine.destination_status(destination, &holds, now);
-                status.destinations.extend(chunk.iter().filter_map(describe));
-                probes.extend(chunk.iter().flat_map(|destination| machine.age_probes(destination)));
-            });
-        }
-        self.0.probe_ages(probes);
-        status
-    }
-
-    /// Returns the state of one destination, or `None` if it does not exist.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn destination_status(&self, destination: &Destination) -> Option<DestinationStatus> {
-        let now = self.0.now();
-        self.0.probe_ages(self.0.query(|machine| machine.age_probes(destination)));
-        self.0.query(|machine| machine.destination_status(destination, &machine.holds(), now))
-    }
-
-    /// Returns the matching topics that retain a message with the property `ActiveMQ.Retain`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn retaining_topics(&self, topics: &Destination) -> Vec<Destination> {
-        self.0.query(|machine| machine.retaining_topics(topics))
-    }
-
-    /// Returns the message that `topic` retains, if any.
-    ///
-    /// # Errors
-    /// Fails if the store cannot read the message.
-    #[doc(hidden)]
-    pub async fn load_retained(&self, topic: &Destination) -> Result<Option<Arc<Message>>, StoreError> {
-        retained::load(&self.0, topic).await
-    }
-
-    /// Makes each topic retain its message without publishing it, unless the topic retains one already. Returns how many
-    /// messages were handled before memory or the store was full.
-    ///
-    /// # Errors
-    /// Fails if a topic is a wildcard or internal, or if a message's user has reached the limit for retained messages.
-    #[doc(hidden)]
-    pub async fn import_retained(
-        &self,
-        messages: Vec<(Destination, Message)>,
-    ) -> Result<usize, ProviderError> {
-        Ok(self.0.run_admin_request(AdminRequest::ImportRetained(messages)).await?.done as usize)
-    }
-
-    /// Returns up to `limit` messages with the property `ActiveMQ.Retain` whose topics' names start with `prefix`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn retained_messages(&self, prefix: &str, limit: usize) -> Vec<RetainedStatus> {
-        self.0.query(|machine| machine.retained_messages(prefix, limit))
-    }
-
-    /// Returns up to `limit` filters of the mailboxes whose client ids contain `client`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn mailbox_filters(&self, client: &str, limit: usize) -> Vec<FilterStatus> {
-        self.0.query(|machine| machine.mailbox_filters(client, limit))
-    }
-
-    /// Returns who has recently sent to the destination `only`, or to any destination.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn senders(&self, only: Option<&Destination>) -> Vec<(Sender, MessageCounter)> {
-        self.0.query(|machine| machine.senders(only))
-    }
-
-    /// Returns the open connections, oldest first.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn connections(&self) -> Vec<ConnectionStatus> {
-        self.0.query(crate::machine::Machine::connections)
-    }
-
-    /// Returns the open consumers, ordered by connection.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn consumers(&self) -> Vec<ConsumerStatus> {
-        self.0.query(crate::machine::Machine::consumers)
-    }
-
-    /// Begins a consistent backup of the store, for the admin API. This method blocks.
-    ///
-    /// # Errors
-    /// Fails if the store has failed, or is not a journal.
-    #[doc(hidden)]
-    pub fn backup(&self) -> Result<Box<dyn Backup>, BackupError> {
-        self.0.backup()
-    }
-
-    /// Returns the prepared XA branches, oldest first, followed by the branches that an operator has completed.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn in_doubt_branches(&self) -> Vec<BranchStatus> {
-        self.0.query(crate::machine::Machine::in_doubt_branches)
-    }
-
-    /// Commits or rolls back a prepared XA branch heuristically, without its transaction manager, or forgets
-    /// an earlier heuristic outcome. If the manager decides differently, the transaction's resources become
-    /// inconsistent.
-    ///
-    /// The outcome is durable when this method returns. Dropping the future after its first poll does not
-    /// cancel the request.
-    ///
-    /// # Errors
-    /// Returns [`ProviderError::Xa`] if the branch is not in the state that `resolution` requires. Also fails
-    /// if the broker or its store stops.
-    #[doc(hidden)]
-    pub async fn resolve_branch(&self, xid: &Xid, resolution: Resolution) -> Result<(), ProviderError> {
-        self.0.run_admin_request(AdminRequest::ResolveBranch(xid.clone(), resolution)).await.map(drop)
     }
 
     /// Forcibly closes the connection with the given [`number`](ConnectionStatus::number). Returns `false` if
@@ -230,27 +75,12 @@ impl Broker {
         self.0.query(|machine| machine.delayed(destination, now.steady))
     }
 
-    /// Returns the number of write batches that the store has not yet completed. If the result is zero, every
-    /// persistent change reflected in the broker's statistics has been written and would survive a process
-    /// crash.
-    #[must_use]
-    pub fn pending_writes(&self) -> usize {
-        self.0.query(crate::machine::Machine::pending_writes)
-    }
-
     /// Returns all destinations, queues first, sorted by name.
     #[must_use]
     pub fn destinations(&self) -> Vec<Destination> {
         let mut all = self.0.query(crate::machine::Machine::unsorted_destinations);
         all.sort();
         all
-    }
-
-    /// Returns all durable subscriptions, sorted by client id and name.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn durable_subscriptions(&self) -> Vec<DurableSubscription> {
-        self.0.query(crate::machine::Machine::durable_subscriptions)
     }
 
     /// Returns the total size of the messages in memory, in bytes.
@@ -303,28 +133,6 @@ impl Broker {
         Ok(QueueHandle::new(Arc::clone(&self.0), recipient, topic))
     }
 
-    /// Gives a durable subscription another client id or name. The subscription keeps its messages, their order and
-    /// their delivery counts. The change is atomic, is durable when this method returns, and takes the same time for
-    /// any backlog.
-    ///
-    /// # Errors
-    /// Fails if the subscription does not exist or has a consumer, if `to` exists, or if only one of the two names
-    /// is that of a shared subscription. Also fails if the store is full or the broker stops.
-    #[doc(hidden)]
-    pub async fn rename_subscription(
-        &self,
-        from: SubscriptionName,
-        to: SubscriptionName,
-    ) -> Result<(), ProviderError> {
-        self.0.run_admin_request(AdminRequest::RenameSubscription(from, to)).await.map(drop)
-    }
-
-    /// Resumes the suspended schedules that [`BrokerConfig::schedule_guard`] now permits. Call this method after
-    /// users or permissions have changed. Overdue messages are delivered as after a restart.
-    pub fn resume_schedules(&self) {
-        self.0.post(crate::machine::Input::ResumeSchedules);
-    }
-
     /// Returns the number of scheduled messages for each destination that has any, sorted by kind and name.
     #[must_use]
     pub fn schedules(&self) -> Vec<(Destination, u64)> {
@@ -341,16 +149,6 @@ impl Broker {
     /// Fails if the destination name is reserved, or too long for scheduled delivery.
     pub fn scheduled(&self, destination: &Destination) -> Result<QueueHandle, ProviderError> {
         QueueHandle::scheduled(Arc::clone(&self.0), destination.clone())
-    }
-
-    /// Starts delivering the scheduled messages that are due for `destination`, without waiting for the timer
-    /// task. Returns `true` while a delivery is waiting for the store. Tests poll this after advancing a
-    /// manual clock.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn fire_scheduled(&self, destination: &Destination) -> bool {
-        self.0.post(crate::machine::Input::Tick);
-        self.0.query(|machine| machine.is_firing(destination))
     }
 
     /// Deletes a durable subscription and its messages. The deletion is durable when this method returns.
@@ -371,28 +169,6 @@ impl Broker {
     /// Fails if the destination is temporary, a wildcard or a composite, or if the broker has stopped.
     pub async fn create_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
         self.0.run_admin_request(AdminRequest::CreateDestination(destination.clone())).await.map(drop)
-    }
-
-    /// Stores an existing queue, so that it survives a restart even if it has never held a message.
-    ///
-    /// # Errors
-    /// Fails if the queue does not exist or is temporary, or if the store is full.
-    #[doc(hidden)]
-    pub async fn keep_queue(&self, queue: &Destination) -> Result<(), ProviderError> {
-        self.0.run_admin_request(AdminRequest::KeepQueue(queue.clone())).await.map(drop)
-    }
-
-    /// Creates the missing queues and topics that `destination` names, on behalf of a user of the admin API.
-    ///
-    /// # Errors
-    /// Returns [`ProviderError::QuotaExceeded`] if `account` cannot pay for all of them.
-    #[doc(hidden)]
-    pub async fn create_charged(
-        &self,
-        destination: &Destination,
-        account: corriere_core::quota::Account,
-    ) -> Result<(), ProviderError> {
-        self.0.run_admin_request(AdminRequest::CreateCharged(destination.clone(), account)).await.map(drop)
     }
 
     /// Deletes a queue or topic, including its messages, statistics and durable subscriptions. Does nothing
@@ -433,6 +209,205 @@ impl Broker {
     /// background.
     pub fn stop(&self) {
         self.0.stop();
+    }
+}
+
+/// The methods of [`Broker`] that only Corriere's own crates call.
+#[ext(BrokerInternals)]
+pub impl Broker
+where
+    Self: Sized,
+{
+    /// Recovers the contents of `store` and starts a broker. Spawns the broker's timer task on the current
+    /// tokio runtime.
+    ///
+    /// # Errors
+    /// Fails if another broker in this process has the same name, two destination policies have the same
+    /// pattern, a setting is invalid, there is no tokio runtime, or the store cannot be opened.
+    fn start(
+        name: &str,
+        config: BrokerConfig,
+        store: Arc<dyn MessageStore>,
+        clock: Clock,
+    ) -> Result<Self, StartError> {
+        let handle = Handle::try_current().map_err(|_| StartError::NoRuntime { name: name.to_owned() })?;
+        check_policies(name, &config)?;
+        config.validate().map_err(|error| StartError::Setting { name: name.to_owned(), error })?;
+        let name_in_use = || StartError::NameInUse { name: name.to_owned() };
+        if registry::find(name).is_ok() {
+            return Err(name_in_use());
+        }
+        let runtime = BrokerRuntime::new(name, config, store, clock)
+            .map_err(|error| StartError::Store { name: name.to_owned(), error })?;
+        registry::register(&runtime).then_some(()).ok_or_else(name_in_use)?;
+        handle.spawn(BrokerRuntime::run_timer(Arc::downgrade(&runtime)));
+        Ok(Self(runtime))
+    }
+
+    /// Returns the state of the broker and its destinations. The cost does not depend on the number of pending
+    /// messages.
+    ///
+    /// Clients keep running during the call, so two destinations may be described at slightly different times.
+    fn status(&self) -> BrokerStatus {
+        let (mut status, holds) = self.0.query(|machine| (machine.summary(), machine.holds()));
+        (status.store, status.temp_storage) = (self.0.store_usage(), self.0.temp_usage());
+        status.scrub = self.0.scrub_status();
+        let mut probes = Vec::new();
+        let mut destinations = self.destinations();
+        destinations.extend(crate::machine::mailbox_topic());
+        destinations.sort();
+        for chunk in destinations.chunks(DESTINATIONS_PER_QUERY) {
+            let now = self.0.now();
+            self.0.query(|machine| {
+                let describe = |destination| machine.destination_status(destination, &holds, now);
+                status.destinations.extend(chunk.iter().filter_map(describe));
+                probes.extend(chunk.iter().flat_map(|destination| machine.age_probes(destination)));
+            });
+        }
+        self.0.probe_ages(probes);
+        status
+    }
+
+    /// Returns the state of one destination, or `None` if it does not exist.
+    fn destination_status(&self, destination: &Destination) -> Option<DestinationStatus> {
+        let now = self.0.now();
+        self.0.probe_ages(self.0.query(|machine| machine.age_probes(destination)));
+        self.0.query(|machine| machine.destination_status(destination, &machine.holds(), now))
+    }
+
+    /// Returns the matching topics that retain a message with the property `ActiveMQ.Retain`.
+    fn retaining_topics(&self, topics: &Destination) -> Vec<Destination> {
+        self.0.query(|machine| machine.retaining_topics(topics))
+    }
+
+    /// Returns the message that `topic` retains, if any.
+    ///
+    /// # Errors
+    /// Fails if the store cannot read the message.
+    async fn load_retained(&self, topic: &Destination) -> Result<Option<Arc<Message>>, StoreError> {
+        retained::load(&self.0, topic).await
+    }
+
+    /// Makes each topic retain its message without publishing it, unless the topic retains one already. Returns how many
+    /// messages were handled before memory or the store was full.
+    ///
+    /// # Errors
+    /// Fails if a topic is a wildcard or internal, or if a message's user has reached the limit for retained messages.
+    async fn import_retained(&self, messages: Vec<(Destination, Message)>) -> Result<usize, ProviderError> {
+        Ok(self.0.run_admin_request(AdminRequest::ImportRetained(messages)).await?.done as usize)
+    }
+
+    /// Returns up to `limit` messages with the property `ActiveMQ.Retain` whose topics' names start with `prefix`.
+    fn retained_messages(&self, prefix: &str, limit: usize) -> Vec<RetainedStatus> {
+        self.0.query(|machine| machine.retained_messages(prefix, limit))
+    }
+
+    /// Returns up to `limit` filters of the mailboxes whose client ids contain `client`.
+    fn mailbox_filters(&self, client: &str, limit: usize) -> Vec<FilterStatus> {
+        self.0.query(|machine| machine.mailbox_filters(client, limit))
+    }
+
+    /// Returns who has recently sent to the destination `only`, or to any destination.
+    fn senders(&self, only: Option<&Destination>) -> Vec<(Sender, MessageCounter)> {
+        self.0.query(|machine| machine.senders(only))
+    }
+
+    /// Returns the open connections, oldest first.
+    fn connections(&self) -> Vec<ConnectionStatus> {
+        self.0.query(crate::machine::Machine::connections)
+    }
+
+    /// Returns the open consumers, ordered by connection.
+    fn consumers(&self) -> Vec<ConsumerStatus> {
+        self.0.query(crate::machine::Machine::consumers)
+    }
+
+    /// Begins a consistent backup of the store, for the admin API. This method blocks.
+    ///
+    /// # Errors
+    /// Fails if the store has failed, or is not a journal.
+    fn backup(&self) -> Result<Box<dyn Backup>, BackupError> {
+        self.0.backup()
+    }
+
+    /// Returns the prepared XA branches, oldest first, followed by the branches that an operator has completed.
+    fn in_doubt_branches(&self) -> Vec<BranchStatus> {
+        self.0.query(crate::machine::Machine::in_doubt_branches)
+    }
+
+    /// Commits or rolls back a prepared XA branch heuristically, without its transaction manager, or forgets
+    /// an earlier heuristic outcome. If the manager decides differently, the transaction's resources become
+    /// inconsistent.
+    ///
+    /// The outcome is durable when this method returns. Dropping the future after its first poll does not
+    /// cancel the request.
+    ///
+    /// # Errors
+    /// Returns [`ProviderError::Xa`] if the branch is not in the state that `resolution` requires. Also fails
+    /// if the broker or its store stops.
+    async fn resolve_branch(&self, xid: &Xid, resolution: Resolution) -> Result<(), ProviderError> {
+        self.0.run_admin_request(AdminRequest::ResolveBranch(xid.clone(), resolution)).await.map(drop)
+    }
+
+    /// Returns the number of write batches that the store has not yet completed. If the result is zero, every
+    /// persistent change reflected in the broker's statistics has been written and would survive a process
+    /// crash.
+    fn pending_writes(&self) -> usize {
+        self.0.query(crate::machine::Machine::pending_writes)
+    }
+
+    /// Returns all durable subscriptions, sorted by client id and name.
+    fn durable_subscriptions(&self) -> Vec<DurableSubscription> {
+        self.0.query(crate::machine::Machine::durable_subscriptions)
+    }
+
+    /// Gives a durable subscription another client id or name. The subscription keeps its messages, their order and
+    /// their delivery counts. The change is atomic, is durable when this method returns, and takes the same time for
+    /// any backlog.
+    ///
+    /// # Errors
+    /// Fails if the subscription does not exist or has a consumer, if `to` exists, or if only one of the two names
+    /// is that of a shared subscription. Also fails if the store is full or the broker stops.
+    async fn rename_subscription(
+        &self,
+        from: SubscriptionName,
+        to: SubscriptionName,
+    ) -> Result<(), ProviderError> {
+        self.0.run_admin_request(AdminRequest::RenameSubscription(from, to)).await.map(drop)
+    }
+
+    /// Resumes the suspended schedules that [`BrokerConfig::schedule_guard`] now permits. Call this method after
+    /// users or permissions have changed. Overdue messages are delivered as after a restart.
+    fn resume_schedules(&self) {
+        self.0.post(crate::machine::Input::ResumeSchedules);
+    }
+
+    /// Starts delivering the scheduled messages that are due for `destination`, without waiting for the timer
+    /// task. Returns `true` while a delivery is waiting for the store. Tests poll this after advancing a
+    /// manual clock.
+    fn fire_scheduled(&self, destination: &Destination) -> bool {
+        self.0.post(crate::machine::Input::Tick);
+        self.0.query(|machine| machine.is_firing(destination))
+    }
+
+    /// Stores an existing queue, so that it survives a restart even if it has never held a message.
+    ///
+    /// # Errors
+    /// Fails if the queue does not exist or is temporary, or if the store is full.
+    async fn keep_queue(&self, queue: &Destination) -> Result<(), ProviderError> {
+        self.0.run_admin_request(AdminRequest::KeepQueue(queue.clone())).await.map(drop)
+    }
+
+    /// Creates the missing queues and topics that `destination` names, on behalf of a user of the admin API.
+    ///
+    /// # Errors
+    /// Returns [`ProviderError::QuotaExceeded`] if `account` cannot pay for all of them.
+    async fn create_charged(
+        &self,
+        destination: &Destination,
+        account: corriere_core::quota::Account,
+    ) -> Result<(), ProviderError> {
+        self.0.run_admin_request(AdminRequest::CreateCharged(destination.clone(), account)).await.map(drop)
     }
 }
 

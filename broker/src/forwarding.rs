@@ -2,8 +2,8 @@
 
 use corriere_core::{Destination, DestinationPattern, Selector};
 
-use crate::internal::is_internal;
 use crate::policy::SOURCE_PLACEHOLDER;
+use crate::reserved_names::is_internal;
 
 /// A rule that copies the messages sent to some destinations to others. It implements ActiveMQ's composite queues,
 /// composite topics and mirrored queues.

@@ -7,10 +7,12 @@ mod admin;
 mod broker;
 mod config;
 mod forwarding;
-mod internal;
+#[doc(hidden)]
+pub mod internal;
 #[doc(hidden)]
 pub mod machine;
 mod policy;
+mod reserved_names;
 mod routing;
 mod runtime;
 mod schedule_guard;
@@ -27,7 +29,6 @@ pub use schedule_guard::ScheduleGuard;
 pub use status::operation_counts::OperationCounts;
 pub use status::stats::DestinationStats;
 pub use status::subscriptions::DurableSubscription;
-#[doc(hidden)]
 pub use status::traffic::{FilterStatus, MessageCounter, RetainedStatus, Sender};
 pub use status::{
     BranchState, BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus,

@@ -5,7 +5,7 @@ use corriere_core::virtual_topics::{most_specific, topic_of};
 
 use crate::config::BrokerConfig;
 use crate::forwarding::ForwardRule;
-use crate::internal::is_internal;
+use crate::reserved_names::is_internal;
 
 impl BrokerConfig {
     /// Like [`Destination::virtual_topic`], for both the configured and the default names.

@@ -10,7 +10,7 @@ type Check = dyn Fn(Option<&str>, &Destination) -> bool + Send + Sync;
 /// Decides whether the sender of a scheduled message may still send to its destination.
 ///
 /// If not, the schedule is suspended: the broker keeps and lists it, but delivers nothing until
-/// [`Broker::resume_schedules`](crate::Broker::resume_schedules) finds that the sender is permitted again. Messages
+/// `Broker::resume_schedules` finds that the sender is permitted again. Messages
 /// from in-process connections are never suspended.
 #[derive(Clone)]
 pub struct ScheduleGuard(Arc<Check>);

@@ -5,10 +5,10 @@ use corriere_core::virtual_topics::consumer_queues;
 use corriere_core::{Destination, DestinationPattern};
 
 use crate::config::BrokerConfig;
-use crate::internal;
-use crate::internal::is_internal;
 use crate::machine::time_zone;
 use crate::policy::{DeadLetterStrategy, SOURCE_PLACEHOLDER};
+use crate::reserved_names;
+use crate::reserved_names::is_internal;
 
 /// Error returned by [`BrokerConfig::validate`].
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct InvalidSetting {
 
 impl BrokerConfig {
     /// Checks the time zone, the routing and the names of dead-letter queues.
-    /// [`Broker::start`](crate::Broker::start) calls this method.
+    /// `Broker::start` calls this method.
     ///
     /// # Errors
     /// Fails if the time zone is unknown, a name is invalid, or dead-letter queues or forwarding rules form a cycle.
@@ -67,7 +67,7 @@ impl BrokerConfig {
             return Err("`dead_letter_strategy` is `discard`; remove one of the two settings".to_owned());
         }
         let mut queue = Destination::queue(name).map_err(|error| error.to_string())?;
-        internal::check(&queue).map_err(|error| error.to_string())?;
+        reserved_names::check(&queue).map_err(|error| error.to_string())?;
         if name.replacen(SOURCE_PLACEHOLDER, "", 1).contains(['{', '}', ',', '*', '>', '?']) {
             return Err(format!(
                 "expected the name of one queue, optionally with one `{SOURCE_PLACEHOLDER}`"

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use corriere_core::internal::MessageInternals;
 use corriere_core::provider::{
     Capabilities, Capability, Command, ProviderConnection, ProviderError, Receipt,
 };

@@ -1,6 +1,7 @@
 //! Generates an [AsyncAPI](https://www.asyncapi.com) 3.0 document from the listeners of an application.
 
 use corriere_core::{Destination, Message, Properties};
+use corriere_templates::internal::DestinationRefInternals;
 use corriere_templates::{DestinationRef, MessageConverter};
 use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
@@ -66,8 +67,8 @@ impl Builder {
         if let Some(selector) = &settings.selector {
             operation["x-selector"] = json!(selector.to_string());
         }
-        if let Some(subscription) =
-            settings.subscription.name().filter(|_| settings.subscription.is_durable())
+        if let Some(subscription) = settings.subscription.name()
+            && settings.subscription.is_durable()
         {
             operation["x-durable-subscription"] = json!(&**subscription);
         }
@@ -144,7 +145,8 @@ impl Builder {
 
 /// Returns the id and the definition of a destination's channel.
 fn channel(destination: &Destination) -> (String, Value) {
-    let (kind, name) = (destination.kind().scheme(), destination.name());
+    let kind = destination.kind().scheme();
+    let name = destination.name();
     (format!("{kind}.{}", key(name)), json!({ "address": name, "x-destination-type": kind }))
 }
 
@@ -157,7 +159,8 @@ fn content_type(converter: &dyn MessageConverter) -> Option<&'static str> {
         message.set_property(Properties::CONTENT_TYPE, *format).is_ok()
             && converter.matches_content_type(&message)
     });
-    supported.next().filter(|_| supported.next().is_none())
+    let first = supported.next()?;
+    if supported.next().is_none() { Some(first) } else { None }
 }
 
 /// Returns the media type of a `Proto<T>`, which does not depend on the converter.

@@ -1,4 +1,4 @@
-//! Times and durations as the log and the health report show them.
+//! Formats times and durations for the log and the health report.
 
 use std::time::Duration;
 

@@ -7,6 +7,7 @@ use crate::application::ApplicationBuilder;
 pub use crate::application::{Harness, StandIn, TEST_SCHEME};
 use crate::beans::Bean;
 use crate::config::Document;
+use crate::internal::ListenerContainerInternals;
 use crate::listener::{Invocation, ListenerDef};
 use crate::listener_container::ListenerContainer;
 use crate::observability::logging;

@@ -1,7 +1,8 @@
-//! The answer to "why is this listener not working?"
+//! Describes what holds a listener back: a pause, a limit, a retry or a fault.
 
 use std::fmt;
 
+use corriere_core::internal::ClockInternals;
 use corriere_core::{Clock, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -79,7 +80,7 @@ impl Hold {
         Self { is_fault: true, ..self }
     }
 
-    /// Sets the end from the steady time of `clock`, unless that has passed.
+    /// Sets `until` to the wall-clock time of `end`, which is in the steady time of `clock`, unless `end` has passed.
     pub(crate) fn ending_at(self, end: Timestamp, clock: &Clock) -> Self {
         let now = clock.moment();
         let until = (now.steady < end).then(|| now.wall().saturating_add(end.since(now.steady)));

@@ -1,8 +1,8 @@
 //! The lease under which jobs, stored retries, actions on dead letters and permits work in a data source.
 //!
-//! A lease is renewed in the background for as long as its value exists. A living instance ends it after watching it go
-//! unrenewed for its whole length, so an outage of the database ends none. Any instance may end one that was missed six lengths
-//! ago. Its holder chooses what to do meanwhile:
+//! A lease is renewed in the background for as long as its value exists. A running instance ends another's lease after it has
+//! watched that lease go unrenewed for its whole length, so an outage of the database ends no lease. Any instance may end a
+//! lease whose renewal was missed six lengths ago. The holder chooses at which of these stages its work stops:
 //!
 //! ```text
 //! last renewal ──── in doubt: start nothing ──── expiring: cancel a job ──── lost: the database has confirmed it
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use async_trait::async_trait;
 
-/// A lease that this process holds. Dropping it releases it within a second.
+/// A lease that this process holds. Dropping the value releases the lease within a second.
 #[async_trait]
 pub trait Lease: Debug + Send + Sync {
     /// Returns a name that no other lease has ever had, with which rows can be marked as held.
@@ -29,22 +29,22 @@ pub trait Lease: Debug + Send + Sync {
     /// Waits until [`Self::is_lost`]. Cancel safe.
     async fn lost(&self);
 
-    /// Waits until the lease is lost, or until shortly before another instance could end it. Cancel safe.
+    /// Waits until the lease is lost, or until shortly before another instance could end the lease. Cancel safe.
     async fn expiring(&self);
 
     /// Releases the lease at once if the database answers.
     async fn release(&self);
 }
 
-/// The leases of a data source, whose length is its setting `lease`.
+/// The leases of a data source. The data source's setting `lease` gives their length.
 #[async_trait]
 pub trait Leases: Debug + Send + Sync {
-    /// Begins a lease that excludes nobody by itself.
+    /// Acquires a lease that is tied to no resource, and so excludes no other holder by itself.
     async fn acquire(&self) -> Result<Arc<dyn Lease>>;
 
-    /// Begins the only lease on `resource`. Returns `None` if there is one already.
+    /// Acquires the exclusive lease on `resource`. Returns `None` if the resource is already leased.
     async fn try_acquire(&self, resource: &str) -> Result<Option<Arc<dyn Lease>>>;
 
-    /// Returns the [ids](Lease::id) of all leases of [`Self::acquire`] that stand, in any instance.
+    /// Returns the [ids](Lease::id) of all leases from [`Self::acquire`] that have not ended, in any instance.
     async fn ids(&self) -> Result<Vec<String>>;
 }

@@ -5,27 +5,23 @@ pub mod application;
 pub mod asyncapi;
 pub mod beans;
 pub mod config;
-#[doc(hidden)]
 pub mod controls;
 mod display;
-#[doc(hidden)]
 pub mod harness;
 mod hold;
-pub mod job;
 #[doc(hidden)]
+pub mod internal;
+pub mod job;
 pub mod lease;
 pub mod listener;
 pub mod listener_container;
 pub mod middleware;
 pub mod observability;
-#[doc(hidden)]
 pub mod sends;
 pub mod service;
 pub mod settlement;
-#[doc(hidden)]
 pub mod stored_retries;
 
-#[doc(hidden)]
 pub use application::extension;
 
 /// Support for macro-generated code. Not public API.

@@ -19,7 +19,9 @@ use std::time::Duration;
 use corriere_config::AckMode;
 use corriere_core::JmsError;
 use corriere_core::client::{Access, Rejected, Rejection};
+use corriere_core::internal::{CauseInternals, JmsErrorInternals};
 use corriere_core::provider::{AckKind, Cause, CauseKind};
+use easy_ext::ext;
 
 /// The size of a window's messages and outputs at which the worker stops receiving.
 pub const MAX_RETAINED_BYTES: usize = 2 * 1024 * 1024;
@@ -67,10 +69,12 @@ pub enum Disposition {
     Discard,
 }
 
-impl Disposition {
+/// The methods of [`Disposition`] that only Corriere's own crates call.
+#[ext(DispositionInternals)]
+#[doc(hidden)]
+pub impl Disposition {
     /// Returns the delay if the message is postponed, which it also is if its handler was rate limited.
-    #[must_use]
-    pub fn postponement(self) -> Option<Duration> {
+    fn postponement(self) -> Option<Duration> {
         match self {
             Self::Postpone { delay } | Self::RateLimited { delay } => Some(delay),
             Self::Redeliver { .. } | Self::DeadLetter | Self::Discard => None,
@@ -126,7 +130,7 @@ pub enum Custody {
 }
 
 impl Custody {
-    /// Returns whether the participant has taken the message off the broker's hands.
+    /// Returns whether the participant has taken over the message, so that the broker need not keep it.
     #[must_use]
     pub fn has_message(self) -> bool {
         matches!(self, Self::Stored { .. } | Self::Duplicate)
@@ -215,7 +219,8 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Returns the delay if the application wants the message later from the broker. Back pressure is not that.
+    /// Returns the delay if the application has asked the broker to deliver the message later. Back pressure does not count as
+    /// a postponement.
     pub(crate) fn postponement(&self) -> Option<Duration> {
         let delay = self.disposition.postponement()?;
         (self.kind != CauseKind::Resource && self.custody == Custody::Broker).then_some(delay)
@@ -258,15 +263,15 @@ pub enum Action<M> {
 }
 
 /// Something for the worker to do that waits for the broker, user code or a timer. It concerns the oldest message,
-/// unless it has a [`Run`].
+/// unless it has a [`SettlementRun`].
 #[derive(Clone, Debug)]
 pub enum Step {
     /// Submit the run's outputs, and call [`Machine::on_sent`].
-    Send(Run),
+    Send(SettlementRun),
     /// Commit the participant, and call [`Machine::on_prepared`].
     Prepare,
     /// Commit the run's transaction, with its acks if the listener is transacted. Call [`Machine::on_committed`].
-    Commit(Run),
+    Commit(SettlementRun),
     /// Acknowledge the message, wait for the broker, and call [`Machine::on_acknowledged`].
     Confirm,
     /// Turn the rejection, or else the handler's error, into a [`Failure`], and call [`Machine::on_resolved`].
@@ -280,24 +285,24 @@ pub enum Step {
     BackOff(Duration, Box<JmsError>),
     /// Tell the broker about the failure, and call [`Machine::on_released`].
     Release(Box<Release>),
-    /// Roll back, return all that the session holds with this delay, and call [`Machine::on_released`].
+    /// Roll back, release all of the session's messages with this delay, and call [`Machine::on_released`].
     Recover(Cause, Duration),
 }
 
 /// The oldest messages, which take a step together.
 #[derive(Clone, Copy, Debug)]
-pub struct Run {
+pub struct SettlementRun {
     /// The number of messages.
     pub len: usize,
     /// The transaction of their sends.
-    pub transaction: Transaction,
+    pub transaction: OutputTransaction,
     /// How long a paused or stopping worker waits for the step before it calls [`Machine::on_blocked`].
     pub patience: Option<Duration>,
 }
 
 /// The transaction in which a run's outputs are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Transaction {
+pub enum OutputTransaction {
     /// There is none.
     None,
     /// The run has one. Even a listener that is not transacted needs it, or a later send could overtake a rejected one.
@@ -414,7 +419,7 @@ impl<M, O> Entry<M, O> {
 /// The step that the worker is carrying out.
 #[derive(Clone, Copy, Debug)]
 struct Pending {
-    run: Run,
+    run: SettlementRun,
     since: Duration,
 }
 
@@ -525,7 +530,8 @@ impl<M, O> Machine<M, O> {
         self.is_recovering || self.is_broken()
     }
 
-    /// Returns whether the oldest message's outputs have been refused for space, and are being sent again.
+    /// Returns whether the broker has refused the oldest message's outputs because a destination is full, and they are being
+    /// sent again.
     #[must_use]
     pub fn is_resending(&self) -> bool {
         !self.retry_delay.is_zero()
@@ -643,7 +649,8 @@ impl<M, O> Machine<M, O> {
         entry.is_alone |= self.waiters > 0 || entry.is_overtaken;
         match ending {
             Ending::Succeeded { has_participant, needs_session } => {
-                (entry.has_succeeded, entry.has_participant) = (true, has_participant);
+                entry.has_succeeded = true;
+                entry.has_participant = has_participant;
                 entry.is_alone |= has_participant || needs_session;
                 let has_nothing_to_send = is_plain && entry.outputs.is_empty() && !has_participant;
                 entry.stage = if has_nothing_to_send { Stage::Accepted } else { Stage::Retained };
@@ -658,7 +665,9 @@ impl<M, O> Machine<M, O> {
     /// Empties the window of a worker that has been aborted, and returns the messages without an outcome. The caller
     /// requeues them, because closing the session would cost each an attempt.
     pub fn on_abandoned(&mut self) -> Vec<Unsettled<M>> {
-        (self.pending, self.bytes, self.is_recovering) = (None, 0, false);
+        self.pending = None;
+        self.bytes = 0;
+        self.is_recovering = false;
         let entries = self.window.drain(..).filter(|entry| !matches!(entry.stage, Stage::Done(_)));
         let unsettled = |entry: Entry<M, O>| Unsettled {
             is_current: entry.is_current(),
@@ -720,7 +729,10 @@ impl<M, O> Machine<M, O> {
                     return None;
                 }
                 let len = self.count_oldest(|stage| matches!(stage, Stage::Accepted));
-                self.begin(Run { len, transaction: Transaction::None, patience: None }, Duration::ZERO);
+                self.begin(
+                    SettlementRun { len, transaction: OutputTransaction::None, patience: None },
+                    Duration::ZERO,
+                );
                 Some(Action::Acknowledge(len))
             }
             Stage::Overtaken => Some(self.requeue_overtaken()),
@@ -751,7 +763,7 @@ impl<M, O> Machine<M, O> {
         };
         let run = match &step {
             Step::Send(run) | Step::Commit(run) => *run,
-            _ => Run { len: 1, transaction: Transaction::None, patience: None },
+            _ => SettlementRun { len: 1, transaction: OutputTransaction::None, patience: None },
         };
         self.begin(run, now);
         Some(step)
@@ -763,8 +775,10 @@ impl<M, O> Machine<M, O> {
         for entry in self.window.iter_mut().take(run.len) {
             entry.stage = match run.transaction {
                 _ if entry.has_participant => Stage::Sent,
-                Transaction::None => Stage::Accepted,
-                Transaction::Shared | Transaction::Each | Transaction::Session => Stage::Prepared,
+                OutputTransaction::None => Stage::Accepted,
+                OutputTransaction::Shared | OutputTransaction::Each | OutputTransaction::Session => {
+                    Stage::Prepared
+                }
             };
         }
         for rejection in rejections {
@@ -813,7 +827,7 @@ impl<M, O> Machine<M, O> {
         }
     }
 
-    /// Records that the run's [`patience`](Run::patience) is over. After [`Remedy::GiveUp`], its step has ended.
+    /// Records that the run's [`patience`](SettlementRun::patience) is over. After [`Remedy::GiveUp`], its step has ended.
     pub fn on_blocked(&mut self) -> Option<Remedy> {
         let remedy = self.setup.remedy?;
         self.is_recovering = true;
@@ -841,15 +855,16 @@ impl<M, O> Machine<M, O> {
         self.window.iter().take_while(fits).count().max(1)
     }
 
-    fn run_of(&self, len: usize) -> Run {
-        let (is_alone, is_atomic) = (self.window[0].is_alone, self.setup.has_atomic_commits);
+    fn run_of(&self, len: usize) -> SettlementRun {
+        let is_alone = self.window[0].is_alone;
+        let is_atomic = self.setup.has_atomic_commits;
         let has_sends = || self.window.iter().take(len).any(|entry| !entry.outputs.is_empty());
         let transaction = match self.is_transacted() {
-            true if is_alone => Transaction::Session,
-            true if is_atomic => Transaction::Shared,
-            true => Transaction::Each,
-            false if is_atomic && len > 1 && has_sends() => Transaction::Shared,
-            false => Transaction::None,
+            true if is_alone => OutputTransaction::Session,
+            true if is_atomic => OutputTransaction::Shared,
+            true => OutputTransaction::Each,
+            false if is_atomic && len > 1 && has_sends() => OutputTransaction::Shared,
+            false => OutputTransaction::None,
         };
         let patience = match self.setup.remedy {
             // The worker itself closes its consumer while it waits for a message that is alone.
@@ -862,7 +877,7 @@ impl<M, O> Machine<M, O> {
             Some(Remedy::CloseConsumer) => Some(BLOCKED_THRESHOLD),
             None => None,
         };
-        Run { len, transaction, patience }
+        SettlementRun { len, transaction, patience }
     }
 
     #[inline]
@@ -883,12 +898,12 @@ impl<M, O> Machine<M, O> {
         (0..self.window.len()).take_while(|position| is_included(&self.window[*position].stage)).count()
     }
 
-    fn begin(&mut self, run: Run, since: Duration) {
+    fn begin(&mut self, run: SettlementRun, since: Duration) {
         self.pending = Some(Pending { run, since });
     }
 
     /// Returns `None` if the worker has been abandoned during the step.
-    fn end(&mut self) -> Option<Run> {
+    fn end(&mut self) -> Option<SettlementRun> {
         Some(self.pending.take()?.run)
     }
 
@@ -900,9 +915,9 @@ impl<M, O> Machine<M, O> {
 /// The way of a failed message.
 impl<M, O> Machine<M, O> {
     /// Deals with a rejection, which costs at most the responsible message an attempt.
-    fn reject(&mut self, run: Run, rejection: Rejection) {
+    fn reject(&mut self, run: SettlementRun, rejection: Rejection) {
         self.is_recovering = true;
-        if run.transaction == Transaction::Shared && run.len > 1 {
+        if run.transaction == OutputTransaction::Shared && run.len > 1 {
             // Sending the messages one at a time finds the responsible one.
             for entry in self.window.iter_mut().take(run.len) {
                 entry.stage = Stage::Retained;
@@ -916,7 +931,7 @@ impl<M, O> Machine<M, O> {
         let position = rejection.position;
         // A remote broker reports a transacted send that does not fit only at the commit. The session's own transaction
         // has taken the handler's sends with it, so there is nothing to retry.
-        let is_full_output = rejection.error.is_full() && run.transaction != Transaction::Session;
+        let is_full_output = rejection.error.is_full() && run.transaction != OutputTransaction::Session;
         if rejection.what != Rejected::Commit || is_full_output {
             self.window[position].stage = Stage::Failed(Some(Box::new(rejection)));
             return;
@@ -924,7 +939,8 @@ impl<M, O> Machine<M, O> {
         let error = rejection.error;
         let cause = Cause::failed_commit(format!("the commit failed: {error}"), error.is_back_pressure());
         let kind = AckKind::Redelivered { delay: None, cause };
-        let release = Release { kind, rolls_back: run.transaction == Transaction::Session, is_final: false };
+        let release =
+            Release { kind, rolls_back: run.transaction == OutputTransaction::Session, is_final: false };
         self.window[position].stage = Stage::Decided(Box::new(Decision {
             step: Step::Release(Box::new(release)),
             report: failed(DeliveryOutcome::Redelivered, unsettled_text(&error), false),
@@ -1120,7 +1136,8 @@ fn failed(outcome: DeliveryOutcome, text: String, panicked: bool) -> Report {
 }
 
 fn unsettled(error: &JmsError, is_repetition: bool) -> Report {
-    let (outcome, text) = (DeliveryOutcome::Unsettled, unsettled_text(error));
+    let outcome = DeliveryOutcome::Unsettled;
+    let text = unsettled_text(error);
     Report::Failed(Box::new(FailureReport { outcome, text, panicked: false, is_repetition }))
 }
 

@@ -1,4 +1,5 @@
-//! The table of a data source in which messages wait for a long time, if their broker cannot keep them for that.
+//! The interface to stored retries: messages that wait for their next attempt in a data source, because their broker cannot
+//! keep them for so long.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -6,6 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use async_trait::async_trait;
 use corriere_config::DataSourceConfig;
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::RetryDelays;
 use corriere_core::{ConnectionFactory, Message, Timestamp};
 
@@ -14,17 +16,19 @@ use crate::lease::Leases;
 /// How often an idle process looks for due messages.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interface of a data source's bean that stores retries. `owner` stands for a queue or a subscription.
+/// The interface of a data source's bean that stores retries. In each method, `owner` names the queue or the subscription that
+/// the messages came from.
 #[async_trait]
-pub trait RetryTable: Debug + Send + Sync {
+pub trait RetryStore: Debug + Send + Sync {
     /// Stores all of `messages` or none.
     async fn add(&self, owner: &str, messages: &[(&Message, Wait)]) -> Result<()>;
 
-    /// Returns whether a message was due up to a [`POLL_INTERVAL`] ago. One statement serves all owners.
+    /// Returns whether a message of `owner` is due. The answer can be a [`POLL_INTERVAL`] old, because one statement serves all
+    /// owners.
     async fn has_due(&self, owner: &str) -> Result<bool>;
 
-    /// Gives up to `limit` due messages to the lease with the id `holder`, for as long as that stands. If they are
-    /// `for_batch`, a redelivery is the last.
+    /// Assigns up to `limit` due messages to the lease with the id `holder`, until that lease ends. If `for_batch` is set, the
+    /// result ends with the first message that has failed or been claimed before.
     async fn claim(
         &self,
         owner: &str,
@@ -36,23 +40,25 @@ pub trait RetryTable: Debug + Send + Sync {
     /// Returns the leases under which messages are claimed.
     fn leases(&self) -> &dyn Leases;
 
-    /// Takes a message from its lease, if `holder` still has it. Without a `wait`, it is as if it had not been claimed.
+    /// Releases a message from its lease, if `holder` still has the message. Without a `wait`, the message is left as if it had
+    /// not been claimed.
     async fn release(&self, holder: &str, id: u64, wait: Option<&Wait>) -> Result<()>;
 
     /// Deletes a message that has been handled or dead-lettered.
     async fn finish(&self, id: u64) -> Result<()>;
 
-    /// Counts the messages.
+    /// Counts the messages of `owner`.
     async fn count(&self, owner: &str) -> Result<u64>;
 
-    /// Returns a count that can be a [`POLL_INTERVAL`] old, or 15 s in a large table. One statement serves all owners.
+    /// Returns the number of messages of `owner`. The count can be a [`POLL_INTERVAL`] old, or 15 s in a large table, because
+    /// one statement serves all owners.
     async fn recent_count(&self, owner: &str) -> Result<u64>;
 
-    /// Returns the owners other than `known` that had messages in that count.
+    /// Returns the owners other than `known` that had messages in the count behind `recent_count`.
     async fn other_owners(&self, known: &[String]) -> Result<Vec<String>>;
 
-    /// Returns the messages with ids above `after`, in ascending order, and only those among `ids` if there are any. It
-    /// stops at `MAX_PAGE_BYTES`.
+    /// Returns the messages with ids above `after`, in ascending order. If `ids` is given, only those messages are returned.
+    /// The list ends when it reaches `MAX_PAGE_BYTES`.
     async fn list(
         &self,
         owner: &str,
@@ -61,10 +67,10 @@ pub trait RetryTable: Debug + Send + Sync {
         limit: usize,
     ) -> Result<Vec<StoredRetry>>;
 
-    /// Ends the delays of those of the messages that are not leased, and returns their number.
+    /// Ends the delays of the messages with `ids` that are not leased, and returns their number.
     async fn run_now(&self, owner: &str, ids: &[u64]) -> Result<u64>;
 
-    /// Deletes those of the messages that are not leased, and returns their number.
+    /// Deletes the messages with `ids` that are not leased, and returns their number.
     async fn delete(&self, owner: &str, ids: &[u64]) -> Result<u64>;
 }
 
@@ -79,7 +85,7 @@ pub struct Wait {
     pub error: String,
 }
 
-/// A message in a [`RetryTable`].
+/// A message in a [`RetryStore`].
 #[derive(Clone, Debug)]
 pub struct StoredRetry {
     /// The row's id.
@@ -90,7 +96,7 @@ pub struct StoredRetry {
     pub is_damaged: bool,
     /// The failures that count towards the redelivery limit.
     pub failures: u32,
-    /// The leases that have lapsed since the last outcome.
+    /// The number of leases on the message that have expired since its last recorded outcome.
     pub crashes: u32,
     /// The latest error.
     pub error: String,
@@ -98,13 +104,13 @@ pub struct StoredRetry {
     pub due_at: Timestamp,
 }
 
-/// Returns whether the listeners of `factory` can have retries in a data source. Other brokers store delays themselves.
+/// Returns whether the listeners of `factory` need a retry store, because their broker does not store delays itself.
 #[must_use]
-pub fn needs_retry_table(factory: &ConnectionFactory) -> bool {
+pub fn needs_retry_store(factory: &ConnectionFactory) -> bool {
     !factory.is_embedded() && factory.profile().retry_delays != RetryDelays::StoredByBroker
 }
 
-/// Returns whether `source` accepts further retries. Those that it has are run in any case.
+/// Returns whether `source` accepts new retries. The retries that it already has are run in any case.
 #[must_use]
 pub fn stores_retries(source: &DataSourceConfig) -> bool {
     source.store_retries.unwrap_or(!source.url.value.0.starts_with("sqlite:"))

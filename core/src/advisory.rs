@@ -5,7 +5,10 @@
 
 use std::sync::Arc;
 
+use easy_ext::ext;
+
 use crate::destination::{Destination, DestinationError, DestinationKind};
+use crate::internal::PropertiesInternals;
 use crate::message::{Message, Properties, Value};
 
 /// The prefix of the name of every advisory topic.
@@ -174,10 +177,11 @@ pub struct ConnectionDetails {
     pub address: Option<Arc<str>>,
 }
 
-impl ConnectionDetails {
-    #[doc(hidden)]
-    #[must_use]
-    pub fn new(id: Arc<str>) -> Self {
+/// The methods of [`ConnectionDetails`] that only Corriere's own crates call.
+#[ext(ConnectionDetailsInternals)]
+#[doc(hidden)]
+pub impl ConnectionDetails {
+    fn new(id: Arc<str>) -> Self {
         Self { id, client_id: None, user: None, address: None }
     }
 }
@@ -206,10 +210,11 @@ pub struct ConsumerDetails {
     pub is_network: bool,
 }
 
-impl ConsumerDetails {
-    #[doc(hidden)]
-    #[must_use]
-    pub fn new(id: Arc<str>, connection_id: Arc<str>, destination: Destination) -> Self {
+/// The methods of [`ConsumerDetails`] that only Corriere's own crates call.
+#[ext(ConsumerDetailsInternals)]
+#[doc(hidden)]
+pub impl ConsumerDetails {
+    fn new(id: Arc<str>, connection_id: Arc<str>, destination: Destination) -> Self {
         Self {
             id,
             connection_id,
@@ -272,8 +277,31 @@ impl Advisory {
         })
     }
 
+    fn event_name(&self) -> &'static str {
+        match self {
+            Self::ConnectionOpened(_) => "ConnectionOpened",
+            Self::ConnectionClosed { .. } => "ConnectionClosed",
+            Self::DestinationCreated(_) => "DestinationCreated",
+            Self::DestinationDeleted(_) => "DestinationDeleted",
+            Self::ConsumerOpened(_) => "ConsumerOpened",
+            Self::ConsumerClosed { .. } => "ConsumerClosed",
+            Self::SubscriptionDeleted { .. } => "SubscriptionDeleted",
+            Self::ProducerOpened { .. } => "ProducerOpened",
+            Self::ProducerClosed { .. } => "ProducerClosed",
+            Self::Expired { .. } => "Expired",
+            Self::DeadLettered { .. } => "DeadLettered",
+            Self::SlowConsumer(_) => "SlowConsumer",
+            Self::Full { .. } => "Full",
+        }
+    }
+}
+
+/// The methods of [`Advisory`] that only Corriere's own crates call.
+#[ext(AdvisoryInternals)]
+#[doc(hidden)]
+pub impl Advisory {
     /// Encodes this advisory as the properties that [`Advisory::from_message`] reads. Intended for providers.
-    pub fn write_properties(&self, properties: &mut Properties) {
+    fn write_properties(&self, properties: &mut Properties) {
         let mut set = |name: &str, value: Value| {
             if !value.is_null() {
                 properties.set_unchecked(name, value);
@@ -320,24 +348,6 @@ impl Advisory {
                 set(DESTINATION, destination.to_string().into());
                 set("usageName", limit.into());
             }
-        }
-    }
-
-    fn event_name(&self) -> &'static str {
-        match self {
-            Self::ConnectionOpened(_) => "ConnectionOpened",
-            Self::ConnectionClosed { .. } => "ConnectionClosed",
-            Self::DestinationCreated(_) => "DestinationCreated",
-            Self::DestinationDeleted(_) => "DestinationDeleted",
-            Self::ConsumerOpened(_) => "ConsumerOpened",
-            Self::ConsumerClosed { .. } => "ConsumerClosed",
-            Self::SubscriptionDeleted { .. } => "SubscriptionDeleted",
-            Self::ProducerOpened { .. } => "ProducerOpened",
-            Self::ProducerClosed { .. } => "ProducerClosed",
-            Self::Expired { .. } => "Expired",
-            Self::DeadLettered { .. } => "DeadLettered",
-            Self::SlowConsumer(_) => "SlowConsumer",
-            Self::Full { .. } => "Full",
         }
     }
 }

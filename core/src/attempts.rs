@@ -10,10 +10,11 @@ use crate::time::Clock;
 
 /// The memory for the messages that wait in a consumer's process, if their broker cannot delay them.
 pub const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
-/// The least that such a message counts as, because of what the provider and its client library keep beside it.
+/// The minimum size that a waiting message counts as, because of what the provider and its client library keep beside it.
 pub const MIN_WAITING_MESSAGE_BYTES: usize = 1024;
 
-/// How long a delay outlasts its message, which would get another attempt if the timer were ahead of the wall clock.
+/// How long a delay lasts beyond the expiry of its message. The message would get another attempt if the timer were ahead
+/// of the wall clock.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(100);
 
 /// Returns the longest useful delay of `message`. Once it has expired, nothing may wait behind it any more.
@@ -127,7 +128,6 @@ impl Attempts {
 
 impl RedeliveryPolicy {
     /// Completes the cause of a dead letter with the listener and the dead-letter queue of this policy's consumer.
-    #[doc(hidden)]
     #[must_use]
     pub fn attribute(&self, cause: &Cause) -> Cause {
         Cause {
@@ -139,7 +139,6 @@ impl RedeliveryPolicy {
 
     /// Returns whether a consumer receives nothing else while a message waits for its redelivery. Every provider
     /// follows this rule. Otherwise a listener's message holds back only its own group.
-    #[doc(hidden)]
     #[must_use]
     pub fn blocks_consumer(&self, cause: CauseKind, is_grouped: bool) -> bool {
         if self.non_blocking {
@@ -154,14 +153,13 @@ impl RedeliveryPolicy {
             RetryScope::Consumer => true,
             _ if is_grouped => false,
             RetryScope::Exclusive => true,
-            // What a postponed message waits for is often behind it in the queue.
+            // A postponed message often waits for a message that is behind it in the queue.
             RetryScope::GroupOrConsumer => self.is_blocking_chosen || cause != CauseKind::Postponed,
             RetryScope::Group => self.is_blocking_chosen || cause == CauseKind::Overtaken,
         }
     }
 
     /// Returns whether the consumer is a listener that has been promised the order of its ungrouped messages.
-    #[doc(hidden)]
     #[must_use]
     pub fn orders_ungrouped(&self) -> bool {
         matches!(self.scope, RetryScope::Exclusive | RetryScope::GroupOrConsumer) && !self.non_blocking
@@ -169,7 +167,6 @@ impl RedeliveryPolicy {
 
     /// Returns the policy that times the retries of one message. A listener that continues meanwhile tries its whole
     /// backlog during an outage, so ActiveMQ's six seconds would dead-letter all of it.
-    #[doc(hidden)]
     #[must_use]
     pub fn for_message(&self, is_grouped: bool) -> Cow<'_, Self> {
         if self.scope == RetryScope::Consumer || self.blocks_consumer(CauseKind::Failure, is_grouped) {
@@ -182,6 +179,7 @@ impl RedeliveryPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::internal::RedeliveryOverridesInternals;
     use crate::redelivery::RedeliveryOverrides;
 
     fn overrides(scope: RetryScope) -> RedeliveryOverrides {
@@ -190,7 +188,8 @@ mod tests {
 
     #[test]
     fn delays_grow_only_if_the_listener_continues_and_nobody_has_set_one() {
-        let (fixed, growing) = ([1; 7], [1, 3, 9, 27, 81, 243, 300]);
+        let fixed = [1; 7];
+        let growing = [1, 3, 9, 27, 81, 243, 300];
         let concurrent = || overrides(RetryScope::Group);
         for (overrides, is_grouped, expected) in [
             (concurrent(), false, growing),

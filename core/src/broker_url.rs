@@ -83,7 +83,8 @@ pub(crate) fn without_database_login(url: &str) -> Option<String> {
     }
     let (scheme, rest) = url.split_once("://")?;
     let authority = rest.split(['/', '?', '#']).next()?;
-    let (login, rest) = (&rest[..authority.rfind('@')?], &rest[authority.rfind('@')? + 1..]);
+    let login = &rest[..authority.rfind('@')?];
+    let rest = &rest[authority.rfind('@')? + 1..];
     let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
     // The login is percent-encoded already, except for what has a meaning only in a query.
     let login = login.replace('&', "%26").replace('+', "%2B").replace('@', "%40");

@@ -170,7 +170,8 @@ mod tests {
 
     #[test]
     fn same_operations_give_the_same_order_although_the_hash_keys_differ() {
-        let (first, second) = (after_a_burst(), after_a_burst());
+        let first = after_a_burst();
+        let second = after_a_burst();
         assert!(first.0.keys().eq(second.0.keys()));
         assert!(first.1.iter().eq(second.1.iter()));
     }

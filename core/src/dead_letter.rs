@@ -3,6 +3,7 @@
 use std::str::FromStr;
 
 use crate::destination::{Destination, DestinationKind};
+use crate::internal::{MessageInternals, PropertiesInternals};
 use crate::message::{
     DELIVERY_TIME, DUPLICATE_ID, GROUP_FIRST, Message, NativeRecord, REPLACE_KEY, Value, set_amqp_sections,
 };
@@ -143,7 +144,7 @@ pub fn record_retry(letter: &mut Message, retry: &str, cause: &str, failures: u3
 
 /// Prepares a send of `letter` to the dead-letter queue that it was read from, so that it arrives as intact as it was.
 pub fn prepare_return(letter: &mut Message) {
-    // ActiveMQ leaves these in the letters that it makes itself.
+    // ActiveMQ leaves the send instructions in the dead letters that it makes itself.
     remove_send_instructions(letter);
     letter.mark_returning();
 }
@@ -281,7 +282,8 @@ pub fn mask_ids(cause: &str) -> String {
         "status",
     ];
     let is_separator = |character: char| !character.is_alphanumeric() && !"-_.@+".contains(character);
-    let (mut masked, mut previous) = (String::new(), "");
+    let mut masked = String::new();
+    let mut previous = "";
     for part in cause.lines().next().unwrap_or_default().split_inclusive(is_separator) {
         let word = part.trim_end_matches(is_separator);
         let is_status = word.trim_end_matches('.').len() <= 3

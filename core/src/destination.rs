@@ -2,7 +2,7 @@
 
 mod options;
 mod recent;
-mod routing;
+pub(crate) mod routing;
 
 pub use options::MAXIMUM_PREFETCH;
 pub(crate) use routing::covers;
@@ -13,6 +13,7 @@ use std::hash::{Hash, Hasher};
 use std::str::FromStr;
 use std::sync::Arc;
 
+use easy_ext::ext;
 use thiserror::Error;
 
 use self::options::Options;
@@ -119,13 +120,6 @@ impl Destination {
         Self::new(DestinationKind::Topic, name)
     }
 
-    /// Returns the name without copying it, for use as a map key.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn shared_name(&self) -> Arc<str> {
-        Arc::clone(&self.name)
-    }
-
     /// Creates a temporary destination with the given name. Intended for providers: applications use
     /// [`Session::create_temporary_queue`](crate::Session::create_temporary_queue).
     ///
@@ -189,50 +183,53 @@ impl Destination {
         self.kind.is_temporary()
     }
 
-    /// Returns `true` for the `JMSReplyTo` of a received message, and for its clones. A send to it creates nothing.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_reply_address(&self) -> bool {
-        self.is_reply_address
-    }
-
-    /// Makes this a [reply address](Self::is_reply_address).
-    #[doc(hidden)]
-    #[inline]
-    pub fn mark_reply_address(&mut self) {
-        self.is_reply_address = true;
-    }
-
     /// Returns the physical name, without scheme or options.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
+}
+
+/// The methods of [`Destination`] that only Corriere's own crates call.
+#[ext(DestinationInternals)]
+#[doc(hidden)]
+pub impl Destination {
+    /// Returns the name without copying it, for use as a map key.
+    fn shared_name(&self) -> Arc<str> {
+        Arc::clone(&self.name)
+    }
+
+    /// Returns `true` for the `JMSReplyTo` of a received message, and for its clones. A send to it creates nothing.
+    fn is_reply_address(&self) -> bool {
+        self.is_reply_address
+    }
+
+    /// Makes this a [reply address](Self::is_reply_address).
+    #[inline]
+    fn mark_reply_address(&mut self) {
+        self.is_reply_address = true;
+    }
 
     /// Returns the `consumer.prefetchSize` option, if set.
-    #[must_use]
-    pub fn consumer_prefetch(&self) -> Option<u32> {
+    fn consumer_prefetch(&self) -> Option<u32> {
         self.options.consumer_prefetch
     }
 
     /// Returns the `consumer.exclusive` option. An exclusive consumer receives all of a queue's messages
     /// while the other consumers stand by. Default: `false`.
-    #[must_use]
-    pub fn consumer_exclusive(&self) -> bool {
+    fn consumer_exclusive(&self) -> bool {
         self.options.consumer_exclusive.unwrap_or(false)
     }
 
     /// Returns the `consumer.priority` option. A queue dispatches to higher-priority consumers first.
     /// Default: 0.
-    #[must_use]
-    pub fn consumer_priority(&self) -> i8 {
+    fn consumer_priority(&self) -> i8 {
         self.options.consumer_priority.unwrap_or(0)
     }
 
     /// Returns the `consumer.retroactive` option. A retroactive consumer that creates a subscription first
     /// receives the messages that the topic has retained. Default: `false`.
-    #[must_use]
-    pub fn consumer_retroactive(&self) -> bool {
+    fn consumer_retroactive(&self) -> bool {
         self.options.consumer_retroactive.unwrap_or(false)
     }
 }

@@ -5,6 +5,7 @@ use std::fmt;
 use thiserror::Error;
 
 use crate::destination::{Destination, DestinationError, DestinationKind, covers};
+use crate::internal::DestinationRoutingInternals;
 
 /// A queue or topic name with ActiveMQ-style wildcards.
 ///
@@ -54,7 +55,6 @@ impl DestinationPattern {
     }
 
     /// Returns the pattern as a destination, which is a wildcard unless the pattern is a plain name.
-    #[doc(hidden)]
     #[must_use]
     pub fn as_destination(&self) -> &Destination {
         &self.0

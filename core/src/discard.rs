@@ -152,7 +152,8 @@ mod tests {
 
     #[test]
     fn each_destination_is_logged_once_per_interval() {
-        let (mut limit, start) = (LogLimit::new(), Instant::now());
+        let mut limit = LogLimit::new();
+        let start = Instant::now();
         let logged = (0..1_000).filter(|number| limit.admit((number / 2).to_string(), start)).count();
         assert_eq!(logged, MAX_LINES_PER_INTERVAL);
         assert!(limit.admit("0".to_owned(), start + LOG_INTERVAL));

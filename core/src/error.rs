@@ -1,5 +1,6 @@
 //! The client error type.
 
+use easy_ext::ext;
 use thiserror::Error;
 
 use crate::destination::DestinationError;
@@ -51,14 +52,15 @@ pub enum JmsError {
     Provider(ProviderError),
 }
 
-/// Constructors for Corriere's other crates, which cannot build a variant that may grow.
+/// The methods of [`JmsError`] that only Corriere's own crates call.
+#[ext(JmsErrorInternals)]
 #[doc(hidden)]
-impl JmsError {
-    pub fn illegal_state(operation: &'static str, reason: String) -> Self {
+pub impl JmsError {
+    fn illegal_state(operation: &'static str, reason: String) -> Self {
         Self::IllegalState { operation, reason }
     }
 
-    pub fn transaction_rolled_back(reason: String, is_full: bool) -> Self {
+    fn transaction_rolled_back(reason: String, is_full: bool) -> Self {
         Self::TransactionRolledBack { reason, is_full }
     }
 }
@@ -219,10 +221,11 @@ pub enum QueueError {
     Broker(#[from] ProviderError),
 }
 
-/// Constructors for Corriere's other crates, which cannot build a variant that may grow.
+/// The methods of [`QueueError`] that only Corriere's own crates call.
+#[ext(QueueErrorInternals)]
 #[doc(hidden)]
-impl QueueError {
-    pub fn not_found(broker: String, queue: String, nearest: Option<String>) -> Self {
+pub impl QueueError {
+    fn not_found(broker: String, queue: String, nearest: Option<String>) -> Self {
         Self::NotFound { broker, queue, nearest }
     }
 }

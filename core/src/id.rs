@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use easy_ext::ext;
 use thiserror::Error;
 
 use crate::text::sanitize;
@@ -27,16 +28,20 @@ impl ConnectionId {
         Self(format!("ID:{}-{:016x}-{number}", process::id(), KEY.hash_one(number)).into())
     }
 
-    /// Wraps an id chosen by a remote peer.
-    #[must_use]
-    pub fn from_peer(text: &str) -> Self {
-        Self(text.into())
-    }
-
     /// Returns the id as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+}
+
+/// The methods of [`ConnectionId`] that only Corriere's own crates call.
+#[ext(ConnectionIdInternals)]
+#[doc(hidden)]
+pub impl ConnectionId {
+    /// Wraps an id chosen by a remote peer.
+    fn from_peer(text: &str) -> Self {
+        Self(text.into())
     }
 }
 

@@ -13,6 +13,7 @@ use siphasher::sip128::{Hasher128, SipHasher24};
 
 use crate::dead_letter;
 use crate::destination::Destination;
+use crate::internal::{MessageInternals, PropertiesInternals};
 use crate::message::{Body, GROUP_ID, Message, Value};
 
 /// The name of the message property that holds an outbox row's key. If a row is published twice, the two
@@ -61,7 +62,6 @@ pub fn keep(message: &mut Message) {
 
 /// Takes the previous sender's [`MESSAGE_KEY`] from a received message that is being forwarded to `target`. A dead letter
 /// that returns to its source is still the message that has failed there.
-#[doc(hidden)]
 #[inline]
 pub fn renew_if_forwarded(message: &mut Message, target: &Destination) {
     if !message.has_received_properties() || message.properties().get(MESSAGE_KEY).is_none() {

@@ -12,6 +12,8 @@ mod discard;
 pub mod error;
 mod failover;
 pub mod id;
+#[doc(hidden)]
+pub mod internal;
 pub mod message;
 pub mod provider;
 pub mod redelivery;
@@ -22,39 +24,25 @@ pub mod time;
 pub mod xa;
 
 // Utilities for the other Corriere crates. Not public API.
-#[doc(hidden)]
 pub mod attempts;
-#[doc(hidden)]
 pub mod broker_url;
-#[doc(hidden)]
 pub mod cargo_feature;
 #[doc(hidden)]
 pub mod codec;
 #[doc(hidden)]
 pub mod collections;
-#[doc(hidden)]
 pub mod dead_letter;
-#[doc(hidden)]
 pub mod identity;
-#[doc(hidden)]
 pub mod log;
-#[doc(hidden)]
 pub mod nearest;
-#[doc(hidden)]
 pub mod panic;
 #[cfg(feature = "xml")]
-#[doc(hidden)]
 pub mod soap;
-#[doc(hidden)]
 pub mod text;
-#[doc(hidden)]
 pub mod url_option;
-#[doc(hidden)]
 pub mod user_info;
-#[doc(hidden)]
 pub mod virtual_topics;
 #[cfg(feature = "xml")]
-#[doc(hidden)]
 pub mod xml;
 
 pub use client::{

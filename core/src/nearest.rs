@@ -30,7 +30,8 @@ fn similarity(mut name: &str, mut candidate: &str) -> f64 {
         (name.split_once('.'), candidate.split_once('.'))
         && first == candidate_first
     {
-        (name, candidate) = (rest, candidate_rest);
+        name = rest;
+        candidate = candidate_rest;
     }
     // A name such as `orders-archive` is not a misspelling of `orders`.
     if name.strip_prefix(candidate).is_some_and(|suffix| suffix.starts_with(['-', '.'])) {

@@ -4,12 +4,15 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use easy_ext::ext;
+
 use crate::destination::Destination;
 use crate::setters::setters;
 use crate::time::Timestamp;
 
 const DEFAULT_DELAY: Duration = Duration::from_secs(1);
-/// The default backoff. Its six delays add up to about six minutes, which outlasts the restart of another service.
+/// The multiplier of the default backoff. Its six delays add up to about six minutes, which outlasts the restart of
+/// another service.
 const BACKOFF_MULTIPLIER: f64 = 3.0;
 const BACKOFF_MAXIMUM_DELAY: Duration = Duration::from_mins(5);
 const BACKOFF_JITTER_PERCENT: u8 = 10;
@@ -42,22 +45,16 @@ pub struct RedeliveryPolicy {
     /// In a listener, a message group always keeps its order, and this applies only to ungrouped messages.
     pub non_blocking: bool,
     /// The order that the consumer has been promised.
-    #[doc(hidden)]
     pub scope: RetryScope,
     /// Whether `non_blocking` is `false` by choice. Only then does it apply to a listener with several workers.
-    #[doc(hidden)]
     pub is_blocking_chosen: bool,
     /// Where the delays come from.
-    #[doc(hidden)]
     pub delay_origin: DelayOrigin,
     /// Whether `jitter_percent` has been set, possibly to 0.
-    #[doc(hidden)]
     pub is_jitter_chosen: bool,
     /// The consumer's own dead-letter queue.
-    #[doc(hidden)]
     pub dead_letter_queue: Option<Arc<Destination>>,
     /// The listener that the consumer belongs to.
-    #[doc(hidden)]
     pub listener: Option<Arc<str>>,
 }
 
@@ -76,12 +73,11 @@ pub enum RetryScope {
 }
 
 /// The source of a policy's delays.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DelayOrigin {
     /// No override has set `delay` or `backoff_multiplier`.
     Unset,
-    /// An override has set one of them, possibly to its default.
+    /// An override has set `delay` or `backoff_multiplier`, possibly to its default.
     Chosen,
     /// [`RedeliveryPolicy::with_default_backoff`] has made the delays grow.
     DefaultBackoff,
@@ -171,11 +167,14 @@ impl RedeliveryOverrides {
             listener: self.listener.as_ref().or(base.listener.as_ref()).cloned(),
         }
     }
+}
 
+/// The methods of [`RedeliveryOverrides`] that only Corriere's own crates call.
+#[ext(RedeliveryOverridesInternals)]
+#[doc(hidden)]
+pub impl RedeliveryOverrides {
     /// Returns a copy of `policy` with these overrides applied.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn apply_to(&self, policy: &RedeliveryPolicy) -> RedeliveryPolicy {
+    fn apply_to(&self, policy: &RedeliveryPolicy) -> RedeliveryPolicy {
         let sets_growth = self.delay.is_some() || self.backoff_multiplier.is_some();
         RedeliveryPolicy {
             maximum_redeliveries: self.maximum_redeliveries.unwrap_or(policy.maximum_redeliveries),
@@ -224,8 +223,7 @@ impl RedeliveryPolicy {
         with_non_blocking(non_blocking: bool);
     }
 
-    /// Returns this policy with growing delays, unless somebody has said what follows the first one.
-    #[doc(hidden)]
+    /// Returns this policy with growing delays, unless the delays after the first one have been configured.
     #[must_use]
     pub fn with_default_backoff(&self) -> Cow<'_, Self> {
         // Code can also assign the fields directly.

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use easy_ext::ext;
 use tokio::sync::watch;
 
 /// How often a task that depends on the wall clock checks whether that clock has been set.
@@ -71,7 +72,6 @@ impl fmt::Display for Timestamp {
 }
 
 /// One reading of a [`Clock`], which converts between its steady time and its wall-clock time.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Moment {
     /// The time of [`Clock::steady`].
@@ -151,58 +151,6 @@ impl Clock {
         self.moment().wall()
     }
 
-    /// Returns the time that the wall clock would show if it had not been set since this process started. It never
-    /// goes backwards, and has no meaning in another process.
-    #[must_use]
-    pub fn steady(&self) -> Timestamp {
-        self.moment().steady
-    }
-
-    /// Reads the steady time and the wall-clock time together.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn moment(&self) -> Moment {
-        match &self.0 {
-            Source::System => match LATEST.get() {
-                Some((moment, end)) if Instant::now() < end => moment,
-                _ => SYSTEM.read_and_remember(),
-            },
-            Source::Manual(manual) => *manual.borrow(),
-        }
-    }
-
-    /// Returns the time since an arbitrary origin. For measuring intervals, this is cheaper and more precise
-    /// than [`Clock::steady`].
-    #[doc(hidden)]
-    #[must_use]
-    #[inline]
-    pub fn monotonic(&self) -> Duration {
-        match &self.0 {
-            Source::System => SYSTEM.started.elapsed(),
-            Source::Manual(manual) => Duration::from_millis(manual.borrow().steady.0),
-        }
-    }
-
-    /// Returns the current point in time. For checking a deadline, this is cheaper than [`Clock::monotonic`].
-    #[doc(hidden)]
-    #[must_use]
-    #[inline]
-    pub fn instant(&self) -> Instant {
-        match &self.0 {
-            Source::System => Instant::now(),
-            Source::Manual(_) => SYSTEM.started + self.monotonic(),
-        }
-    }
-
-    /// Returns how often this process has seen the machine's clock step by a second or more.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn system_steps() -> u64 {
-        // A step is noticed only by reading the clock.
-        _ = Self::system().moment();
-        SYSTEM.steps.load(Ordering::Relaxed)
-    }
-
     /// Advances a manual clock and wakes the tasks whose sleep has elapsed.
     ///
     /// # Panics
@@ -230,21 +178,6 @@ impl Clock {
         self.wait(STEP_CHECK_INTERVAL, |now| until.since(now.wall())).await;
     }
 
-    /// Waits until [`Clock::steady`] reaches `until`. Cancel safe.
-    pub async fn sleep_until_steady(&self, until: Timestamp) {
-        // Tokio limits the duration of a sleep.
-        self.wait(Duration::from_hours(24), |now| until.since(now.steady)).await;
-    }
-
-    /// Waits until the steady time reaches `until`, or the wall clock has been set after `since`. Cancel safe.
-    #[doc(hidden)]
-    pub async fn sleep_until_steady_or_set(&self, until: Timestamp, since: Moment) {
-        let remaining = |now: Moment| {
-            if now.skew_millis == since.skew_millis { until.since(now.steady) } else { Duration::ZERO }
-        };
-        self.wait(STEP_CHECK_INTERVAL, remaining).await;
-    }
-
     /// Waits until `duration` has elapsed on this clock. Setting the clock has no effect on it. Cancel safe.
     pub async fn sleep(&self, duration: Duration) {
         self.sleep_until_steady(self.steady().saturating_add(duration)).await;
@@ -266,6 +199,69 @@ impl Clock {
                 let _ = changes.wait_for(|now| remaining(*now).is_zero()).await;
             }
         }
+    }
+
+    /// Returns the time that the wall clock would show if it had not been set since this process started. It never
+    /// goes backwards, and has no meaning in another process.
+    #[must_use]
+    pub fn steady(&self) -> Timestamp {
+        self.moment().steady
+    }
+}
+
+/// The methods of [`Clock`] that only Corriere's own crates call.
+#[ext(ClockInternals)]
+#[doc(hidden)]
+pub impl Clock {
+    /// Reads the steady time and the wall-clock time together.
+    fn moment(&self) -> Moment {
+        match &self.0 {
+            Source::System => match LATEST.get() {
+                Some((moment, end)) if Instant::now() < end => moment,
+                _ => SYSTEM.read_and_remember(),
+            },
+            Source::Manual(manual) => *manual.borrow(),
+        }
+    }
+
+    /// Returns the time since an arbitrary origin. For measuring intervals, this is cheaper and more precise
+    /// than [`Clock::steady`].
+    #[inline]
+    fn monotonic(&self) -> Duration {
+        match &self.0 {
+            Source::System => SYSTEM.started.elapsed(),
+            Source::Manual(manual) => Duration::from_millis(manual.borrow().steady.0),
+        }
+    }
+
+    /// Returns the current point in time. For checking a deadline, this is cheaper than [`Clock::monotonic`].
+    #[inline]
+    fn instant(&self) -> Instant {
+        match &self.0 {
+            Source::System => Instant::now(),
+            Source::Manual(_) => SYSTEM.started + self.monotonic(),
+        }
+    }
+
+    /// Returns how often this process has seen the machine's clock step by a second or more.
+    fn system_steps() -> u64 {
+        // A step is noticed only by reading the clock.
+        _ = Self::system().moment();
+        SYSTEM.steps.load(Ordering::Relaxed)
+    }
+
+    /// Waits until [`Clock::steady`] reaches `until`. Cancel safe.
+    async fn sleep_until_steady(&self, until: Timestamp) {
+        // Tokio limits the duration of a sleep.
+        self.wait(Duration::from_hours(24), |now| until.since(now.steady)).await;
+    }
+
+    /// Waits until the steady time reaches `until`, or the wall clock has been set after `since`. Cancel safe.
+    async fn sleep_until_steady_or_set(&self, until: Timestamp, since: Moment) {
+        let remaining = |now: Moment| {
+            if now.skew_millis == since.skew_millis { until.since(now.steady) } else { Duration::ZERO }
+        };
+        self.wait(STEP_CHECK_INTERVAL, remaining).await;
     }
 }
 

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use easy_ext::ext;
 use percent_encoding::percent_decode_str;
 use thiserror::Error;
 
@@ -56,10 +57,11 @@ pub enum UrlOptionError {
     },
 }
 
-/// Constructors for Corriere's other crates, which cannot build a variant that may grow.
+/// The methods of [`UrlOptionError`] that only Corriere's own crates call.
+#[ext(UrlOptionErrorInternals)]
 #[doc(hidden)]
-impl UrlOptionError {
-    pub fn value(url: String, option: &'static str, value: String, expected: &'static str) -> Self {
+pub impl UrlOptionError {
+    fn value(url: String, option: &'static str, value: String, expected: &'static str) -> Self {
         Self::Value { url, option, value, expected }
     }
 }
@@ -81,7 +83,8 @@ pub fn read_options<T>(
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let Some(option) = known.iter().find(|option| option.name == name) else {
-            let (url, option) = (url.to_owned(), name.to_owned());
+            let url = url.to_owned();
+            let option = name.to_owned();
             let nearest = nearest(name, known.iter().map(|option| option.name));
             return Err(UrlOptionError::Unknown { url, option, nearest });
         };

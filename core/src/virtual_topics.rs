@@ -1,5 +1,6 @@
 //! Virtual topics with configured names. [`Destination::virtual_topic`] covers the default names.
 
+use crate::internal::DestinationRoutingInternals;
 use crate::{Destination, DestinationKind, DestinationPattern};
 
 /// What precedes the topic in the name of a consumer queue, unless another prefix is configured.
@@ -96,7 +97,8 @@ pub fn consumer_queues(configured: &[VirtualTopics], topic: &Destination) -> Vec
 /// Returns the pattern for the names that match both patterns, or `None` if there are no such names.
 #[must_use]
 pub fn intersection(left: &str, right: &str) -> Option<String> {
-    let (mut left, mut right) = (left.split('.'), right.split('.'));
+    let mut left = left.split('.');
+    let mut right = right.split('.');
     let mut segments: Vec<&str> = Vec::new();
     loop {
         match (left.next(), right.next()) {

@@ -91,7 +91,8 @@ impl<'a> Element<'a> {
 
     /// Reads a start tag. `source` is the rest of the document from that tag on.
     fn open(tag: &BytesStart<'_>, source: &'a str, outer: &Scope) -> Result<Self, XmlError> {
-        let (mut declared, mut named) = (Vec::<(Arc<str>, Arc<str>)>::new(), Vec::new());
+        let mut declared = Vec::<(Arc<str>, Arc<str>)>::new();
+        let mut named = Vec::new();
         for (index, attribute) in tag.attributes().enumerate() {
             if index == MAX_ATTRIBUTES {
                 return Err(invalid(format!("an element has more than {MAX_ATTRIBUTES} attributes")));
@@ -147,7 +148,8 @@ fn extend_scope(outer: &Scope, declared: &[(Arc<str>, Arc<str>)]) -> Result<Scop
         return Ok(Arc::clone(outer));
     }
     for (prefix, namespace) in declared {
-        let (prefix, namespace) = (&**prefix, &**namespace);
+        let prefix = &**prefix;
+        let namespace = &**namespace;
         if prefix == "xmlns"
             || namespace == XMLNS_NAMESPACE
             || (prefix == "xml") != (namespace == XML_NAMESPACE)
@@ -266,7 +268,9 @@ pub fn parse(document: &str, levels: usize) -> Result<Element<'_>, XmlError> {
     let mut reader = Reader::from_str(document);
     reader.config_mut().expand_empty_elements = true;
     reader.config_mut().check_comments = true;
-    let (mut open, mut root, mut nodes) = (Vec::<Element<'_>>::new(), None, 0);
+    let mut open = Vec::<Element<'_>>::new();
+    let mut root = None;
+    let mut nodes = 0;
     let no_namespaces = Scope::default();
     loop {
         let start = reader.buffer_position() as usize;
@@ -334,7 +338,8 @@ mod tests {
         let root = parse(document, 2).unwrap();
         assert!(root.is("urn:a", "a"));
         assert_eq!((root.text.as_str(), root.attribute("urn:p", "k")), ("x&ü< ", Some("<")));
-        let (b, d) = (root.child("urn:p", "b").unwrap(), root.child("urn:a", "d").unwrap());
+        let b = root.child("urn:p", "b").unwrap();
+        let d = root.child("urn:a", "d").unwrap();
         assert!(b.children.is_empty());
         assert_eq!(b.to_document(), "<p:b xmlns:p=\"urn:p\" xmlns='urn:b'>é<c/></p:b>");
         assert_eq!(d.to_document(), "<d xmlns=\"urn:a\" xmlns:p=\"urn:p\"/>");

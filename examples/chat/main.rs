@@ -25,7 +25,7 @@ async fn main() -> anyhow::Result<()> {
     let app = Application::builder().url(url).start().await?;
     let (template, user) = (app.template()?, env::var("CHAT_USER")?);
     let listener = app.listener_registry().get("on_line")?;
-    let room = listener.settings().destination.clone();
+    let room = listener.destination().clone();
     listener.ready().await;
     eprintln!("joined {} as {user}", room.name());
     // Reading blocks only the main thread. The listener runs on the runtime's worker threads.

@@ -103,11 +103,13 @@ fn field(field: &Field) -> Result<FieldCode> {
         key.extend(match option {
             Meta::Path(method) => quote!(.#method()),
             Meta::NameValue(pair) if pair.path.is_ident("default") || pair.path.is_ident("activemq") => {
-                let (method, text) = (&pair.path, toml_text(&pair.value));
+                let method = &pair.path;
+                let text = toml_text(&pair.value);
                 quote!(.#method(#text))
             }
             Meta::NameValue(pair) => {
-                let (method, value) = (&pair.path, &pair.value);
+                let method = &pair.path;
+                let value = &pair.value;
                 quote!(.#method(#value))
             }
             Meta::List(list) => return Err(Error::new_spanned(list, "expected `name` or `name = value`")),

@@ -18,30 +18,37 @@ use proc_macro::TokenStream;
 
 /// Registers a function as a listener that is called for each message on a queue or topic.
 ///
+/// A *queue* gives each message to one listener, and a *topic* gives a copy to each subscriber. If the function, called
+/// the *handler*, succeeds, its message is *acknowledged*: the broker does not deliver it again. If it fails, the
+/// message is retried, and finally moved to a *dead-letter queue*. The listener's *container* is the part of Corriere
+/// that connects, decodes the payload, calls the handler and retries.
+///
 #[cfg_attr(not(doctest), doc = include_str!("examples/jms_listener.md"))]
 ///
 /// | Key | Description |
 /// | --- | --- |
-/// | `queue` or `topic` | A key of `[destinations]`, a physical name, or a constant such as a typed `Queue<T>`. Exactly one of the two is required. |
+/// | `queue` or `topic` | The name on the broker, a key of `[destinations]` in the configuration, or a constant such as a typed `Queue<T>`. Exactly one of the two is required. |
 /// | `ack` | `"auto"` (default) acknowledges when the handler returns `Ok`. With `"client"` or `"individual"`, the handler may call `Delivery::acknowledge` earlier. `"dups_ok"` batches acks on topics. `"transacted"` commits the ack together with the session's sends. `"manual"` requires a call to `Delivery::acknowledge`. An ack covers only its own message. |
-/// | `concurrency` | Minimum and maximum number of workers, such as `"2-8"`. A single number is the maximum. |
-/// | `selector` | A message selector, such as `"region = 'eu'"`. It is validated at startup. |
-/// | `durable`, `subscription`, `client_id` | A durable topic subscription, its name and its client id. `subscription` implies `durable`. Default name: the listener id. |
+/// | `concurrency` | Minimum and maximum number of workers, such as `"2-8"`. Each handles one message at a time. A single number is the maximum. Default: one worker, which is all that a topic listener has unless it is `shared`. |
+/// | `selector` | A condition on a message's properties and headers, which limits what the listener receives, such as `"region = 'eu'"`. It is validated at startup. |
+/// | `durable`, `subscription`, `client_id` | A durable topic subscription, which keeps messages while the application is down, its name and its client id. `subscription` implies `durable`. Default name: the listener id. |
 /// | `shared` | Makes `subscription` a shared subscription, so that several workers and application instances can consume from it. Needs no client id. |
-/// | `prefetch`, `message_converter`, `connection_factory` | Values that override the settings of the listener's container. |
-/// | `reply(delivery_mode, priority, time_to_live)` | The quality of service of replies, such as `reply(time_to_live = "30s")`. |
-/// | `send_to` | The reply destination for requests without `JMSReplyTo`. |
+/// | `prefetch` | How many messages each worker fetches in advance. Default: it adapts to the speed of the handler. |
+/// | `message_converter` | The format of payloads and replies. Default: `"json"`. |
+/// | `connection_factory` | The `[connection_factories.NAME]` table of the broker, if there are several. |
+/// | `reply(delivery_mode, priority, time_to_live)` | How replies are sent, such as `reply(time_to_live = "30s")`. Default: persistent, with priority 4 and no expiry. |
+/// | `send_to` | Where the handler's return value is sent, unless the message names its own reply destination (`JMSReplyTo`). |
 /// | `inherit_group` | Whether a returned message gets its input's message group or Kafka key, unless it has its own or answers a request. Default: `true`. |
 /// | `batch(size, linger)` | The maximum batch size and the time to wait for a batch to fill, for a handler with a `Batch<T>` argument. Default: 100 messages and `"50ms"`. |
 /// | `timeout`, `stall_threshold` | The time after which a handler is cancelled (default: never) or reported as stalled (default: `"60s"`). |
-/// | `redelivery(maximum_redeliveries, initial_delay, …)` | How often and when a failed message is retried, on any broker. Default: six times, one second apart if later messages wait for it, as with one worker, and otherwise after 1, 3, 9, 27, 81 and 243 seconds. |
+/// | `redelivery(maximum_redeliveries, initial_delay, …)` | How often and when a failed message is retried, on any broker. Default: six times. The retries are one second apart if later messages wait for them, as with one worker. Otherwise the delays are about 1, 3, 9, 27, 81 and 243 seconds. |
 /// | `dead_letter_queue` | The queue for the messages that the listener gives up on. Default: the broker's, such as `DLQ.orders`. |
 /// | `use_dead_letter_exchange` | On RabbitMQ, rejects those messages to the queue's dead-letter exchange instead. Default: `false`. |
 /// | `owns_dead_letter_queue` | On RabbitMQ, says that nobody else's letters are in the dead-letter queue. Default: judged by its name. |
 /// | `consumer_group`, `start_position` | The Kafka consumer group or the NATS consumer, and where a new one starts: `"earliest"`, `"latest"` or a time. |
-/// | `shared_concurrency`, `rate_limit(messages, per, shared)`, `circuit_breaker(failures, open_for)`, `idempotent(key, store)` | The built-in middleware. |
+/// | `shared_concurrency`, `rate_limit(messages, per, shared)`, `circuit_breaker(failures, open_for)`, `idempotent(key, store)` | The built-in middleware, which limits the running handlers of all instances together, limits the rate, pauses after repeated failures, and skips duplicates. Default: all off. |
 /// | `error_handler`, `middleware` | The name of an error handler bean, and a list of middleware bean names. |
-/// | Any other key of `[listener_containers.NAME]` except `reply.topic`, such as `auto_start` or `shutdown_timeout` | See the configuration reference. |
+/// | Any other key of `[listener_containers.NAME]` except `reply.topic`, such as `auto_start` or `shutdown_timeout` | See the configuration reference, `docs/configuration.md` in Corriere's repository. |
 /// | `id` | The listener's name in the configuration and logs. Default: the function name. |
 /// | `container` | The `[listener_containers.NAME]` table to use. Default: `"default"`. |
 ///
@@ -143,10 +150,10 @@ pub fn saga_without_database(arguments: TokenStream, item: TokenStream) -> Token
 ///
 /// | Key | Description |
 /// | --- | --- |
-/// | `cron` or `every` | A cron expression as in Spring, where the first field, the second, is optional, or a period that counts from 1970. Exactly one of the two is required. |
+/// | `cron` or `every` | A cron expression with five fields, or six if the first is the seconds, or a period such as `"30s"`. Periods count from 1970, so `"1h"` runs on the hour. Exactly one of the two is required. |
 /// | `zone` | The time zone of `cron`, such as `"Europe/Rome"` or `"system"`. Default: `"UTC"`. |
 /// | `allow_overlap` | Lets runs overlap. By default, the occurrences that pass during a run collapse into one. |
-/// | `data_source` | The data source through which the instances coordinate, if there are several. |
+/// | `data_source` | The database (`[data_sources.NAME]`) through which the instances coordinate, if there are several. |
 ///
 /// A job is a listener on the queue `jobs.CRATE.ID`. It accepts the keys and the arguments of
 /// [`jms_listener`](macro@jms_listener), with an optional `Occurrence` in place of the payload, and `[listeners.ID]`
@@ -158,6 +165,9 @@ pub fn scheduled(arguments: TokenStream, item: TokenStream) -> TokenStream {
 }
 
 /// Registers a bean type for use in the configuration: `[beans.NAME] type = "…"`.
+///
+/// A *bean* is a shared value, such as a mailer, that listeners take as a `Bean<T>` argument. The application creates
+/// one for each such table. A value that you create yourself needs no attribute: pass it to `ApplicationBuilder::bean`.
 ///
 /// Apply the attribute to an `impl` block with a `new` constructor, or to a function that returns the bean.
 /// The constructor may be async and may return a `Result`. An error aborts startup.

@@ -3,11 +3,10 @@
 
 pub mod converter;
 #[doc(hidden)]
+pub mod internal;
 pub mod outboxes;
-#[doc(hidden)]
 pub mod requests;
 pub mod send_middleware;
-#[doc(hidden)]
 pub mod telemetry;
 mod template;
 

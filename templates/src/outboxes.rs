@@ -30,7 +30,7 @@ pub trait RunningOutbox: Send + Sync {
     /// completes, the message has either reached the broker already or will never reach it.
     fn withdraw<'a>(&'a self, destination: &'a Destination, id: &'a str) -> Withdrawal<'a>;
 
-    /// Returns the `limit` earliest messages that it holds for `destination` in place of a broker without a scheduler.
+    /// Returns the `limit` earliest messages that the outbox holds for `destination` in place of a broker without a scheduler.
     fn list<'a>(&'a self, destination: &'a Destination, limit: u32) -> Listing<'a>;
 }
 

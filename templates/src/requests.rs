@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals, SessionInternals};
 use corriere_core::{Destination, Message, Session, Value};
 use parking_lot::Mutex;
 
@@ -23,7 +24,7 @@ struct AwaitedRequest {
     correlation_id: Arc<str>,
 }
 
-/// Lists a request for [`awaited_by`] until it is dropped.
+/// A guard that lists a request for [`awaited_by`] until it is dropped.
 pub(crate) struct AwaitGuard(Arc<str>);
 
 impl AwaitGuard {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{self, Auto, Client, DupsOk, Individual, Transacted};
+use corriere_core::internal::DeliveryInternals;
 use corriere_core::provider::Cause;
 use corriere_core::{Connection, Consumer, Destination, Release, Session};
 use tokio::sync::Semaphore;

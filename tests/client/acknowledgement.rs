@@ -2,6 +2,7 @@
 //! acknowledged or released manually.
 
 use corriere_core::AcknowledgeMode::{Auto, Client};
+use corriere_core::internal::DeliveryInternals;
 use corriere_core::provider::Cause;
 use corriere_core::{JmsError, Release};
 

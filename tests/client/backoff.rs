@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::Auto;
+use corriere_core::internal::ConsumerInternals;
 use corriere_core::provider::Cause;
 use corriere_core::{Consumer, Release};
 

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::client::{run_blocking_handler, run_handler};
+use corriere_core::internal::SessionInternals;
 use corriere_core::{Connection, Consumer, JmsError, Session, with_session};
 use tokio::sync::{Semaphore, mpsc};
 

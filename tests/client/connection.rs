@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
+use corriere_core::internal::{ConsumerInternals, DeliveryInternals};
 use corriere_core::provider::ProviderError;
 use corriere_core::{ConnectionFactory, JmsError, Message};
 

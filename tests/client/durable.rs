@@ -1,5 +1,6 @@
 //! Tests for durable topic subscriptions.
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::provider::ProviderError;
 use corriere_core::{AcknowledgeMode, Destination, JmsError, Session};

@@ -1,6 +1,7 @@
 //! Tests the `Individual` ack mode and the `acknowledge` methods of a delivery, a consumer and a session.
 
 use corriere_core::AcknowledgeMode::{self, Auto, Client, DupsOk, Individual, Transacted};
+use corriere_core::internal::DeliveryInternals;
 use corriere_core::{Consumer, Delivery, JmsError};
 
 use crate::recorder::{connect, take_commands};

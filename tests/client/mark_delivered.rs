@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::Destination;
+use corriere_core::internal::ConsumerInternals;
 
 use crate::recorder::{self, Entry, connect};
 use crate::support::{TestBroker, eventually, next, or_timeout, queue, receive_summaries, run_other_tasks};

@@ -2,6 +2,7 @@
 
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::ConsumerOptions;
+use corriere_core::internal::ConsumerInternals;
 
 use crate::support::{TestBroker, queue, send_text, try_receive_text};
 

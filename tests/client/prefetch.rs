@@ -2,6 +2,7 @@
 
 use corriere_broker::{BrokerConfig, DestinationPolicy};
 use corriere_core::AcknowledgeMode::{Auto, Client, Individual, Transacted};
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{Consumer, ConsumerOptions, Destination, DestinationPattern, JmsError};
 
 use crate::support::{

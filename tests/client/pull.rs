@@ -5,6 +5,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
+use corriere_core::internal::ConsumerInternals;
 use corriere_core::provider::Cause;
 use corriere_core::{Message, Release, SendOptions};
 

@@ -6,6 +6,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
+use corriere_core::internal::DeliveryInternals;
 use futures_core::Stream;
 
 use crate::support::{

@@ -1,5 +1,6 @@
 //! Tests for deleting durable subscriptions.
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::provider::ProviderError;
 use corriere_core::{AcknowledgeMode, Destination, JmsError, Session};

@@ -1,6 +1,7 @@
 //! Tests for the prefetch window and how it grows while messages are unacknowledged.
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
+use corriere_core::internal::SessionInternals;
 
 use crate::support::{
     TestBroker, first_deliveries, next, nth, or_timeout, queue, receive_summaries, try_receive_text,

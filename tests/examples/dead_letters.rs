@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::{Clock, Destination, Message};
 use corriere_journal::{JournalOptions, JournalStore};

@@ -7,6 +7,7 @@ use corriere::core::Timestamp;
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
+use corriere_broker::internal::BrokerInternals;
 use corriere_tests::application_helpers::application_builder;
 use corriere_tests::broker_helpers::{TestBroker, with_clock_running};
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};

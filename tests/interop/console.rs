@@ -10,6 +10,7 @@ use corriere::prelude::*;
 use corriere_admin::model::MemberInfo;
 use corriere_broker_host::config::ReplicationConfig;
 use corriere_broker_host::{Cluster, MemberError, MemberState};
+use corriere_container::internal::ApplicationBuilderInternals;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, Xid};
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_store::MessageStore;

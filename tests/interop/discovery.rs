@@ -10,6 +10,7 @@ use corriere::Application;
 use corriere::broker::BrokerAccess;
 use corriere::observability::HealthStatus;
 use corriere::observability::ManagementAccess;
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Session};
 use corriere_tests::application_helpers::start_application;
 use corriere_tests::certificates::Certificates;

@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use corriere::prelude::*;
+use corriere_broker::internal::BrokerInternals;
 use corriere_tests::application_helpers::{application_builder, start_application};
 use corriere_tests::certificates::Certificates;
 use corriere_tests::client_helpers::wait_until;

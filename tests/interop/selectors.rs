@@ -8,6 +8,7 @@
 use std::io::Write;
 use std::process::Stdio;
 
+use corriere_core::internal::PropertiesInternals;
 use corriere_core::{DeliveryMode, Message, Priority, Selector, Timestamp, Value};
 use corriere_tests::java;
 use corriere_tests::random::{Random, env_u64};

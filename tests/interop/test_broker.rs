@@ -3,6 +3,7 @@
 use corriere::broker::DestinationStats;
 use corriere::core::{Destination, Message};
 use corriere::prelude::*;
+use corriere_broker::internal::DestinationStatsInternals;
 use corriere_tests::application_helpers::start_application;
 use corriere_tests::broker_helpers::wait_for_stats;
 

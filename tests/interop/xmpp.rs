@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use corriere::prelude::*;
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::Destination;
 use corriere_tests::application_helpers::application_builder;
 use corriere_tests::broker_helpers::vm_factory;

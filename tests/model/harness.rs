@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId, SlotUpdate, StepLimits};
 use corriere_broker::{BrokerConfig, DestinationStats};
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Confirmation, Credit, Cursor, Dispatch,
     ProviderError, SendMessage, Subscribe, SubscriptionKind, SubscriptionOptions,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
+use corriere_broker::internal::DestinationStatsInternals;
 use corriere_broker::machine::{AdminAction, ConnectionKey};
 use corriere_core::Destination;
 use corriere_core::provider::{AckKind, Command, Credit};

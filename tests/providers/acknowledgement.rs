@@ -2,6 +2,7 @@
 
 use corriere_core::AcknowledgeMode::{Auto, Client, DupsOk, Individual, Transacted};
 use corriere_core::JmsError;
+use corriere_core::internal::DeliveryInternals;
 use corriere_core::provider::Capability;
 
 use crate::peer::{

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::advisory::{Advisory, AdvisoryTopic, CONNECTION_TOPIC};
+use corriere_core::internal::SelectorInternals;
 use corriere_core::{Consumer, ConsumerOptions, Destination, Message, Selector, SendOptions};
 
 use crate::peer::{Peer, next, or_timeout};

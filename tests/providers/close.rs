@@ -2,6 +2,7 @@
 
 use corriere_core::AcknowledgeMode::{Client, Transacted};
 use corriere_core::JmsError;
+use corriere_core::internal::{ConsumerInternals, DeliveryInternals};
 use corriere_core::provider::Command;
 
 use crate::peer::{

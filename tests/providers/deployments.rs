@@ -7,6 +7,7 @@ use ::corriere::listener::{ListenerDef, ListenerError, Shutdown};
 use ::corriere::listener_container::ListenerContainer;
 use ::corriere_container::listener::AckMode;
 use ::corriere_container::listener_container::ContainerSettings;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_core::{AcknowledgeMode, Destination};
 use corriere_templates::JsonConverter;
 use tokio::sync::Notify;

@@ -7,6 +7,7 @@ use ::corriere::listener::{ListenerDef, ListenerError};
 use ::corriere::listener_container::ListenerContainer;
 use ::corriere_container::listener::AckMode;
 use ::corriere_container::listener_container::ContainerSettings;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_core::{AcknowledgeMode, Delivery, Destination, Message, SendOptions};
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_simulation::SimFileSystem;

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use corriere_core::AcknowledgeMode::{Client, Transacted};
+use corriere_core::internal::DeliveryInternals;
 use corriere_core::provider::Cause;
 use corriere_core::{Consumer, Delivery, Destination, Release, Session};
 use corriere_tests::log_capture::LogCapture;

@@ -10,7 +10,9 @@ use std::time::Duration;
 use corriere::listener::ListenerDef;
 use corriere::prelude::*;
 use corriere::service::State;
-use corriere_container::stored_retries::{POLL_INTERVAL, RetryTable, StoredRetry, Wait};
+use corriere_container::internal::ListenerContainerInternals;
+use corriere_container::stored_retries::{POLL_INTERVAL, RetryStore, StoredRetry, Wait};
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{Timestamp, identity};
 use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::application_helpers::application_builder;
@@ -33,7 +35,7 @@ struct Service {
 
 struct Running {
     app: Application,
-    table: Arc<dyn RetryTable>,
+    table: Arc<dyn RetryStore>,
     owner: String,
 }
 

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use corriere::listener::{ListenerDef, Shutdown};
 use corriere::listener_container::ListenerContainer;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener_container::ContainerSettings;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Delivery, Destination};
 use corriere_templates::{JmsTemplate, JsonConverter};

@@ -4,7 +4,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
+use corriere_core::internal::DeliveryInternals;
 use corriere_core::provider::Cause;
 use corriere_core::{
     AcknowledgeMode, Clock, Connection, ConnectionFactory, Consumer, Delivery, Destination, Message, Release,

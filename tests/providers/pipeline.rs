@@ -7,6 +7,7 @@ use ::corriere::listener::{ListenerDef, ListenerError};
 use ::corriere::listener_container::ListenerContainer;
 use ::corriere_container::listener::AckMode;
 use ::corriere_container::listener_container::ContainerSettings;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_core::{ConnectionFactory, Delivery, Destination, Message};
 use corriere_templates::JsonConverter;
 use corriere_tests::fault_proxy::FaultProxy;

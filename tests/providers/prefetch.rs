@@ -4,6 +4,7 @@ use std::pin::pin;
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::client::pipeline_acks;
+use corriere_core::internal::{ConsumerInternals, DeliveryInternals};
 use corriere_core::{Clock, ConsumerOptions, Timestamp};
 
 use crate::peer::{Peer, eventually, first_deliveries, next_unacked, or_timeout, receive_summaries, text};

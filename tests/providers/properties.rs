@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use corriere_core::AcknowledgeMode::Auto;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::FromValue;
 use corriere_core::{Message, MessageError, SendOptions, Value};
 

@@ -5,6 +5,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
+use corriere_core::internal::ConsumerInternals;
 
 use crate::peer::{
     DeliverySummary, Peer, first_deliveries, next, nth, or_timeout, receive_summaries, run_other_tasks,

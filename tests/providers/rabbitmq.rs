@@ -7,6 +7,7 @@ use std::time::Duration;
 use corriere::ApplicationBuilder;
 use corriere::prelude::*;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
+use corriere_core::internal::{ConnectionFactoryInternals, ConsumerInternals};
 use corriere_core::provider::ProviderError;
 use corriere_core::{ConnectionFactory, Destination, JmsError, SendOptions, identity};
 use corriere_tests::certificates::Certificates;

@@ -5,6 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{self, Auto, Transacted};
+use corriere_core::internal::ConsumerInternals;
 use corriere_core::{ConnectionFactory, Consumer, Destination, Message, SendOptions, Session};
 use corriere_tests::rabbitmq::RabbitMq;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};

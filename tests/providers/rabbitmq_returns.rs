@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use corriere::prelude::*;
 use corriere_container::listener_container::Suspend;
+use corriere_core::internal::ConsumerInternals;
 use corriere_core::{AcknowledgeMode, Destination};
 use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::log_capture::LogCapture;

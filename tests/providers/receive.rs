@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::client::{ConsumerOptions, ListenerFailure};
+use corriere_core::internal::DeliveryInternals;
 use corriere_core::{Message, SendOptions};
 use tokio::sync::mpsc;
 

@@ -8,6 +8,7 @@ use ::corriere::listener::{Batch, Disposition, ListenerDef, ListenerError, Shutd
 use ::corriere::listener_container::ListenerContainer;
 use ::corriere_container::listener::AckMode;
 use ::corriere_container::listener_container::ContainerSettings;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener_container::Suspend;
 use corriere_core::message::GROUP_ID;
 use corriere_core::{AcknowledgeMode, Delivery, Destination, Message, SendOptions};

@@ -1,6 +1,7 @@
 //! Tests of selectors, exclusive consumers and consumer priority.
 
 use corriere_core::AcknowledgeMode::Auto;
+use corriere_core::internal::{MessageInternals, PropertiesInternals, SelectorInternals};
 use corriere_core::{
     ConsumerOptions, Destination, JmsError, Message, Priority, Selector, SendOptions, Session,
 };

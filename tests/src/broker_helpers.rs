@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use corriere_broker::internal::{BrokerInternals, DestinationStatsInternals};
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_core::{
     AcknowledgeMode, Clock, Connection, ConnectionFactory, Consumer, Destination, RedeliveryPolicy, Session,

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use corriere::core::{AcknowledgeMode, Consumer, DeliveryMode, Destination, Message, SendOptions};
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 

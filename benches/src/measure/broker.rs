@@ -7,6 +7,7 @@ use anyhow::Result;
 use corriere::broker::Broker;
 use corriere::core::{Clock, Connection, ConnectionFactory, Destination};
 use corriere_broker::BrokerConfig;
+use corriere_broker::internal::BrokerInternals;
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_store::fs::Disk;
 

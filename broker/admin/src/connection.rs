@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use corriere_broker::Broker;
+use corriere_core::internal::ConnectionFactoryConnectionInternals;
 use corriere_core::provider::{ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError};
 use corriere_core::{Clock, Connection, ConnectionFactory};
 use corriere_net::{Client, Registration};

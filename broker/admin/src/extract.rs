@@ -6,6 +6,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use corriere_core::Selector;
+use corriere_core::internal::SelectorInternals;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

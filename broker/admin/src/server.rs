@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use axum::extract::ConnectInfo;
 use axum::{Router, middleware};
 use corriere_broker::Broker;
+use corriere_broker::internal::BrokerInternals;
 use corriere_net::tls::ServerTls;
 use corriere_net::{Network, Stream};
 use hyper::body::Incoming;
@@ -104,7 +105,6 @@ impl AdminServer {
     ///
     /// # Errors
     /// See [`AdminServer::start`].
-    #[doc(hidden)]
     pub async fn start_follower(
         address: &AdminAddress,
         network: Network,

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use corriere_broker::{Broker, ScheduleGuard};
+use corriere_config::internal::LocationInternals;
 use corriere_config::{ConfigErrors, Document};
 use corriere_container::application::Error;
 use corriere_net::{BrokerContext, Listener, Network, Protocols};

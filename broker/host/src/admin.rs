@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use corriere_admin::model::MemberInfo;
 use corriere_admin::{AdminAddress, AdminOptions, AdminServer, ManagedApplication, StartError};
 use corriere_broker::Broker;
+use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::{ConfigError, Setting};
 use corriere_container::application::Application;
 use corriere_container::observability::Health;

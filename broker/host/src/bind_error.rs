@@ -1,5 +1,6 @@
 //! Error messages for invalid listen addresses.
 
+use corriere_config::internal::{ConfigErrorInternals, LocationInternals};
 use corriere_config::{ConfigError, Location};
 use corriere_core::cargo_feature;
 use corriere_core::url_option::UrlOptionError;

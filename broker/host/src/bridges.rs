@@ -1,10 +1,12 @@
 //! The bridges that connect the embedded broker to other brokers.
 
 use corriere_bridge::{Bridge, BridgeOptions, BridgeStatus, Peer};
+use corriere_config::internal::{ConfigErrorInternals, LocationErrorInternals};
 use corriere_config::{ConfigError, ConfigErrors};
 use corriere_container::extension::check_address;
 use corriere_core::ConnectionFactory;
 use corriere_core::broker_url::is_discovery;
+use corriere_core::internal::ConnectionFactoryInternals;
 use futures_util::future::join_all;
 
 use crate::config::{BridgeConfig, BridgeDirection, EmbeddedBrokerConfig};

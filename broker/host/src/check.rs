@@ -1,5 +1,6 @@
 //! Finds the `[broker]` keys that need another key, or a Cargo feature that this build lacks.
 
+use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::{ConfigError, ConfigErrors, Location};
 use corriere_core::cargo_feature;
 

@@ -1,7 +1,9 @@
 //! Keeps an outbox from feeding a broker that forgets its messages. The outbox deletes a row once the broker has it.
 
+use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::{ConfigError, ConfigErrors, Configuration, Setting};
 use corriere_container::extension::{Planned, vm_name};
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_sql::{DataSource, Dialect};
 
 use crate::config::EmbeddedBrokerConfig;

@@ -3,10 +3,13 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
+use corriere_config::internal::{ConfigErrorInternals, LocationInternals};
 use corriere_config::{ConfigError, ConfigErrors};
 use corriere_container::application::{Application, Error};
 use corriere_container::extension::{RunningExtension, Startup};
+use corriere_container::internal::HealthInternals;
 use corriere_journal::{JournalStore, OpenError};
 use corriere_store::fs::Disk;
 use corriere_store::{MemoryStore, MessageStore};

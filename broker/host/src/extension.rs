@@ -5,11 +5,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use corriere_broker::Broker;
+use corriere_config::internal::{ConfigErrorInternals, LocationInternals};
 use corriere_config::{ConfigError, ConfigErrors, Configuration, Location, Setting, unknown_name};
 use corriere_container::application::{Application, Error};
 use corriere_container::extension::{
-    Extension, NamedFactory, Phase, Planned, RunningExtension, Startup, vm_name,
+    Extension, NamedFactory, Planned, RunningExtension, Startup, StartupPhase, vm_name,
 };
+use corriere_container::internal::ApplicationInternals;
 use corriere_core::RedeliveryOverrides;
 
 use crate::BrokerError;
@@ -57,8 +59,8 @@ inventory::submit!(&Host as &dyn Extension);
 
 #[async_trait]
 impl Extension for Host {
-    fn phase(&self) -> Phase {
-        Phase::Provider
+    fn phase(&self) -> StartupPhase {
+        StartupPhase::Provider
     }
 
     fn add_default_provider(&self, configuration: &mut Configuration) {

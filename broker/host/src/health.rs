@@ -1,7 +1,8 @@
 //! The health and the metrics of a running broker and its bridges.
 
 use corriere_broker::Broker;
-use corriere_container::observability::{ComponentHealth, HealthIndicator, HealthStatus, Probe};
+use corriere_container::internal::ComponentHealthInternals;
+use corriere_container::observability::{ComponentHealth, HealthIndicator, HealthProbe, HealthStatus};
 use futures_util::FutureExt;
 
 #[derive(Debug)]
@@ -29,9 +30,9 @@ impl BrokerHealth {
 }
 
 impl HealthIndicator for BrokerHealth {
-    fn check(&self, probe: Probe<'_>, is_running: bool) -> Vec<(String, ComponentHealth)> {
+    fn check(&self, probe: HealthProbe<'_>, is_running: bool) -> Vec<(String, ComponentHealth)> {
         let mut components = Vec::new();
-        if !is_running || matches!(probe, Probe::Named(_)) {
+        if !is_running || matches!(probe, HealthProbe::Named(_)) {
             return components;
         }
         let health = match self.broker.failed().now_or_never() {

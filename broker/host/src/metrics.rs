@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, DestinationStats, DestinationStatus};
 use corriere_core::Destination;
 use corriere_templates::telemetry::metrics::destination_labels;

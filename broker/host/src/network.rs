@@ -1,6 +1,8 @@
 //! Builds the broker's connection limits, users and certificates from the configuration.
 
 use corriere_config::ConfigError;
+#[cfg(any(feature = "security", feature = "tls"))]
+use corriere_config::internal::ConfigErrorInternals;
 #[cfg(feature = "security")]
 use corriere_net::security::{ExternalLogin, Rule, Security, SecurityOptions, User, Users};
 #[cfg(feature = "ldap")]

@@ -1,5 +1,6 @@
 //! Standby mode, in which the embedded broker waits for another broker to release the message store.
 
+use corriere_container::internal::HealthInternals;
 use corriere_container::observability::Health;
 use tokio_util::sync::CancellationToken;
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use corriere_container::application::{Application, Error};
+use corriere_container::internal::ApplicationBuilderInternals;
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_simulation::{Fault, Operation, SimFileSystem};
 use corriere_store::MessageStore;

@@ -15,6 +15,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{CommandFactory, Parser, Subcommand};
 use corriere::observability::LogWriter;
+use corriere_container::internal::LogWriterInternals;
 
 use crate::commands::{
     Incomplete, backup, broker, destinations, export, messages, migrate, operations, perf, resources,

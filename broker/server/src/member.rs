@@ -13,6 +13,7 @@ use corriere::{Application, ApplicationBuilder};
 use corriere_admin::model::MemberInfo;
 use corriere_broker_host::config::ReplicationConfig;
 use corriere_broker_host::{Cluster, MemberError, MemberState};
+use corriere_container::internal::ApplicationBuilderInternals;
 use corriere_journal::JournalOptions;
 use corriere_replication::{Condition, Error, Node, Options, ReplicatedStore, Tls};
 use corriere_store::MessageStore;

@@ -3,10 +3,12 @@
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::SUSPENDED;
 use corriere_core::{Message, Value};
 use corriere_store::{Recipient, StoreError, StoredId};
+use easy_ext::ext;
 use tokio::sync::oneshot;
 
 use crate::machine::{AdminRequest, BrowseCursor, BrowsedMessage, JobCandidate, Location, Machine, job};
@@ -102,17 +104,6 @@ impl QueueCursor {
         }
     }
 
-    /// Returns a pagination token for the position after `message`. Pass the token to
-    /// [`QueueHandle::browse_from`](crate::QueueHandle::browse_from) to resume browsing from that position.
-    /// The token is valid until the broker restarts.
-    ///
-    /// Returns `None` if the broker has stopped.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn token_after(&self, message: &PendingMessage) -> Option<String> {
-        self.cursor.map(|cursor| cursor.token_after(message.location))
-    }
-
     /// Returns the number of messages that cannot be browsed because the store could not read their index
     /// page. Call this method once the cursor is exhausted, to check whether any messages were missed.
     #[must_use]
@@ -131,30 +122,6 @@ impl QueueCursor {
             Ok(pending) => Ok(pending.message),
             Err(error) => Err(ProviderError::Store { reason: error.to_string() }),
         })
-    }
-
-    /// Like [`Self::next`], but also returns the message's delivery state.
-    #[doc(hidden)]
-    pub async fn next_with_state(&mut self) -> Option<Result<PendingMessage, StoreError>> {
-        // A long backlog that is entirely in memory would otherwise occupy the worker thread.
-        tokio::task::coop::consume_budget().await;
-        loop {
-            if let Some(loaded) = self.loaded.pop_front() {
-                return Some(loaded);
-            }
-            match self.entries.front() {
-                Some(entry @ BrowsedMessage { body: Some(message), .. }) => {
-                    let found = Ok(PendingMessage::new(entry, Arc::clone(message), &self.runtime));
-                    self.entries.pop_front();
-                    return Some(found);
-                }
-                Some(_) => self.load_bodies().await,
-                None => match self.job_keys.first() {
-                    Some(&key) => self.fetch_jobs(key).await,
-                    None => self.fetch_page().await?,
-                },
-            }
-        }
     }
 
     /// Fetches the entries of the scheduled messages whose job ids have the hash `key`. If the ids have not been
@@ -228,5 +195,41 @@ impl QueueCursor {
         let results =
             results.map(|(entry, (_, outcome))| Ok(PendingMessage::new(&entry, outcome?, &self.runtime)));
         self.loaded.extend(results.filter(|outcome| !matches!(outcome, Err(StoreError::NotFound { .. }))));
+    }
+}
+
+/// The methods of [`QueueCursor`] that only Corriere's own crates call.
+#[ext(QueueCursorInternals)]
+pub impl QueueCursor {
+    /// Returns a pagination token for the position after `message`. Pass the token to
+    /// [`QueueHandle::browse_from`](crate::QueueHandle::browse_from) to resume browsing from that position.
+    /// The token is valid until the broker restarts.
+    ///
+    /// Returns `None` if the broker has stopped.
+    fn token_after(&self, message: &PendingMessage) -> Option<String> {
+        self.cursor.map(|cursor| cursor.token_after(message.location))
+    }
+
+    /// Like [`QueueCursor::next`], but also returns the message's delivery state.
+    async fn next_with_state(&mut self) -> Option<Result<PendingMessage, StoreError>> {
+        // A long backlog that is entirely in memory would otherwise occupy the worker thread.
+        tokio::task::coop::consume_budget().await;
+        loop {
+            if let Some(loaded) = self.loaded.pop_front() {
+                return Some(loaded);
+            }
+            match self.entries.front() {
+                Some(entry @ BrowsedMessage { body: Some(message), .. }) => {
+                    let found = Ok(PendingMessage::new(entry, Arc::clone(message), &self.runtime));
+                    self.entries.pop_front();
+                    return Some(found);
+                }
+                Some(_) => self.load_bodies().await,
+                None => match self.job_keys.first() {
+                    Some(&key) => self.fetch_jobs(key).await,
+                    None => self.fetch_page().await?,
+                },
+            }
+        }
     }
 }

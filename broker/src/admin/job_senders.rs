@@ -9,6 +9,7 @@ use corriere_core::provider::ConnectOptions;
 use corriere_core::quota::Ledger;
 
 use super::QueueHandle;
+use crate::internal::QueueCursorInternals;
 use crate::machine::Machine;
 use crate::runtime::BrokerRuntime;
 

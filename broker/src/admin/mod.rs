@@ -1,8 +1,8 @@
 //! Administration and monitoring of a running broker.
 
-mod browse;
+pub(crate) mod browse;
 pub(crate) mod job_senders;
-mod queue_handle;
+pub(crate) mod queue_handle;
 pub(crate) mod retained;
 mod scheduler;
 

@@ -10,10 +10,12 @@ use corriere_core::provider::ProviderError;
 use corriere_core::quota::Account;
 use corriere_core::{Destination, Message};
 use corriere_store::{LifetimeStats, Recipient};
+use easy_ext::ext;
 
 use super::browse::{PendingMessage, QueueCursor};
-use crate::internal;
+use crate::internal::QueueCursorInternals;
 use crate::machine::{AdminAction, AdminRequest, BrowseCursor, MessageOperation, job};
+use crate::reserved_names;
 use crate::runtime::BrokerRuntime;
 use crate::status::operation_counts::OperationCounts;
 use crate::status::stats::DestinationStats;
@@ -64,7 +66,7 @@ impl QueueHandle {
     }
 
     pub(crate) fn scheduled(runtime: Arc<BrokerRuntime>, target: Destination) -> Result<Self, ProviderError> {
-        Ok(Self::new(runtime, internal::job_queue(&target)?.into(), target))
+        Ok(Self::new(runtime, reserved_names::job_queue(&target)?.into(), target))
     }
 
     /// Returns a handle whose operations stop after `limit` messages have matched the filter.
@@ -80,13 +82,6 @@ impl QueueHandle {
     #[must_use]
     pub fn with_ids(self, ids: impl IntoIterator<Item = String>) -> Self {
         Self { ids: Some(ids.into_iter().collect()), ..self }
-    }
-
-    /// Returns a handle that charges `payer` for the destinations that [`QueueHandle::retry`] creates.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_payer(self, payer: Option<Account>) -> Self {
-        Self { payer, ..self }
     }
 
     /// Returns the `Destination` that identifies this queue, or the topic of a durable subscription.
@@ -136,54 +131,6 @@ impl QueueHandle {
         self.import_with_ids(messages.into_iter().map(|message| (message, None)).collect()).await
     }
 
-    /// Like [`QueueHandle::import`], but skips a message if its duplicate id has been imported into this queue
-    /// before. A skipped message counts as imported.
-    #[doc(hidden)]
-    pub async fn import_with_ids(
-        &self,
-        messages: Vec<(Message, Option<Arc<str>>)>,
-    ) -> Result<usize, QueueError> {
-        let mut prepared = Vec::with_capacity(messages.len());
-        for (mut message, duplicate_id) in messages {
-            if message.headers().message_id.is_none() {
-                return Err(QueueError::NoMessageId);
-            }
-            // The messages of a wildcard subscription keep the topic to which they were published.
-            if !message.headers().destination.as_ref().is_some_and(|it| self.destination.includes(it)) {
-                message.headers_mut().destination = Some(self.destination.clone());
-            }
-            message.headers_mut().delivery_count = 0;
-            prepared.push((Arc::new(message), duplicate_id));
-        }
-        let (mut imported, mut retries, mut progress) = (0, 0, 0);
-        while imported < prepared.len() && retries < MAX_IMPORT_RETRIES {
-            let (first, first_id) = &prepared[imported];
-            // A non-persistent message would overtake the persistent messages of its batch.
-            let (mode, has_ids) = (first.headers().delivery_mode, first_id.is_some());
-            let batch: Vec<_> = prepared[imported..]
-                .iter()
-                .take_while(|(message, id)| {
-                    message.headers().delivery_mode == mode && id.is_some() == has_ids
-                })
-                .take(MAX_BATCH_MESSAGES)
-                .cloned()
-                .collect();
-            let (count, request) = (batch.len(), AdminRequest::Import(self.source.clone(), batch));
-            let done = self.runtime.run_admin_request(request).await?.done as usize;
-            if imported + done > progress {
-                (progress, retries) = (imported + done, 0);
-            } else {
-                retries += 1;
-                tokio::time::sleep(IMPORT_RETRY_DELAY).await;
-            }
-            // A duplicate is done even if the store rejects an earlier message, so such a batch is repeated whole.
-            if done == count || !has_ids {
-                imported += done;
-            }
-        }
-        Ok(imported)
-    }
-
     /// Removes the messages that match `filter`.
     ///
     /// # Errors
@@ -206,26 +153,6 @@ impl QueueHandle {
     /// See [`QueueHandle::purge`].
     pub async fn retry(&self, filter: impl Fn(&Message) -> bool) -> Result<OperationCounts, QueueError> {
         self.apply(AdminAction::Retry, filter).await
-    }
-
-    /// Like [`QueueHandle::retry`] for one browsed message, which is replaced by `edited` in the same atomic step.
-    /// `edited` must keep the headers and the dead-letter properties of the original.
-    ///
-    /// # Errors
-    /// Fails if the properties of `edited` are too large. See also [`QueueHandle::purge`].
-    #[doc(hidden)]
-    pub async fn retry_edited(
-        &self,
-        pending: PendingMessage,
-        edited: Message,
-    ) -> Result<OperationCounts, QueueError> {
-        let request = AdminRequest::RetryEdited {
-            source: self.source.clone(),
-            location: pending.location,
-            original: pending.message,
-            edited: Arc::new(edited),
-        };
-        Ok(self.runtime.run_admin_request(request).await?)
     }
 
     /// Moves the messages that match `filter` to another queue or topic. A target queue is created if it does
@@ -305,7 +232,7 @@ impl QueueHandle {
     /// Returns a cursor that includes all messages to which an operation can apply.
     pub(super) fn candidates(&self) -> QueueCursor {
         match (&self.ids, &self.source) {
-            (Some(ids), Recipient::Queue(queue)) if internal::is_job_queue(queue) => {
+            (Some(ids), Recipient::Queue(queue)) if reserved_names::is_job_queue(queue) => {
                 QueueCursor::over_jobs(Arc::clone(&self.runtime), self.source.clone(), ids)
             }
             _ => self.browse(),
@@ -342,7 +269,7 @@ impl QueueHandle {
             if let (AdminAction::Retry, Some(payer)) = (&action, &self.payer) {
                 let mut origins: LookupSet<_> =
                     messages.iter().filter_map(|(_, it)| it.original_destination()).collect();
-                origins.retain(|origin| !internal::is_internal(origin));
+                origins.retain(|origin| !reserved_names::is_internal(origin));
                 for origin in origins {
                     self.runtime
                         .run_admin_request(AdminRequest::CreateCharged(origin, payer.clone()))
@@ -357,5 +284,77 @@ impl QueueHandle {
         }
         outcome.unreadable += cursor.unreachable();
         Ok(outcome)
+    }
+}
+
+/// The methods of [`QueueHandle`] that only Corriere's own crates call.
+#[ext(QueueHandleInternals)]
+pub impl QueueHandle {
+    /// Returns a handle that charges `payer` for the destinations that [`QueueHandle::retry`] creates.
+    fn with_payer(self, payer: Option<Account>) -> Self {
+        Self { payer, ..self }
+    }
+
+    /// Like [`QueueHandle::import`], but skips a message if its duplicate id has been imported into this queue
+    /// before. A skipped message counts as imported.
+    async fn import_with_ids(&self, messages: Vec<(Message, Option<Arc<str>>)>) -> Result<usize, QueueError> {
+        let mut prepared = Vec::with_capacity(messages.len());
+        for (mut message, duplicate_id) in messages {
+            if message.headers().message_id.is_none() {
+                return Err(QueueError::NoMessageId);
+            }
+            // The messages of a wildcard subscription keep the topic to which they were published.
+            if !message.headers().destination.as_ref().is_some_and(|it| self.destination.includes(it)) {
+                message.headers_mut().destination = Some(self.destination.clone());
+            }
+            message.headers_mut().delivery_count = 0;
+            prepared.push((Arc::new(message), duplicate_id));
+        }
+        let (mut imported, mut retries, mut progress) = (0, 0, 0);
+        while imported < prepared.len() && retries < MAX_IMPORT_RETRIES {
+            let (first, first_id) = &prepared[imported];
+            // A non-persistent message would overtake the persistent messages of its batch.
+            let (mode, has_ids) = (first.headers().delivery_mode, first_id.is_some());
+            let batch: Vec<_> = prepared[imported..]
+                .iter()
+                .take_while(|(message, id)| {
+                    message.headers().delivery_mode == mode && id.is_some() == has_ids
+                })
+                .take(MAX_BATCH_MESSAGES)
+                .cloned()
+                .collect();
+            let (count, request) = (batch.len(), AdminRequest::Import(self.source.clone(), batch));
+            let done = self.runtime.run_admin_request(request).await?.done as usize;
+            if imported + done > progress {
+                (progress, retries) = (imported + done, 0);
+            } else {
+                retries += 1;
+                tokio::time::sleep(IMPORT_RETRY_DELAY).await;
+            }
+            // A duplicate is done even if the store rejects an earlier message, so such a batch is repeated whole.
+            if done == count || !has_ids {
+                imported += done;
+            }
+        }
+        Ok(imported)
+    }
+
+    /// Like [`QueueHandle::retry`] for one browsed message, which is replaced by `edited` in the same atomic step.
+    /// `edited` must keep the headers and the dead-letter properties of the original.
+    ///
+    /// # Errors
+    /// Fails if the properties of `edited` are too large. See also [`QueueHandle::purge`].
+    async fn retry_edited(
+        &self,
+        pending: PendingMessage,
+        edited: Message,
+    ) -> Result<OperationCounts, QueueError> {
+        let request = AdminRequest::RetryEdited {
+            source: self.source.clone(),
+            location: pending.location,
+            original: pending.message,
+            edited: Arc::new(edited),
+        };
+        Ok(self.runtime.run_admin_request(request).await?)
     }
 }

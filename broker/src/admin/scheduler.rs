@@ -4,13 +4,14 @@
 
 use std::sync::Arc;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::{Confirmation, ProviderError, Receipt};
 use corriere_core::schedule::{SchedulerAction, SchedulerRequest};
 use corriere_core::{DeliveryMode, Destination, Message, MessageId};
 
 use super::{QueueCursor, QueueError, QueueHandle};
-use crate::internal;
 use crate::machine::{AdminAction, Machine, job};
+use crate::reserved_names;
 use crate::runtime::BrokerRuntime;
 use crate::status::operation_counts::OperationCounts;
 
@@ -80,7 +81,7 @@ async fn browse(
     reply_to: &Destination,
     request_id: Arc<str>,
 ) -> Result<(), QueueError> {
-    internal::check(reply_to)?;
+    reserved_names::check(reply_to)?;
     let replies = QueueHandle::new(runtime, reply_to.clone().into(), reply_to.clone());
     let mut sequence = 0;
     for (mut cursor, _) in queues {

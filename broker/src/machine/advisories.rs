@@ -11,6 +11,10 @@ use corriere_core::advisory::{
     self, Advisory, AdvisoryTopic, CONNECTION_TOPIC, ConsumerDetails, TOPIC_PREFIX, is_advisory_topic,
 };
 use corriere_core::collections::LookupMap;
+use corriere_core::internal::{
+    AdvisoryInternals, ConsumerDetailsInternals, DestinationRoutingInternals, MessageInternals,
+    PropertiesInternals, SelectorInternals,
+};
 use corriere_core::provider::{ProviderError, Subscribe};
 use corriere_core::{
     Body, ConnectionId, DeliveryMode, Destination, Message, MessageId, Selector, SessionId, Timestamp,

@@ -28,7 +28,7 @@ use super::transactions::Transactions;
 use super::transfers::Transfers;
 use super::warnings::Warnings;
 use crate::config::BrokerConfig;
-use crate::internal::is_internal;
+use crate::reserved_names::is_internal;
 use crate::status::stats::DestinationStats;
 use crate::status::subscriptions::DurableSubscription;
 
@@ -195,7 +195,6 @@ impl Machine {
 
     /// Returns how many times a consumer has been visited to release its prefetched bodies. Tests use this as a
     /// measure of work.
-    #[doc(hidden)]
     #[must_use]
     pub fn prefetch_releases(&self) -> u64 {
         self.pager.prefetch_releases()

@@ -12,6 +12,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use corriere_core::collections::LookupMap;
+use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, MessageId};
 use corriere_store::StoredId;

@@ -43,6 +43,7 @@ use crate::config::BrokerConfig;
 use crate::machine::{AdminRequest, BatchId, ConnectionKey, Input, Location, Machine, RequestId};
 use crate::schedule_guard::ScheduleGuard;
 use crate::status::operation_counts::OperationCounts;
+use corriere_core::internal::ClockInternals;
 use state::{State, StoreState};
 use work::Work;
 

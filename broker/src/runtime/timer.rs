@@ -4,6 +4,7 @@
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 
+use corriere_core::internal::ClockInternals;
 use corriere_core::time::Moment;
 use corriere_core::{Clock, Timestamp};
 use tokio::task::coop::consume_budget;

@@ -130,10 +130,8 @@ pub struct ConnectionStatus {
     /// The number of open consumers.
     pub consumers: usize,
     /// The messages that the client has sent.
-    #[doc(hidden)]
     pub sent: MessageCounter,
     /// The messages that the broker has dispatched to the client.
-    #[doc(hidden)]
     pub dispatched: MessageCounter,
 }
 

@@ -1,5 +1,7 @@
 //! Per-destination message statistics.
 
+use easy_ext::ext;
+
 /// Message counters of a destination since broker startup. A topic's counters are summed over its
 /// subscriptions.
 ///
@@ -58,13 +60,6 @@ impl DestinationStats {
             + self.moved_out
     }
 
-    /// Returns `true` if the counters balance: every message that entered the destination has either left or
-    /// is still pending.
-    #[must_use]
-    pub fn are_conserved(&self) -> bool {
-        self.total_in() == self.total_out() + self.pending
-    }
-
     /// Marks all pending messages as discarded.
     pub(crate) fn discard_all(&mut self) {
         self.discarded += std::mem::take(&mut self.pending);
@@ -87,5 +82,15 @@ impl DestinationStats {
         self.in_flight += other.in_flight;
         self.redelivered += other.redelivered;
         self.duplicates += other.duplicates;
+    }
+}
+
+/// The methods of [`DestinationStats`] that only Corriere's own crates call.
+#[ext(DestinationStatsInternals)]
+pub impl DestinationStats {
+    /// Returns `true` if the counters balance: every message that entered the destination has either left or
+    /// is still pending.
+    fn are_conserved(&self) -> bool {
+        self.total_in() == self.total_out() + self.pending
     }
 }

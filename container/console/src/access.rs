@@ -7,15 +7,16 @@ use std::sync::Arc;
 
 use axum::extract::{ConnectInfo, Request};
 use axum::http::StatusCode;
+use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::{ConfigError, ConfigErrors, ManagementConfig};
 use corriere_core::provider::Password;
 use corriere_web::{header, is_cross_origin, is_trusted_host};
 use subtle::ConstantTimeEq;
 
-use crate::audit::{AuditLog, Kind};
+use crate::audit::{AuditKind, AuditLog};
 use crate::error::{ApiError, ApiResult};
 
-/// Guesses are not throttled, so a token must be too long to guess.
+/// The minimum length of a token. Failed sign-ins are not throttled, so a token must be too long to guess.
 const MIN_TOKEN_CHARS: usize = 16;
 /// The header that the page adds to its requests.
 const PAGE_HEADER: &str = "x-corriere-console";
@@ -43,7 +44,8 @@ impl Operator {
     }
 
     /// Also lets the operator send any message to a destination that the service listens to. A handler cannot tell it from
-    /// a genuine one, so this is as strong as whatever the handlers do. It has no effect on a [read-only](Self::read_only) operator.
+    /// a genuine one, so this is as strong as whatever the handlers do. It has no effect on a [read-only](Self::read_only)
+    /// operator.
     #[must_use]
     pub fn may_send(self) -> Self {
         Self { may_send: true, ..self }
@@ -78,17 +80,17 @@ impl Caller {
         matches!(self.identity, Identity::Token)
     }
 
-    /// Returns the name in the log, and as the author of a pause.
+    /// Returns the caller's name for the audit trail.
     pub(crate) fn name(&self) -> &str {
         self.operator().unwrap_or("(token)")
     }
 
     /// Logs an action. Call this before the action, which may take effect even if the client disconnects.
     pub(crate) fn audit(&self, action: impl Display) {
-        self.audit_as(Kind::Change, action);
+        self.audit_as(AuditKind::Change, action);
     }
 
-    pub(crate) fn audit_as(&self, kind: Kind, action: impl Display) {
+    pub(crate) fn audit_as(&self, kind: AuditKind, action: impl Display) {
         self.log.write(kind, self.name(), self.peer, &action.to_string());
     }
 }
@@ -156,7 +158,7 @@ impl Policy {
             log: Arc::clone(&self.log),
         };
         if let Some(operator) = request.extensions().get::<Operator>() {
-            // The application may admit operators by their network, which a rebound page shares.
+            // The application may admit operators by their network, which a hostile page can reach through DNS rebinding.
             if !self.hosts.is_empty() {
                 self.check_host(request)?;
             }
@@ -174,7 +176,7 @@ impl Policy {
         let checked = check_token(token, request);
         // A page that has not signed in yet sends no token at all.
         if checked.is_err() && request.headers().contains_key("authorization") {
-            self.log.write(Kind::Refusal, "(unknown)", peer, "sign in with a wrong token");
+            self.log.write(AuditKind::Refusal, "(unknown)", peer, "sign in with a wrong token");
         }
         checked.map(|()| caller(Identity::Token))
     }
@@ -205,14 +207,16 @@ fn check_token(token: &Password, request: &Request) -> ApiResult<()> {
     Err(ApiError::new(StatusCode::UNAUTHORIZED, reason))
 }
 
-/// Refuses a request that a browser makes for another site. That site could not read the answer to a GET, but could cause the work.
+/// Refuses a request that a browser makes for another site. That site could not read the answer to a GET, but could cause the
+/// work.
 fn check_site(caller: &Caller, request: &Request) -> ApiResult<()> {
     let headers = request.headers();
     let is_allowed = match header(headers, "sec-fetch-site") {
         // The user has typed the address.
         Some("none") => request.method().is_safe(),
-        // Over plain HTTP a browser sends only `Origin`, which differs from `Host` behind a proxy that replaces the latter. Another
-        // site can add neither a token nor the page's own header without a preflight request, which the console does not grant.
+        // Over plain HTTP a browser sends only `Origin`, which differs from `Host` behind a proxy that replaces the latter.
+        // Another site can add neither a token nor the page's own header without a preflight request, which the console does
+        // not grant.
         None if caller.has_token() || headers.contains_key(PAGE_HEADER) => true,
         _ => !is_cross_origin(headers),
     };

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use corriere_core::text::Escaped;
 use parking_lot::Mutex;
 
-/// The time after which the counts of [`Kind::Read`] and [`Kind::Refusal`] start again.
+/// The time after which the counts of [`AuditKind::Read`] and [`AuditKind::Refusal`] start again.
 const WINDOW: Duration = Duration::from_secs(60);
 
 /// What a line records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Kind {
+pub(crate) enum AuditKind {
     /// An action, or its result.
     Change,
     /// A request that has shown payloads.
@@ -21,8 +21,9 @@ pub(crate) enum Kind {
     Refusal,
 }
 
-impl Kind {
-    /// Returns how many lines a user gets in one window. After those, only every power of two is written.
+impl AuditKind {
+    /// Returns how many lines of this kind are written for one user in one window. Beyond that number, a line is written only
+    /// when the count is a power of two.
     fn full_lines(self) -> u64 {
         match self {
             Self::Change => u64::MAX,
@@ -38,12 +39,12 @@ pub(crate) struct AuditLog(Mutex<Window>);
 #[derive(Debug, Default)]
 struct Window {
     started_at: Option<Instant>,
-    counts: HashMap<(Kind, String), u64>,
+    counts: HashMap<(AuditKind, String), u64>,
 }
 
 impl AuditLog {
     /// Writes a line, unless `user` floods the log. Changes and refusals are warnings, so that a quiet log has them too.
-    pub(crate) fn write(&self, kind: Kind, user: &str, peer: Option<SocketAddr>, action: &str) {
+    pub(crate) fn write(&self, kind: AuditKind, user: &str, peer: Option<SocketAddr>, action: &str) {
         let count = self.count(kind, user);
         let is_flood = count > kind.full_lines();
         if is_flood && !count.is_power_of_two() {
@@ -53,14 +54,14 @@ impl AuditLog {
         let peer = peer.map(tracing::field::display);
         let action = Escaped(format!("{action:.2000}"));
         let similar_this_minute = is_flood.then_some(count);
-        if kind == Kind::Read {
+        if kind == AuditKind::Read {
             tracing::info!(target: "corriere::audit", %user, peer, %action, similar_this_minute, "console action");
         } else {
             tracing::warn!(target: "corriere::audit", %user, peer, %action, similar_this_minute, "console action");
         }
     }
 
-    fn count(&self, kind: Kind, user: &str) -> u64 {
+    fn count(&self, kind: AuditKind, user: &str) -> u64 {
         let mut window = self.0.lock();
         if window.started_at.is_none_or(|time| time.elapsed() >= WINDOW) {
             *window = Window { started_at: Some(Instant::now()), counts: HashMap::new() };

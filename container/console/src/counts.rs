@@ -1,15 +1,17 @@
 //! Asks the brokers for the backlog and the dead letters of each listener.
 //!
-//! One task does so for all requests, and only when one has asked. A closed console therefore costs the broker nothing, many
-//! open ones cost no more than one, and a broker that does not answer delays no page for long.
+//! One task counts for all requests, and only when a request has asked. A closed console therefore costs the broker nothing,
+//! many open consoles cost no more than one, and a broker that does not answer delays no page for long.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use corriere_container::application::ListenerRegistry;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener_container::{ContainerSettings, ListenerContainer};
 use corriere_container::service::{Causes, QueueSummary, Service, State};
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::{Capability, LagGauge};
 use corriere_core::{AcknowledgeMode, JmsError};
 use futures_util::future::join_all;
@@ -20,13 +22,14 @@ use tokio::time::timeout;
 
 /// The age of the counts at which a request has them renewed.
 const RENEWAL_AGE: Duration = Duration::from_millis(1_500);
-/// The age at which a request also waits for the new ones.
+/// The age of the counts at which a request waits for new counts, for up to `MAX_WAIT`.
 const STALE_AGE: Duration = Duration::from_secs(10);
 const MAX_WAIT: Duration = Duration::from_millis(600);
 const BROKER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of listeners that are counted at once. Each can take a connection.
 const CONCURRENCY: usize = 8;
-/// Browsing transfers the messages, and ActiveMQ shows a browser only one page of them.
+/// The most messages that are browsed to count a backlog. Browsing transfers the messages, and ActiveMQ shows a browser only
+/// one page of them.
 const MAX_BROWSED_MESSAGES: u64 = 200;
 const MAX_BROWSE_TIME: Duration = Duration::from_millis(300);
 /// How long a browsed count is reused.
@@ -38,7 +41,7 @@ const FAILED_BROWSE_PAUSE: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Amount {
     pub(crate) count: u64,
-    /// `false` if there may be more.
+    /// Whether `count` is exact. If it is `false`, there may be more messages.
     pub(crate) is_complete: bool,
     /// `true` if the count includes the messages of other listeners.
     pub(crate) is_shared: bool,
@@ -68,14 +71,14 @@ impl Amount {
     }
 }
 
-/// What is known of one listener. Nothing is before its first count.
+/// The counts of one listener. All fields are `None` until the listener has been counted.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Count {
-    /// The name of its queue.
+    /// The name of the listener's queue.
     pub(crate) queue: Option<String>,
     pub(crate) backlog: Option<Amount>,
     pub(crate) retrying: Option<Amount>,
-    /// The summary, or the reason why there is none.
+    /// The listener's dead letters by cause, or the reason why they could not be counted.
     pub(crate) summary: Option<Arc<Result<Causes, String>>>,
     /// The time until which `backlog` is reused, if it was browsed.
     browsed_until: Option<Instant>,
@@ -128,7 +131,7 @@ impl Counts {
 pub(crate) struct Counter {
     counts: Mutex<Counts>,
     wanted: Notify,
-    /// The start of the latest round that has ended.
+    /// The start time of the latest round of counting that has ended.
     counted_at: watch::Sender<Option<Instant>>,
     /// The time of the latest action, which has made the earlier counts wrong.
     changed_at: Mutex<Instant>,
@@ -168,16 +171,17 @@ impl Counter {
 
     /// Counts whenever a request has asked for it. Never returns.
     pub(crate) async fn run(&self, registry: &ListenerRegistry, service: &Service) {
-        let turns = Semaphore::new(CONCURRENCY);
+        let permits = Semaphore::new(CONCURRENCY);
         loop {
             self.wanted.notified().await;
-            let (started_at, containers) = (Instant::now(), registry.all());
+            let started_at = Instant::now();
+            let containers = registry.all();
             self.counts.lock().0.retain(|id, _| containers.iter().any(|it| it.listener().id == *id));
             let queues =
                 timeout(BROKER_TIMEOUT, service.queues()).await.ok().and_then(Result::ok).unwrap_or_default();
             let mut counting = Vec::new();
             for container in &containers {
-                counting.push(self.count(container, service, &queues, &turns));
+                counting.push(self.count(container, service, &queues, &permits));
             }
             join_all(counting).await;
             self.counted_at.send_replace(Some(started_at));
@@ -189,10 +193,11 @@ impl Counter {
         container: &ListenerContainer,
         service: &Service,
         queues: &[QueueSummary],
-        turns: &Semaphore,
+        permits: &Semaphore,
     ) {
-        let _turn = turns.acquire().await;
-        let (id, settings) = (container.listener().id, container.settings());
+        let _permit = permits.acquire().await;
+        let id = container.listener().id;
+        let settings = container.settings();
         let mut count = self.counts.lock().of(id);
         let causes = async { service.listener(id)?.messages(State::Dead).recent_causes().await };
         let summary = match timeout(BROKER_TIMEOUT, causes).await {
@@ -243,7 +248,8 @@ async fn browse_backlog(settings: &ContainerSettings) -> Result<Option<Amount>, 
     }
     connection.start()?;
     let session = connection.create_session(AcknowledgeMode::Auto).await?;
-    let (mut browser, started_at) = (session.create_browser(queue).await?, Instant::now());
+    let mut browser = session.create_browser(queue).await?;
+    let started_at = Instant::now();
     let mut amount = Amount::exactly(0);
     while amount.is_complete && browser.next().await?.is_some() {
         amount.count += 1;

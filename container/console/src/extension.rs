@@ -6,7 +6,8 @@ use std::time::Instant;
 use async_trait::async_trait;
 use corriere_config::ConfigErrors;
 use corriere_container::application::{Application, Error};
-use corriere_container::extension::{Extension, Phase, Planned, RunningExtension, Startup};
+use corriere_container::extension::{Extension, Planned, RunningExtension, Startup, StartupPhase};
+use corriere_container::internal::ApplicationInternals;
 use corriere_core::Clock;
 use tokio::runtime::Handle;
 
@@ -19,8 +20,8 @@ inventory::submit!(&Console as &dyn Extension);
 
 #[async_trait]
 impl Extension for Console {
-    fn phase(&self) -> Phase {
-        Phase::Application
+    fn phase(&self) -> StartupPhase {
+        StartupPhase::Application
     }
 
     fn is_console(&self) -> bool {
@@ -31,7 +32,7 @@ impl Extension for Console {
         Policy::check(&plan.configuration.management, problems);
     }
 
-    /// Always starts, because the application may mount the console later.
+    /// Starts the extension even if no console is configured, because the application may mount one later.
     async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error> {
         Ok(Some(Box::new(Installed {
             mounted_policy: Policy::new(&startup.configuration.management),

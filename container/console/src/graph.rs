@@ -4,17 +4,20 @@ use std::collections::HashMap;
 use std::fmt::Write;
 
 use corriere_container::application::PlannedListener;
+use corriere_container::internal::PlannedListenerInternals;
 use corriere_container::listener::ListenerDef;
 use corriere_container::listener_container::ContainerSettings;
 use corriere_core::Destination;
+use corriere_core::internal::DestinationRoutingInternals;
+use corriere_templates::internal::DestinationRefInternals;
 use serde::Serialize;
 
-/// The number of destinations that are drawn for one sender. A sender with more computes their names.
+/// The number of destinations that are drawn for one sender. A sender that exceeds it probably computes the names at run time.
 const MAX_DESTINATIONS: usize = 16;
 
 /// Returns the flow that `listeners` declare, as a [Mermaid](https://mermaid.js.org) flowchart.
 ///
-/// It has each listener's destination and `send_to`, and the destination constants of sagas. What a handler sends with a
+/// The chart has each listener's destination and `send_to`, and the destination constants of sagas. What a handler sends with a
 /// template is learnt at run time, so only the chart of a running console has it.
 ///
 /// ```no_run
@@ -107,7 +110,7 @@ pub(crate) struct Edge {
     traffic: Traffic,
 }
 
-/// A listener as the graph sees it.
+/// A listener with the settings and the traffic that the graph draws.
 pub(crate) struct Member<'a> {
     pub(crate) listener: &'a ListenerDef,
     pub(crate) settings: &'a ContainerSettings,
@@ -166,7 +169,8 @@ impl Graph {
     }
 
     fn add_inputs(&mut self, member: &Member<'_>) {
-        let (node, destination) = (member.node(), &member.settings.destination);
+        let node = member.node();
+        let destination = &member.settings.destination;
         if member.has_private_queue() {
             self.position(&node);
             self.owners.insert(destination.clone(), node);
@@ -234,7 +238,8 @@ impl Graph {
 
     /// Adds an edge, or adds `traffic` to the one that exists.
     fn add_edge(&mut self, from: &Node, to: &Node, kind: EdgeKind, traffic: Traffic) {
-        let (from, to) = (self.position(from), self.position(to));
+        let from = self.position(from);
+        let to = self.position(to);
         let position = *self.edge_positions.entry((from, to)).or_insert(self.edges.len());
         match self.edges.get_mut(position) {
             Some(edge) => {

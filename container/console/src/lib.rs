@@ -9,7 +9,7 @@
 //! | `api` | One module of the HTTP API for each page |
 //! | `service` | What all consoles of one application share |
 //! | `meters` | Rates and latencies, measured in this process |
-//! | `fleet` | The summaries of the other instances |
+//! | `instances` | The summaries of the other instances |
 //! | `view`, `redactor` | What is shown of a message |
 //! | `counts` | Backlogs and dead letters, asked of the broker while a console is open |
 //! | `graph` | The nodes and edges of the flow |
@@ -20,8 +20,8 @@ mod audit;
 mod counts;
 mod error;
 mod extension;
-mod fleet;
 mod graph;
+mod instances;
 mod meters;
 mod redactor;
 mod routes;

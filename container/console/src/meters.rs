@@ -8,12 +8,13 @@ use corriere_container::listener_container::inspection::Measurement;
 use corriere_core::Timestamp;
 use serde::Serialize;
 
+use corriere_container::internal::ListenerContainerInspectionInternals;
 use corriere_container::sends::SendTable;
 
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of intervals over which a rate is averaged.
 const RATE_INTERVALS: usize = 5;
-/// 15 minutes.
+/// The number of points in a listener's history, which cover 15 minutes.
 const HISTORY_POINTS: usize = 900;
 
 /// The latest values of a counter.
@@ -53,13 +54,13 @@ pub(crate) struct ListenerMeter {
     recorded_at: Option<Instant>,
     /// The rates, with the latency of the latest calls, however long ago they were.
     pub(crate) current: Point,
-    /// Oldest first. A point has the latency of its own interval.
+    /// The listener's history, oldest first. Each point has the latency of its own interval.
     pub(crate) history: VecDeque<Point>,
     pub(crate) last_success: Option<(Timestamp, Duration)>,
 }
 
 impl ListenerMeter {
-    fn record(&mut self, now: Instant, time: Timestamp, measurement: Measurement) {
+    fn record(&mut self, now: Instant, time: Timestamp, measurement: &Measurement) {
         self.handled.record(now, measurement.handled);
         self.failed.record(now, measurement.failed);
         self.last_success = measurement.last_success;
@@ -82,18 +83,20 @@ impl ListenerMeter {
 
 #[derive(Debug, Default)]
 pub(crate) struct Meters {
-    /// By the number of the container, because a listener that is registered again counts from zero.
+    /// The meters of the listeners. The key is the container's number, because a listener that is registered again counts from
+    /// zero.
     listeners: HashMap<u64, ListenerMeter>,
     routes: HashMap<usize, Rate>,
 }
 
 impl Meters {
     pub(crate) fn sample(&mut self, containers: &[ListenerContainer], sends: &SendTable, time: Timestamp) {
-        let (now, mut previous) = (Instant::now(), std::mem::take(&mut self.listeners));
+        let now = Instant::now();
+        let mut previous = std::mem::take(&mut self.listeners);
         for container in containers {
             let number = container.container_id().number();
             let mut meter = previous.remove(&number).unwrap_or_default();
-            meter.record(now, time, container.measure());
+            meter.record(now, time, &container.measure());
             self.listeners.insert(number, meter);
         }
         for (index, route) in sends.routes() {
@@ -101,7 +104,7 @@ impl Meters {
         }
     }
 
-    /// Returns `None` for a listener that was registered less than an interval ago.
+    /// Returns the meter of a listener, or `None` if the listener has been registered since the latest sample.
     pub(crate) fn listener(&self, container: &ListenerContainer) -> Option<&ListenerMeter> {
         self.listeners.get(&container.container_id().number())
     }

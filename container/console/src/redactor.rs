@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Body, Message};
 use serde_json::Value;
 
@@ -22,8 +23,8 @@ pub(crate) const MASK: &str = "[redacted]";
 pub struct Redactor(Arc<dyn Fn(&mut Message) + Send + Sync>);
 
 impl Redactor {
-    /// Creates a redactor that calls `redact` with a writable copy of each message. A saga's state is a text message.
-    /// So is Avro, as JSON; if it cannot be decoded, its whole body is masked beforehand.
+    /// Creates a redactor that calls `redact` with a writable copy of each message. A saga's state is a text message. An Avro
+    /// message is passed as JSON text; if it cannot be decoded, its whole body is masked beforehand.
     pub fn new(redact: impl Fn(&mut Message) + Send + Sync + 'static) -> Self {
         Self(Arc::new(redact))
     }
@@ -69,14 +70,16 @@ fn mask_body(names: &[String], body: &mut Body) {
     }
 }
 
-/// Returns whether it has masked anything. The parser has limited the depth.
+/// Masks the fields of `value` that have one of `names`, and returns whether there were any. The JSON parser has limited the
+/// depth of the recursion.
 fn mask_fields(names: &[String], value: &mut Value) -> bool {
     let mut has_masked = false;
     match value {
         Value::Object(fields) => {
             for (name, field) in fields {
                 if is_listed(names, name) {
-                    (*field, has_masked) = (MASK.into(), true);
+                    *field = MASK.into();
+                    has_masked = true;
                 } else {
                     has_masked |= mask_fields(names, field);
                 }

@@ -18,7 +18,7 @@ use corriere_web::{Asset, add_security_headers, asset_router, embed};
 
 use crate::access::{Caller, Policy, authorize};
 use crate::api;
-use crate::audit::Kind;
+use crate::audit::AuditKind;
 use crate::error::{ApiError, ApiResult};
 use crate::extension::Installed;
 use crate::service::Service;
@@ -84,14 +84,13 @@ const FILES: &[Asset] = embed!(
 pub fn router(application: &Application) -> Router {
     let installed = Installed::of(application);
     let service = OnceLock::from(installed.service(application));
-    assemble(Arc::new(Gate { policy: installed.mounted_policy.clone(), service }))
+    assemble(Arc::new(GuardState { policy: installed.mounted_policy.clone(), service }))
 }
 
 /// The console on the management endpoint, which answers before the application has started.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct ServedConsole {
-    gate: Arc<Gate>,
+    guard_state: Arc<GuardState>,
     generated_token: Option<Password>,
 }
 
@@ -104,7 +103,7 @@ impl ServedConsole {
     pub fn new(config: &ManagementConfig) -> io::Result<Self> {
         let mut policy = Policy::new(config);
         let generated_token = policy.generate_missing_token()?;
-        Ok(Self { gate: Arc::new(Gate { policy, service: OnceLock::new() }), generated_token })
+        Ok(Self { guard_state: Arc::new(GuardState { policy, service: OnceLock::new() }), generated_token })
     }
 
     /// Returns a link to the console at `url`, which signs in if the token is a generated one.
@@ -119,24 +118,24 @@ impl ServedConsole {
 
     /// Returns the routes, which need the peer's address as `ConnectInfo`.
     pub fn router(&self) -> Router {
-        assemble(Arc::clone(&self.gate))
+        assemble(Arc::clone(&self.guard_state))
     }
 
     /// Makes the console show `application`.
     pub fn attach(&self, application: &Application) {
-        self.gate.service.get_or_init(|| Installed::of(application).service(application));
+        self.guard_state.service.get_or_init(|| Installed::of(application).service(application));
     }
 }
 
 #[derive(Debug)]
-struct Gate {
+struct GuardState {
     policy: Policy,
     service: OnceLock<Arc<Service>>,
 }
 
-fn assemble(gate: Arc<Gate>) -> Router {
+fn assemble(guard_state: Arc<GuardState>) -> Router {
     let api = api::routes()
-        .layer(middleware::from_fn_with_state(gate, guard))
+        .layer(middleware::from_fn_with_state(guard_state, guard))
         .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES));
     asset_router(FILES)
         .route("/", get(page))
@@ -149,23 +148,24 @@ async fn page(OriginalUri(uri): OriginalUri) -> Html<String> {
     // Without a trailing slash, the browser resolves links against the parent of the console's path.
     let last_segment = uri.path().rsplit('/').next().unwrap_or_default();
     let directory = if last_segment.is_empty() { ".".to_owned() } else { format!("./{last_segment}") };
-    // The segment can be a parameter of the application's route.
+    // The last segment is escaped, because it can be a parameter of the application's route, which the client chooses.
     Html(PAGE.replace("{directory}", &directory.replace('&', "&amp;").replace('"', "&quot;")))
 }
 
 /// Admits a request, and passes its [`Caller`] and the [`Service`] to the handler.
-async fn guard(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> Response {
-    let caller = match gate.policy.authenticate(&request) {
+async fn guard(State(guard_state): State<Arc<GuardState>>, request: Request, next: Next) -> Response {
+    let caller = match guard_state.policy.authenticate(&request) {
         Ok(caller) => caller,
         Err(error) => return challenge(error),
     };
-    let (method, uri) = (request.method().clone(), request.uri().clone());
-    match answer(&gate, &caller, request, next).await {
+    let method = request.method().clone();
+    let uri = request.uri().clone();
+    match answer(&guard_state, &caller, request, next).await {
         Ok(response) => response,
         Err(error) => {
             if !method.is_safe() {
                 caller.audit_as(
-                    Kind::Refusal,
+                    AuditKind::Refusal,
                     format!("{method} {} failed with {}: {}", uri.path(), error.status, error.reason),
                 );
             }
@@ -174,9 +174,15 @@ async fn guard(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> R
     }
 }
 
-async fn answer(gate: &Gate, caller: &Caller, mut request: Request, next: Next) -> ApiResult<Response> {
+async fn answer(
+    guard_state: &GuardState,
+    caller: &Caller,
+    mut request: Request,
+    next: Next,
+) -> ApiResult<Response> {
     authorize(caller, &request)?;
-    let service = gate.service.get().ok_or_else(|| ApiError::unavailable("the application is starting"))?;
+    let service =
+        guard_state.service.get().ok_or_else(|| ApiError::unavailable("the application is starting"))?;
     request.extensions_mut().insert(Arc::clone(service));
     request.extensions_mut().insert(caller.clone());
     let Ok(mut response) = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await else {

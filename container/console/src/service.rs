@@ -5,6 +5,9 @@ use std::time::Instant;
 
 use corriere_config::DEFAULT_TEMPLATE;
 use corriere_container::application::{Application, ListenerRegistry};
+use corriere_container::internal::{
+    ApplicationInternals, BeanInternals, BeansInternals, ListenerContainerInternals,
+};
 use corriere_container::sends::SendTable;
 use corriere_container::service::instance_name;
 use corriere_core::Clock;
@@ -16,31 +19,31 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::counts::{Counter, Counts};
-use crate::fleet::Fleet;
+use crate::instances::Instances;
 use crate::meters::{Meters, SAMPLE_INTERVAL};
 use crate::redactor::Redactor;
 use crate::view::Viewer;
 
-/// The console's view of an application. A router can outlive the application, so this keeps no part of it alive.
+/// The console's view of an application. A router can outlive the application, so this type keeps no part of it alive.
 #[derive(Debug)]
 pub(crate) struct Service {
     /// The name of the program.
     pub(crate) name: String,
-    /// Tells this process from the service's others.
+    /// The name that tells this process from the service's other instances.
     pub(crate) instance: String,
     pub(crate) clock: Clock,
     pub(crate) started_at: Instant,
     pub(crate) registry: ListenerRegistry,
-    /// Reaches all instances and their messages.
+    /// The operators' API, which reaches all instances and their messages.
     pub(crate) api: corriere_container::service::Service,
-    fleet: tokio::sync::Mutex<Option<Arc<Fleet>>>,
+    instances: tokio::sync::Mutex<Option<Arc<Instances>>>,
     redactors: Vec<Redactor>,
     pub(crate) sends: Arc<SendTable>,
     pub(crate) meters: Mutex<Meters>,
     pub(crate) counter: Counter,
     /// The templates, the default one first.
     pub(crate) templates: Vec<Weak<JmsTemplate>>,
-    /// By the name of the data source.
+    /// The outboxes, each with the name of its data source.
     #[cfg(feature = "sql")]
     pub(crate) outboxes: Vec<(String, Weak<Outbox>)>,
     #[cfg(feature = "sql")]
@@ -68,7 +71,7 @@ impl Service {
             started_at,
             registry: application.listener_registry(),
             api: application.service(),
-            fleet: tokio::sync::Mutex::default(),
+            instances: tokio::sync::Mutex::default(),
             redactors: beans.all::<Redactor>().map(|bean| Redactor::clone(&bean)).collect(),
             sends: application.sends(),
             meters: Mutex::default(),
@@ -112,18 +115,18 @@ impl Service {
         self.counter.read().await
     }
 
-    pub(crate) async fn fleet(&self) -> Arc<Fleet> {
-        let mut latest = self.fleet.lock().await;
-        if let Some(fleet) = latest.as_ref().filter(|fleet| fleet.is_recent()) {
-            return Arc::clone(fleet);
+    pub(crate) async fn instances(&self) -> Arc<Instances> {
+        let mut latest = self.instances.lock().await;
+        if let Some(instances) = latest.as_ref().filter(|instances| instances.is_recent()) {
+            return Arc::clone(instances);
         }
-        let fleet = Fleet::read(&self.api).await;
-        Arc::clone(latest.insert(Arc::new(fleet)))
+        let instances = Instances::read(&self.api).await;
+        Arc::clone(latest.insert(Arc::new(instances)))
     }
 
     /// Makes the next request see what an action has changed in the other instances.
-    pub(crate) async fn forget_fleet(&self) {
-        *self.fleet.lock().await = None;
+    pub(crate) async fn forget_instances(&self) {
+        *self.instances.lock().await = None;
     }
 
     /// Returns the viewer for the messages of `listener`, or for those that belong to none.

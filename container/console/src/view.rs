@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::internal::MessageInternals;
 use corriere_core::{Body, Message};
 use corriere_templates::MessageConverter;
 use serde_json::Value;
@@ -13,7 +14,8 @@ use crate::redactor::{MASK, Redactor, bytes_of};
 /// The number of messages that one request of a search examines, if it has to look at their views.
 pub(crate) const SEARCHED_VIEWS: u64 = 1_000;
 const PREVIEW_BYTES: usize = 200;
-/// How much of a beginning that other messages share a preview keeps, at its start and again before the first difference.
+/// How many bytes of a prefix that several messages share a preview keeps: once at the start, and once before the first
+/// difference.
 const SHARED_BYTES: usize = 20;
 /// How long one request waits for a schema registry in all.
 const SCHEMA_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,11 +43,11 @@ impl<'a> Viewer<'a> {
         }
         let body = match self.decode(message).await {
             Some(decoded) => decoded,
-            // A redactor that expects JSON would leave the strings in it readable.
+            // The undecodable body is masked, because a redactor that expects JSON would leave the strings in it readable.
             None if !self.redactors.is_empty() && is_framed(message.body()) => Body::text(MASK),
             None => message.body().clone(),
         };
-        // A clone would be read-only, and would also have the message in the form of its protocol.
+        // The view is a new message. A clone would be read-only, and would also keep the unredacted encoding of its protocol.
         let mut view = Message::new(body);
         view.headers_mut().clone_from(message.headers());
         view.properties_mut_unchecked().clone_from(message.properties());

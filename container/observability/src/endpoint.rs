@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use corriere_container::internal::HealthInternals;
 use corriere_container::observability::{Health, HealthReport};
 use tokio::net::TcpListener;
 

@@ -3,14 +3,16 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use async_trait::async_trait;
+use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::{ConfigError, ConfigErrors, Location, ManagementConfig, Setting};
 use corriere_container::application::{Application, Error};
-use corriere_container::extension::{Extension, Phase, Planned, RunningExtension, Startup};
+use corriere_container::extension::{Extension, Planned, RunningExtension, Startup, StartupPhase};
+use corriere_container::internal::ApplicationInternals;
 use tokio::task::JoinSet;
 
 use crate::endpoint;
 
-/// The address of an endpoint that only `management.console` asks for.
+/// The endpoint's address if `management.console` is set and `management.listen` is not.
 const CONSOLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9464);
 
 /// Adds the management endpoint's address to [`Application`]. It is in the prelude.
@@ -40,8 +42,8 @@ inventory::submit!(&Management as &dyn Extension);
 
 #[async_trait]
 impl Extension for Management {
-    fn phase(&self) -> Phase {
-        Phase::Management
+    fn phase(&self) -> StartupPhase {
+        StartupPhase::Management
     }
 
     fn check(&self, plan: &Planned<'_>, problems: &mut ConfigErrors) {
@@ -115,7 +117,7 @@ impl RunningExtension for Endpoint {
         }
     }
 
-    /// Waits until the port is free.
+    /// Stops serving, and waits until the port is free.
     async fn stop(mut self: Box<Self>) {
         self.task.shutdown().await;
     }

@@ -27,7 +27,10 @@ static PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
 fn layer() -> Result<Option<SpanLayer>, String> {
     let is_set_to = |name, expected| variable(name).is_some_and(|value| value.eq_ignore_ascii_case(expected));
     let is_disabled = is_set_to("OTEL_SDK_DISABLED", "true") || is_set_to("OTEL_TRACES_EXPORTER", "none");
-    let Some(endpoint) = exporter_setting("ENDPOINT").filter(|_| !is_disabled) else { return Ok(None) };
+    if is_disabled {
+        return Ok(None);
+    }
+    let Some(endpoint) = exporter_setting("ENDPOINT") else { return Ok(None) };
     if !endpoint.starts_with("http://") && !endpoint.starts_with("https://") {
         return Err("OTEL_EXPORTER_OTLP_ENDPOINT must start with `http://` or `https://`".to_owned());
     }

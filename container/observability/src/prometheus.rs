@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use corriere_container::internal::HealthInternals;
 use corriere_container::observability::Health;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
@@ -50,7 +51,7 @@ pub(crate) async fn scrape(State(health): State<Health>) -> Response {
         Ok(recorder) => recorder,
         Err(reason) => return (StatusCode::NOT_FOUND, reason.as_str()).into_response(),
     };
-    // A recorder never forgets a series, and queues come and go, so their gauges get a new one each time.
+    // A recorder never forgets a series, and queues come and go, so each scrape writes their gauges into a new recorder.
     let queues = PrometheusBuilder::new().build_recorder();
     health.record_gauges(&queues).await;
     let queues = queues.handle();

@@ -86,7 +86,8 @@ impl Cache {
 
     async fn look_up(&self, id: i32) -> Lookup {
         let result = self.client.run(move |client| client.schema(id)).await;
-        let (mut outage, ended_at) = (self.outage.lock(), Instant::now());
+        let mut outage = self.outage.lock();
+        let ended_at = Instant::now();
         if let Err(Failure::Unreachable(reason) | Failure::Denied(reason)) = &result {
             *outage = Some(Outage { schema_id: id, reason: reason.clone(), seen_at: ended_at });
         } else {

@@ -133,7 +133,8 @@ impl Client {
 
     /// Returns the id of the version of `subject` that is `schema`. With `register`, a missing version is added.
     pub(crate) fn id_of(&self, subject: &str, schema: &str, register: bool) -> Result<i32, Failure> {
-        let (path, body) = (path_of(subject), json!({ "schema": schema }).to_string());
+        let path = path_of(subject);
+        let body = json!({ "schema": schema }).to_string();
         // The lookup comes first, because it needs only the permission to read.
         let response: IdResponse = match self.call(&path, Some(&body)) {
             Err(Failure::Refused(_)) if register => self.call(&format!("{path}/versions"), Some(&body))?,
@@ -190,7 +191,8 @@ impl Client {
     /// Sends a `GET`, or a `POST` of `body`, to one node after the other. A node can lag behind the one that has just
     /// registered a schema, so even a refusal is not final while other nodes are left.
     fn call<T: DeserializeOwned>(&self, path: &str, body: Option<&str>) -> Result<T, Failure> {
-        let (mut reasons, mut refusal) = (Vec::new(), None);
+        let mut reasons = Vec::new();
+        let mut refusal = None;
         for url in &self.urls {
             match self.call_node(url, path, body) {
                 Err(Failure::Unreachable(reason)) => reasons.push(reason),

@@ -5,8 +5,11 @@ use std::sync::{Arc, Weak};
 use async_trait::async_trait;
 use corriere_container::application::{Application, Error};
 use corriere_container::beans::{Bean, BeanBuildError, BeanConstructor, BeanInstance, BeanSettings, Upcast};
-use corriere_container::extension::{Extension, ExternalConverter, Phase, RunningExtension, Startup};
-use corriere_container::observability::{ComponentHealth, HealthIndicator, HealthStatus, Probe};
+use corriere_container::extension::{Extension, ExternalConverter, RunningExtension, Startup, StartupPhase};
+use corriere_container::internal::{
+    BeanInternals, BeansInternals, ComponentHealthInternals, HealthInternals,
+};
+use corriere_container::observability::{ComponentHealth, HealthIndicator, HealthProbe, HealthStatus};
 use corriere_templates::MessageConverter;
 
 use crate::cache::Cache;
@@ -52,8 +55,8 @@ struct SchemaRegistry;
 
 #[async_trait]
 impl Extension for SchemaRegistry {
-    fn phase(&self) -> Phase {
-        Phase::Application
+    fn phase(&self) -> StartupPhase {
+        StartupPhase::Application
     }
 
     async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error> {
@@ -69,8 +72,8 @@ impl Extension for SchemaRegistry {
 impl RunningExtension for SchemaRegistry {
     fn application_started(&self, application: &Application) {
         for (name, converter) in application.beans().all_named::<RegistryConverter>() {
-            let (component, converter) =
-                (format!("message_converters.{name}"), Arc::downgrade(&converter.into_arc()));
+            let component = format!("message_converters.{name}");
+            let converter = Arc::downgrade(&converter.into_arc());
             application.health().add_indicator(Arc::new(RegistryHealth { component, converter }));
         }
     }
@@ -86,12 +89,12 @@ struct RegistryHealth {
 }
 
 impl HealthIndicator for RegistryHealth {
-    fn check(&self, probe: Probe<'_>, _is_running: bool) -> Vec<(String, ComponentHealth)> {
+    fn check(&self, probe: HealthProbe<'_>, _is_running: bool) -> Vec<(String, ComponentHealth)> {
         let Some(converter) = self.converter.upgrade() else { return Vec::new() };
         // A restart would not end an outage, so liveness is never down.
         let health = match (probe, converter.writers.outage(), converter.cache.outage()) {
-            (Probe::Named(_), ..) => return Vec::new(),
-            (Probe::Readiness, Some(reason), _) => ComponentHealth::new(HealthStatus::Down, reason),
+            (HealthProbe::Named(_), ..) => return Vec::new(),
+            (HealthProbe::Readiness, Some(reason), _) => ComponentHealth::new(HealthStatus::Down, reason),
             (_, Some(reason), _) | (_, None, Some(reason)) => {
                 ComponentHealth::new(HealthStatus::Degraded, reason)
             }

@@ -93,7 +93,8 @@ impl Writers {
             if writer.version.get().is_some() {
                 continue;
             }
-            let (subject, registers) = (writer.subject.clone(), self.registers);
+            let subject = writer.subject.clone();
+            let registers = self.registers;
             let file = writer.file.as_ref().map(|file| (file.text.clone(), Arc::clone(&file.schema)));
             let request = move |client: &Client| match file {
                 Some((text, schema)) => Ok((client.id_of(&subject, &text, registers)?, schema)),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use async_trait::async_trait;
+use corriere_container::internal::{QueueSummaryInternals, QueuedMessageInternals};
 use corriere_container::service::messages::{Catalog, CatalogProvider};
 use corriere_container::service::source::{Listing, Query, Source, row_ids};
 use corriere_container::service::{Backend, Count, Operation, QueueSummary, QueuedMessage, State};
@@ -80,7 +81,8 @@ struct Rows {
 }
 
 impl Rows {
-    /// Returns the ids that the database can select by itself, the number of examined messages, and where to continue.
+    /// Returns the ids that the database can select by itself, the number of messages that it has examined, and the id
+    /// after which the next page begins.
     async fn find(&self, query: &Query, must_read: bool) -> Result<(Vec<i64>, i64, Option<i64>)> {
         let after = i64::try_from(query.after).unwrap_or(i64::MAX);
         let limit = if must_read { query.limit.min(MAX_READ_MESSAGES) } else { query.limit };

@@ -4,8 +4,9 @@ use std::collections::HashMap;
 
 use anyhow::Result;
 use async_trait::async_trait;
+use corriere_container::internal::CauseGroupInternals;
 use corriere_container::lease::Leases;
-use corriere_container::service::dead_letters::{CauseGroup, Census, LetterQuery, LetterTable};
+use corriere_container::service::dead_letters::{CauseGroup, LetterCounts, LetterQuery, LetterTable};
 use corriere_container::service::source::MAX_PAGE_BYTES;
 use corriere_core::{ConnectionId, Message, Timestamp, dead_letter, identity};
 use corriere_database::{Dialect, Schema, SqlError, column};
@@ -84,7 +85,7 @@ impl LetterTable for DeadLetterTable {
         Ok(transaction.commit().await?)
     }
 
-    async fn census(&self, owner: &str) -> Result<Census> {
+    async fn count_letters(&self, owner: &str) -> Result<LetterCounts> {
         let rows = format!("FROM corriere_dead_letters WHERE listener = ? LIMIT {MAX_COUNTED_LETTERS}");
         let select = format!(
             "SELECT l.cause, g.letters, g.latest FROM (\
@@ -110,7 +111,7 @@ impl LetterTable for DeadLetterTable {
             let total: i64 = self.database.fetch_one(select.bind(listener(owner))).await?.try_get(0)?;
             count = total.unsigned_abs();
         }
-        Ok(Census { count, is_complete: count < MAX_COUNTED_LETTERS, groups })
+        Ok(LetterCounts { count, is_complete: count < MAX_COUNTED_LETTERS, groups })
     }
 
     async fn owners(&self) -> Result<Vec<String>> {
@@ -201,7 +202,7 @@ impl Columns {
     }
 }
 
-/// Returns a damaged row as its bytes, so that it can still be seen and deleted.
+/// Decodes a dead letter. A damaged row becomes a message with the row's bytes, so that it can still be seen and deleted.
 fn decode(record: &[u8], message: Stored) -> Message {
     let Some(mut letter) = message.decode() else { return Message::from_bytes(message.body) };
     native_record::restore(&mut letter, record);
@@ -216,7 +217,7 @@ pub(crate) fn id_column(id: u64) -> i64 {
     i64::try_from(id).unwrap_or(i64::MAX)
 }
 
-/// Returns the further condition that a row has one of `ids`, which must not be empty.
+/// Returns an SQL condition, beginning with `AND`, that selects the rows with the given `ids`. The list must not be empty.
 pub(crate) fn has_id_among(ids: &[u64]) -> String {
     format!("AND id IN ({})", Vec::from_iter(ids.iter().map(u64::to_string)).join(", "))
 }

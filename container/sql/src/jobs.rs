@@ -15,8 +15,8 @@ use crate::database::begin::BEGIN_WRITE;
 use crate::database::{Database, LEASE_ROWS, columns, insert_if_new};
 use crate::outbox::Route;
 
-/// A job's lease is this many times as long as the others. Its run is cancelled when it cannot renew, so it must outlast a
-/// failover of the database.
+/// A job's lease is this many times as long as the data source's other leases. A job's run is cancelled when its lease
+/// cannot be renewed, so the lease must outlast a failover of the database.
 const LEASE_FACTOR: u32 = 6;
 
 /// The jobs of a data source.

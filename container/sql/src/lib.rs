@@ -8,6 +8,8 @@ mod database;
 mod dead_letters;
 mod extension;
 mod inbox;
+#[doc(hidden)]
+pub mod internal;
 mod jobs;
 #[cfg(feature = "postgres")]
 mod migrations;
@@ -20,7 +22,6 @@ pub use corriere_database::{DEFAULT_SCHEMA, DataSource, Dialect, SqlError};
 pub use database::{BeginWrite, Driver, SqlConnection};
 #[cfg(feature = "postgres")]
 pub use extension::UsePgPool;
-#[doc(hidden)]
 pub use extension::harness;
 pub use inbox::{Inbox, InboxError};
 #[cfg(feature = "postgres")]

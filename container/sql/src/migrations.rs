@@ -1,4 +1,4 @@
-//! The script that creates everything of ours in PostgreSQL.
+//! The script that creates all of Corriere's tables and functions in PostgreSQL.
 
 use corriere_container::application::Error;
 use corriere_database::{Namespace, Schema};

@@ -3,21 +3,21 @@
 use corriere_core::{Message, NativeRecord, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// Returns the record of `message` as JSON, which is `null` if its broker has none.
+/// Returns the native record of `message` as JSON, which is `null` if the message has no such record.
 pub(crate) fn encode(message: &Message) -> serde_json::Result<Vec<u8>> {
-    serde_json::to_vec(&message.native_record().map(Record::of))
+    serde_json::to_vec(&message.native_record().map(StoredNativeRecord::of))
 }
 
-/// Gives `message` the record in `column`, if there is one.
+/// Gives `message` the native record that is stored in `column`, if the column has one.
 pub(crate) fn restore(message: &mut Message, column: &[u8]) {
-    if let Ok(record) = serde_json::from_slice::<Record>(column) {
+    if let Ok(record) = serde_json::from_slice::<StoredNativeRecord>(column) {
         message.set_native_record(record.restore());
     }
 }
 
 /// The stored form of a [`NativeRecord`].
 #[derive(Serialize, Deserialize)]
-struct Record {
+struct StoredNativeRecord {
     topic: String,
     partition: Option<i32>,
     position: u64,
@@ -26,7 +26,7 @@ struct Record {
     headers: Vec<(String, Option<Vec<u8>>)>,
 }
 
-impl Record {
+impl StoredNativeRecord {
     fn of(record: &NativeRecord) -> Self {
         Self {
             topic: record.topic().to_owned(),

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use async_trait::async_trait;
-use corriere_container::controls::{Kind, ServiceStore};
+use corriere_container::controls::{EntryKind, ServiceStore};
 use corriere_container::lease::Leases;
 use corriere_container::service::source::MAX_PAGE_BYTES;
-use corriere_container::stored_retries::{POLL_INTERVAL, RetryTable, StoredRetry, Wait};
+use corriere_container::stored_retries::{POLL_INTERVAL, RetryStore, StoredRetry, Wait};
 use corriere_core::{Message, Timestamp};
 use corriere_database::{Schema, SqlError, is_unavailable};
 use corriere_provider_kit::plain::row::Stored;
@@ -39,32 +39,33 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
 /// The columns that [`decode`] reads.
 const SELECT: &str =
     "SELECT id, due_at, failures, claims, cause, native_record, headers, body FROM corriere_retries";
-/// Keeps a due time from overflowing.
+/// The longest delay that is stored. The limit keeps a due time from overflowing.
 const MAX_DELAY: Duration = Duration::from_hours(100 * 365 * 24);
 const MAX_CAUSE_BYTES: usize = 4_096;
-/// How often a claim looks for messages while other instances are faster.
+/// How often a claim looks for due messages if other instances keep taking them first.
 const CLAIM_ATTEMPTS: usize = 4;
-/// From this many messages, the instances share one count. Fewer cost hardly more to count than to look up.
+/// The number of stored retries from which the instances share one count. Counting fewer rows costs hardly more than
+/// looking up the shared count.
 const SHARED_COUNT_MESSAGES: u64 = 1_000;
 const SHARED_COUNT_LIFETIME: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub(crate) struct Retries {
     database: Database,
-    outlook: Mutex<Outlook>,
-    census: Mutex<Census>,
+    next_due: Mutex<NextDueTimes>,
+    latest_counts: Mutex<RetryCounts>,
 }
 
 /// The latest count of the messages of each `source`.
 #[derive(Debug, Default)]
-struct Census {
+struct RetryCounts {
     read_at: Option<Instant>,
     counts: BTreeMap<String, u64>,
 }
 
-/// The result of the one statement that polls for all listeners of the process.
+/// When each listener's next stored retry is due. One statement reads these times for all listeners of the process.
 #[derive(Debug, Default)]
-struct Outlook {
+struct NextDueTimes {
     read_at: Option<Instant>,
     /// For each owner, the milliseconds from `read_at` until its first message is due.
     delays: BTreeMap<String, i64>,
@@ -73,7 +74,7 @@ struct Outlook {
 /// A due message that no lease covers.
 struct DueRow {
     id: i64,
-    /// The id of the lease that has ended, or else empty.
+    /// The id of the ended lease that last held the row. It is empty if the row has no holder.
     former_holder: String,
 }
 
@@ -81,10 +82,11 @@ impl Retries {
     /// Creates or upgrades the table.
     pub(crate) async fn open(database: Database) -> Result<Self, SqlError> {
         database.migrate(&SCHEMA).await?;
-        Ok(Self { database, outlook: Mutex::default(), census: Mutex::default() })
+        Ok(Self { database, next_due: Mutex::default(), latest_counts: Mutex::default() })
     }
 
-    /// Returns `false` if no earlier run has created the table. If that is unknown, it may still have messages.
+    /// Returns `false` if no earlier run has created the table. Returns `true` if that is unknown, because the table may
+    /// have messages.
     pub(crate) async fn may_exist(database: &Database) -> bool {
         match database.fetch_all(database.statement("SELECT id FROM corriere_retries LIMIT 1")).await {
             Err(error @ sqlx::Error::Database(_)) => is_unavailable(&error),
@@ -93,22 +95,22 @@ impl Retries {
     }
 
     async fn recent_counts(&self) -> Result<BTreeMap<String, u64>> {
-        let mut census = self.census.lock().await;
-        if census.read_at.is_none_or(|time| time.elapsed() >= POLL_INTERVAL) {
-            let is_large = census.counts.values().sum::<u64>() >= SHARED_COUNT_MESSAGES;
+        let mut latest_counts = self.latest_counts.lock().await;
+        if latest_counts.read_at.is_none_or(|time| time.elapsed() >= POLL_INTERVAL) {
+            let is_large = latest_counts.counts.values().sum::<u64>() >= SHARED_COUNT_MESSAGES;
             let counts = if is_large { self.shared_counts().await? } else { self.count_all().await? };
-            *census = Census { read_at: Some(Instant::now()), counts };
+            *latest_counts = RetryCounts { read_at: Some(Instant::now()), counts };
         }
-        Ok(census.counts.clone())
+        Ok(latest_counts.counts.clone())
     }
 
     async fn shared_counts(&self) -> Result<BTreeMap<String, u64>> {
-        if let Some(content) = self.database.read(Kind::Count, SCHEMA.component).await?.content {
+        if let Some(content) = self.database.read(EntryKind::Count, SCHEMA.component).await?.content {
             return Ok(serde_json::from_str(&content)?);
         }
         let counts = self.count_all().await?;
         let content = serde_json::to_string(&counts)?;
-        self.database.put(Kind::Count, SCHEMA.component, &content, Some(SHARED_COUNT_LIFETIME)).await?;
+        self.database.put(EntryKind::Count, SCHEMA.component, &content, Some(SHARED_COUNT_LIFETIME)).await?;
         Ok(counts)
     }
 
@@ -121,7 +123,7 @@ impl Retries {
         Ok(counts)
     }
 
-    /// Gives those of `due` to `holder` that no other instance has taken meanwhile.
+    /// Assigns the `due` rows to `holder`, except for rows that another instance has taken meanwhile. Returns the assigned rows.
     async fn take(&self, holder: &str, due: &[DueRow]) -> Result<Vec<StoredRetry>> {
         let ids = Vec::from_iter(due.iter().map(|row| row.id.to_string())).join(", ");
         // An ended lease never returns, so a row that still has its former holder is free.
@@ -139,9 +141,9 @@ impl Retries {
         Ok(rows.iter().map(decode).collect::<sqlx::Result<_>>()?)
     }
 
-    /// Returns the messages to claim.
+    /// Returns up to `limit` due messages of `owner` that no lease covers.
     async fn find_due(&self, owner: &str, limit: usize, for_batch: bool) -> Result<Vec<DueRow>> {
-        // As a subquery, the time is a constant, with which the index can be searched.
+        // In a subquery, the current time is a constant, so the database can search the index with it.
         let select = self.database.statement(&format!(
             "SELECT id, holder, failures + claims FROM corriere_retries \
              WHERE source = ? AND due_at <= (SELECT {{now}}) AND {} ORDER BY due_at, id LIMIT {limit}",
@@ -158,17 +160,17 @@ impl Retries {
         Ok(due)
     }
 
-    /// Applies an operator's `change` to those of the messages that are not leased, and returns their number.
+    /// Applies an operator's `change` to each message in `ids` that no lease covers. Returns the number of changed messages.
     async fn change_waiting(&self, change: &str, owner: &str, ids: &[u64]) -> Result<u64> {
         let change = format!("{change} WHERE source = ? {} AND {}", has_id_among(ids), has_no_lease());
-        // Each list of ids makes another statement, which must not fill the connection's cache.
+        // Each list of ids makes a different statement, and these statements must not fill the connection's cache.
         let statement = self.database.statement(&change).persistent(false);
         Ok(self.database.execute(statement.bind(source(owner))).await?)
     }
 }
 
 #[async_trait]
-impl RetryTable for Retries {
+impl RetryStore for Retries {
     async fn add(&self, owner: &str, messages: &[(&Message, Wait)]) -> Result<()> {
         let values = vec!["(?, {now} + ?, ?, 0, '', ?, ?, ?, ?)"; messages.len()].join(", ");
         let mut insert = self.database.statement(&format!(
@@ -196,24 +198,24 @@ impl RetryTable for Retries {
     async fn has_due(&self, owner: &str) -> Result<bool> {
         const DELAY: &str =
             "COALESCE((SELECT MIN(due_at) FROM corriere_retries WHERE source = ?) - {now}, ?)";
-        let mut outlook = self.outlook.lock().await;
-        let delay = *outlook.delays.entry(owner.to_owned()).or_default();
-        if let Some(age) = outlook.read_at.map(|time| time.elapsed())
+        let mut next_due = self.next_due.lock().await;
+        let delay = *next_due.delays.entry(owner.to_owned()).or_default();
+        if let Some(age) = next_due.read_at.map(|time| time.elapsed())
             && age < POLL_INTERVAL
         {
             return Ok(delay <= millis(age));
         }
-        let columns = vec![DELAY; outlook.delays.len()].join(", ");
+        let columns = vec![DELAY; next_due.delays.len()].join(", ");
         let mut select = self.database.statement(&format!("SELECT {columns}"));
-        for known in outlook.delays.keys() {
+        for known in next_due.delays.keys() {
             select = select.bind(source(known)).bind(millis(MAX_DELAY));
         }
         let row = self.database.fetch_one(select).await?;
-        for (index, delay) in outlook.delays.values_mut().enumerate() {
+        for (index, delay) in next_due.delays.values_mut().enumerate() {
             *delay = row.try_get(index)?;
         }
-        outlook.read_at = Some(Instant::now());
-        Ok(outlook.delays[owner] <= 0)
+        next_due.read_at = Some(Instant::now());
+        Ok(next_due.delays[owner] <= 0)
     }
 
     async fn claim(
@@ -308,7 +310,7 @@ impl RetryTable for Retries {
 
     async fn delete(&self, owner: &str, ids: &[u64]) -> Result<u64> {
         let deleted = self.change_waiting("DELETE FROM corriere_retries", owner, ids).await?;
-        *self.census.lock().await = Census::default();
+        *self.latest_counts.lock().await = RetryCounts::default();
         Ok(deleted)
     }
 }

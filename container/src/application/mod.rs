@@ -5,8 +5,8 @@
 //! never exits the process.
 
 mod error;
-mod lifecycle;
-mod plan;
+pub(crate) mod lifecycle;
+pub(crate) mod plan;
 
 pub use error::Error;
 pub(crate) use lifecycle::runtime;
@@ -15,7 +15,6 @@ pub use plan::beans::PlannedBean;
 pub use plan::check::ValidationReport;
 pub use plan::factories::PlannedFactory;
 pub use plan::{ConfigNotice, PlannedListener};
-#[doc(hidden)]
 pub use {
     lifecycle::{Harness, extension},
     plan::factories::{StandIn, TEST_SCHEME},

@@ -15,7 +15,7 @@ pub struct BeanArgument {
 }
 
 impl BeanArgument {
-    /// Returns the one of the named `candidates`, which have the requested type, that this argument gets.
+    /// Returns the bean that this argument gets from `candidates`, which are the named beans of the requested type.
     pub(crate) fn select<'a, T>(
         &self,
         mut candidates: impl Iterator<Item = (&'a str, T)> + Clone,
@@ -45,12 +45,14 @@ pub(super) fn choose<'a, T>(
     argument: Option<&str>,
     candidates: impl Iterator<Item = (&'a str, T)> + Clone,
 ) -> Choice<T> {
-    let (mut last, mut count) = (None, 0_usize);
+    let mut last = None;
+    let mut count = 0_usize;
     for (name, candidate) in candidates.clone() {
         if argument == Some(name) {
             return Choice::One(candidate);
         }
-        (last, count) = (Some(candidate), count + 1);
+        last = Some(candidate);
+        count += 1;
     }
     match last {
         None => Choice::None,

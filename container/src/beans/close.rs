@@ -125,7 +125,9 @@ impl Closer {
         match self.kind {
             CloseKind::Async => catch_panic::<BoxFuture<'static, CloseResult>>(&*self.method).await,
             CloseKind::Blocking => {
-                let (method, runtime, span) = (Arc::clone(&self.method), Handle::current(), Span::current());
+                let method = Arc::clone(&self.method);
+                let runtime = Handle::current();
+                let span = Span::current();
                 // The future only wraps a blocking close method, so it completes on its first poll.
                 let call = move || span.in_scope(|| catch_panic_sync(|| runtime.block_on(method())));
                 // A join error means that the runtime is shutting down.

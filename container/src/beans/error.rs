@@ -3,6 +3,7 @@
 use std::error::Error as StdError;
 use std::path::Path;
 
+use corriere_config::internal::ConfigErrorInternals;
 use corriere_core::nearest::did_you_mean_inline;
 use thiserror::Error;
 

@@ -111,7 +111,8 @@ struct Resolver<'a> {
 
 impl<'a> Resolver<'a> {
     fn new(nodes: &'a [Node]) -> Self {
-        let (mut by_name, mut by_type) = (HashMap::<_, Vec<_>>::new(), HashMap::<_, Vec<_>>::new());
+        let mut by_name = HashMap::<_, Vec<_>>::new();
+        let mut by_type = HashMap::<_, Vec<_>>::new();
         for (index, node) in nodes.iter().enumerate() {
             by_name.entry(&*node.name).or_default().push(index);
             for request in &node.provided_types {

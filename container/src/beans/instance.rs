@@ -9,6 +9,7 @@ use futures_core::future::BoxFuture;
 
 use super::close::Closer;
 use super::{Bean, BeanRequest, CloseKind, CloseResult};
+use crate::internal::BeanInternals;
 
 /// A type-erased bean. Holds a `Bean<T>` handle for each type `T` that the bean can be injected as.
 pub struct BeanInstance {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_config::internal::ConfigErrorInternals;
 use corriere_core::panic::{catch_panic, catch_panic_sync};
 use futures_core::future::BoxFuture;
 

@@ -12,7 +12,7 @@ mod graph;
 mod instance;
 mod instantiate;
 mod names;
-mod registry;
+pub(crate) mod registry;
 mod settings;
 mod settings_error;
 mod settings_reader;
@@ -22,6 +22,8 @@ use std::any::{TypeId, type_name};
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
+
+use easy_ext::ext;
 
 pub use argument::BeanArgument;
 pub use bean_type::{BeanType, InterfaceProbe, NoInterface, Upcast};
@@ -42,7 +44,8 @@ pub use wiring_error::{BeanOwner, InjectionPoint, WiringError, WiringStep};
 
 pub use settings::BeanSettings;
 
-/// A shared handle to a bean. Clones refer to the same instance.
+/// A handle to a *bean*: a value that the application shares, such as a database pool or a mailer. It dereferences to
+/// the value, and clones refer to the same instance.
 ///
 /// A `Bean<T>` argument of a listener or bean constructor is resolved by type at startup. If several beans
 /// have that type, the bean with the same name as the argument is used. Put `#[bean("name")]` on the argument
@@ -76,10 +79,11 @@ impl<T> Bean<T> {
     }
 }
 
-impl<T: ?Sized> Bean<T> {
-    #[doc(hidden)]
-    #[must_use]
-    pub fn into_arc(self) -> Arc<T> {
+/// The methods of [`Bean`] that only Corriere's own crates call.
+#[ext(BeanInternals)]
+#[doc(hidden)]
+pub impl<T: ?Sized> Bean<T> {
+    fn into_arc(self) -> Arc<T> {
         self.0
     }
 }

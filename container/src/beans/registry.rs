@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use corriere_core::nearest::nearest;
 use corriere_core::panic::catch_panic_sync;
+use easy_ext::ext;
 use tokio::time::{Instant, timeout};
 
 use super::argument::{Choice, choose};
@@ -74,38 +75,12 @@ impl Beans {
         self.entries.get(index).map(|entry| Arc::clone(&entry.bean))
     }
 
-    /// Returns all beans of type `T`, in creation order.
-    #[doc(hidden)]
-    pub fn all<T: ?Sized + 'static>(&self) -> impl Iterator<Item = Bean<T>> {
-        self.entries.iter().filter_map(|entry| entry.bean.downcast())
-    }
-
-    /// Returns all beans of type `T` with their names, in creation order.
-    #[doc(hidden)]
-    pub fn all_named<T: ?Sized + 'static>(&self) -> impl Iterator<Item = (&str, Bean<T>)> {
-        self.entries.iter().filter_map(|entry| Some((&*entry.name, entry.bean.downcast()?)))
-    }
-
     /// Returns the only bean of type `T`.
     ///
     /// # Errors
     /// Returns [`BeanError::NoSuchType`] if no bean has that type, or [`BeanError::Ambiguous`] if several do.
     pub fn get<T: ?Sized + Send + Sync + 'static>(&self) -> Result<Bean<T>, BeanError> {
         self.for_argument(None)
-    }
-
-    /// Returns the bean to inject into an argument of type `Bean<T>`. If several beans have type `T`, selects
-    /// the bean whose name equals `argument`.
-    ///
-    /// # Errors
-    /// Returns [`BeanError::NoSuchType`] if no bean has type `T`, or [`BeanError::Ambiguous`] if several do
-    /// and none has the argument's name.
-    #[doc(hidden)]
-    pub fn for_argument<T: ?Sized + Send + Sync + 'static>(
-        &self,
-        argument: Option<&str>,
-    ) -> Result<Bean<T>, BeanError> {
-        self.select(argument, type_name::<T>(), BeanInstance::downcast::<T>)
     }
 
     /// Returns the bean with the given name.
@@ -133,28 +108,6 @@ impl Beans {
     /// See [`Beans::get`].
     pub(crate) fn cloned_by_type<T: Clone + 'static>(&self) -> Result<T, BeanError> {
         self.select(None, inner_type_name::<T>(), BeanInstance::cloned::<T>)
-    }
-
-    /// Checks that the beans requested by `argument` can be resolved.
-    ///
-    /// # Errors
-    /// See [`Beans::named`] for requests by name, and [`Beans::for_argument`] otherwise.
-    #[doc(hidden)]
-    pub fn check(&self, argument: &BeanArgument) -> Result<(), BeanError> {
-        for request in argument.requests {
-            let type_name = (request.type_name)();
-            let provides = |bean: &BeanInstance| {
-                bean.provided_types().any(|provided| provided == *request).then_some(())
-            };
-            match argument.bean {
-                Some(name) => {
-                    let entry = self.existing(name)?;
-                    provides(&entry.bean).ok_or_else(|| entry.type_mismatch(type_name))?;
-                }
-                None => self.select(argument.name, type_name, provides)?,
-            }
-        }
-        Ok(())
     }
 
     /// Returns `name: type` for every bean, in creation order.
@@ -211,6 +164,54 @@ impl Beans {
             known: self.descriptions(),
             missing_file: None,
         })
+    }
+}
+
+/// The methods of [`Beans`] that only Corriere's own crates call.
+#[ext(BeansInternals)]
+pub impl Beans {
+    /// Returns all beans of type `T`, in creation order.
+    fn all<T: ?Sized + 'static>(&self) -> impl Iterator<Item = Bean<T>> {
+        self.entries.iter().filter_map(|entry| entry.bean.downcast())
+    }
+
+    /// Returns all beans of type `T` with their names, in creation order.
+    fn all_named<T: ?Sized + 'static>(&self) -> impl Iterator<Item = (&str, Bean<T>)> {
+        self.entries.iter().filter_map(|entry| Some((&*entry.name, entry.bean.downcast()?)))
+    }
+
+    /// Returns the bean to inject into an argument of type `Bean<T>`. If several beans have type `T`, selects
+    /// the bean whose name equals `argument`.
+    ///
+    /// # Errors
+    /// Returns [`BeanError::NoSuchType`] if no bean has type `T`, or [`BeanError::Ambiguous`] if several do
+    /// and none has the argument's name.
+    fn for_argument<T: ?Sized + Send + Sync + 'static>(
+        &self,
+        argument: Option<&str>,
+    ) -> Result<Bean<T>, BeanError> {
+        self.select(argument, type_name::<T>(), BeanInstance::downcast::<T>)
+    }
+
+    /// Checks that the beans requested by `argument` can be resolved.
+    ///
+    /// # Errors
+    /// See [`Beans::named`] for requests by name, and [`Beans::for_argument`] otherwise.
+    fn check(&self, argument: &BeanArgument) -> Result<(), BeanError> {
+        for request in argument.requests {
+            let type_name = (request.type_name)();
+            let provides = |bean: &BeanInstance| {
+                bean.provided_types().any(|provided| provided == *request).then_some(())
+            };
+            match argument.bean {
+                Some(name) => {
+                    let entry = self.existing(name)?;
+                    provides(&entry.bean).ok_or_else(|| entry.type_mismatch(type_name))?;
+                }
+                None => self.select(argument.name, type_name, provides)?,
+            }
+        }
+        Ok(())
     }
 }
 

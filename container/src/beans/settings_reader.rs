@@ -130,7 +130,7 @@ impl<'de> Deserializer<'de> for SettingsReader {
                 visitor.visit_seq(SeqDeserializer::new(values.into_iter().map(SettingsReader)))
             }
             ValueKind::Table(table) => {
-                refuse_place_of_queues(&table)?;
+                reject_queue_location_keys(&table)?;
                 visitor.visit_map(TableReader::new(table))
             }
             _ => number(&value, &visitor)?.visit(visitor),
@@ -237,9 +237,10 @@ impl<'de> Deserializer<'de> for SettingsReader {
     }
 }
 
-/// A map takes any key, and serde reads a tagged enum or a struct with a flattened field like a map. Only the keys that say
-/// where the queues are count as mistakes there, since the service would otherwise run without them.
-fn refuse_place_of_queues(table: &Map<String, Value>) -> Result<(), SettingsError> {
+/// Rejects the keys that configure where the queues are, if they appear among a bean's settings. Other unknown keys cannot be
+/// detected in a map, and serde reads a tagged enum or a struct with a flattened field like a map. These keys count as mistakes
+/// even there, because the service would otherwise run without the configured queues.
+fn reject_queue_location_keys(table: &Map<String, Value>) -> Result<(), SettingsError> {
     let has = |value: &Value, key| as_table(value).is_some_and(|table| table.contains_key(key));
     let locates_queues = |(name, value): &(&String, &Value)| match name.as_str() {
         "broker" => has(value, "data_directory"),
@@ -297,6 +298,7 @@ mod tests {
     use std::collections::HashMap;
     use std::time::Duration;
 
+    use corriere_config::internal::DocumentInternals;
     use serde::Deserialize;
     use serde::de::IgnoredAny;
 

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use corriere_config::internal::LocationInternals;
 use corriere_core::ConnectionFactory;
 use corriere_core::nearest::did_you_mean_inline;
 use corriere_templates::{JmsTemplate, MessageConverter};

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// How long an instance has the first pick, which matters if the permits do not divide evenly.
-const TURN_SECONDS: u64 = 5;
+/// How long one instance is the first to be given permits, before the order rotates. The order matters if the permits do not
+/// divide evenly.
+const ROTATION_SECONDS: u64 = 5;
 
 /// The account of each instance that holds or wants permits, by the id of its lease.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -31,9 +32,9 @@ impl Ledger {
         let others = self.accounts.iter().map(|(id, account)| (id.as_str(), account.wanted));
         let mut claims: Vec<_> = others.chain([(instance, wanted)]).collect();
         claims.sort_unstable();
-        let first = (now.as_secs() / TURN_SECONDS) as usize % claims.len();
+        let first = (now.as_secs() / ROTATION_SECONDS) as usize % claims.len();
         claims.rotate_left(first);
-        // The permits are dealt out one at a time.
+        // Each round gives one permit to every instance that wants another.
         let rounds = (0..wanted).flat_map(|round| claims.iter().filter(move |(_, wanted)| *wanted > round));
         rounds.take(limit as usize).filter(|(id, _)| *id == instance).count() as u32
     }
@@ -45,22 +46,27 @@ mod tests {
 
     use super::*;
 
-    fn share(wishes: &[u32], own: usize, limit: u32, turn: usize) -> u32 {
+    fn share(demands: &[u32], own: usize, limit: u32, rotation: usize) -> u32 {
         let account = |wanted| Account { held: 0, wanted };
-        let others = wishes.iter().enumerate().filter(|(index, _)| *index != own);
+        let others = demands.iter().enumerate().filter(|(index, _)| *index != own);
         let ledger = Ledger {
             accounts: others.map(|(index, wanted)| (index.to_string(), account(*wanted))).collect(),
         };
-        ledger.share(&own.to_string(), wishes[own], limit, Duration::from_secs(turn as u64 * TURN_SECONDS))
+        ledger.share(
+            &own.to_string(),
+            demands[own],
+            limit,
+            Duration::from_secs(rotation as u64 * ROTATION_SECONDS),
+        )
     }
 
     proptest! {
         #[test]
-        fn shares_add_up_and_nobody_starves(wishes in prop::collection::vec(1..9_u32, 1..6), limit in 1..20_u32) {
-            for turn in 0..wishes.len() {
-                let total: u32 = (0..wishes.len()).map(|own| share(&wishes, own, limit, turn)).sum();
-                prop_assert_eq!(total, limit.min(wishes.iter().sum()));
-                prop_assert!(share(&wishes, turn, limit, turn) > 0);
+        fn shares_add_up_and_nobody_starves(demands in prop::collection::vec(1..9_u32, 1..6), limit in 1..20_u32) {
+            for rotation in 0..demands.len() {
+                let total: u32 = (0..demands.len()).map(|own| share(&demands, own, limit, rotation)).sum();
+                prop_assert_eq!(total, limit.min(demands.iter().sum()));
+                prop_assert!(share(&demands, rotation, limit, rotation) > 0);
             }
         }
     }

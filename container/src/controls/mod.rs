@@ -1,4 +1,7 @@
-//! The limits that a listener shares with its other instances.
+//! The limits that a listener shares with its other instances: `shared_concurrency` and a shared `rate_limit`.
+//!
+//! This folder reaches the data source only through `ServiceStore` and its leases. It reads a listener's definition and
+//! options, and touches no container, broker or message.
 
 mod ledger;
 mod permits;
@@ -12,16 +15,17 @@ use parking_lot::Mutex;
 
 pub(crate) use self::permits::Permit;
 use self::permits::Permits;
-use self::rate::{SharedRate, Turn};
-pub use self::store::{Kind, Reading, ServiceStore};
+use self::rate::{SharedRate, SlotGrant};
+pub use self::store::{EntryKind, Reading, ServiceStore};
 use crate::config::ListenerOptions;
 use crate::hold::HoldReason;
 use crate::listener::ListenerDef;
 
-/// The time without an admission after which limits count as slow.
+/// How long a worker must wait without any admission in this instance before the limits count as slow.
 pub(crate) const SLOW_ADMISSION: Duration = Duration::from_millis(250);
 
-/// Returns the crate that declares `listener`. It stands for the service, whose roles may be programs with different names.
+/// Returns the crate that declares `listener`. The crate's name identifies the service, whose roles may be programs with
+/// different names.
 pub(crate) fn service_of(listener: &ListenerDef) -> &'static str {
     listener.module.split_once("::").map_or(listener.module, |(name, _)| name)
 }
@@ -29,16 +33,16 @@ pub(crate) fn service_of(listener: &ListenerDef) -> &'static str {
 /// The shared controls of one listener.
 #[derive(Debug)]
 pub struct Controls {
-    /// The name of the controls in the store, which says what the listener consumes.
+    /// The name of the listener's entries in the store. The name is derived from what the listener consumes.
     pub(crate) key: String,
     permits: Option<Permits>,
     rate: Option<SharedRate>,
-    pace: Mutex<Pace>,
+    latest_admission: Mutex<LatestAdmission>,
 }
 
-/// How fast the limits admit the workers of this instance.
+/// The time at which the limits last admitted a worker of this instance, and whether that ended a wait of `SLOW_ADMISSION`.
 #[derive(Debug)]
-struct Pace {
+struct LatestAdmission {
     admitted_at: Instant,
     is_slow: bool,
 }
@@ -47,7 +51,7 @@ struct Pace {
 #[derive(Debug)]
 pub(crate) struct Admission {
     permit: Option<Permit>,
-    turn: Option<Turn>,
+    slots: Option<SlotGrant>,
 }
 
 impl Admission {
@@ -58,8 +62,8 @@ impl Admission {
 
     /// Counts the messages of the call against the rate. Returns the permit, which the call must keep.
     pub(crate) fn begin(self, messages: usize) -> Option<Permit> {
-        if let Some(turn) = self.turn {
-            turn.end(messages.try_into().unwrap_or(u32::MAX));
+        if let Some(slots) = self.slots {
+            slots.end(messages.try_into().unwrap_or(u32::MAX));
         }
         self.permit
     }
@@ -77,28 +81,33 @@ impl Controls {
         let rate = options.rate_limit.filter(|limit| limit.shared);
         let rate = rate
             .map(|limit| SharedRate::new(Arc::clone(store), key.clone(), limit.per / limit.messages.max(1)));
-        Self { key, permits, rate, pace: Mutex::new(Pace { admitted_at: Instant::now(), is_slow: false }) }
+        Self {
+            key,
+            permits,
+            rate,
+            latest_admission: Mutex::new(LatestAdmission { admitted_at: Instant::now(), is_slow: false }),
+        }
     }
 
     pub(crate) fn has_limits(&self) -> bool {
         self.permits.is_some() || self.rate.is_some()
     }
 
-    /// Waits until a handler may start on up to this many messages, however long the store is away. Cancel safe.
+    /// Waits until a handler may start on up to `messages` messages, however long the store is unavailable. Cancel safe.
     pub(crate) async fn admit(&self, messages: u32) -> Admission {
         let asked_at = Instant::now();
         loop {
-            let mut admission = Admission { permit: None, turn: None };
+            let mut admission = Admission { permit: None, slots: None };
             if let Some(permits) = &self.permits {
                 admission.permit = Some(permits.acquire().await);
             }
             // The rate comes last, so that the wait for a permit cannot bunch the starts up again.
             if let Some(rate) = &self.rate {
-                admission.turn = Some(rate.wait(messages).await);
+                admission.slots = Some(rate.wait(messages).await);
             }
             if admission.is_valid() {
                 let is_slow = self.is_stalled(asked_at);
-                *self.pace.lock() = Pace { admitted_at: Instant::now(), is_slow };
+                *self.latest_admission.lock() = LatestAdmission { admitted_at: Instant::now(), is_slow };
                 return admission;
             }
             admission.give_back();
@@ -107,12 +116,12 @@ impl Controls {
 
     /// Returns whether a worker that has waited since `asked_at` has seen no admission for [`SLOW_ADMISSION`].
     pub(crate) fn is_stalled(&self, asked_at: Instant) -> bool {
-        self.pace.lock().admitted_at.max(asked_at).elapsed() >= SLOW_ADMISSION
+        self.latest_admission.lock().admitted_at.max(asked_at).elapsed() >= SLOW_ADMISSION
     }
 
-    /// Returns whether the latest admission has ended such a wait.
+    /// Returns whether the latest admission came after a wait of at least `SLOW_ADMISSION` without any admission.
     pub(crate) fn is_slow(&self) -> bool {
-        self.pace.lock().is_slow
+        self.latest_admission.lock().is_slow
     }
 
     /// Returns the limit for which a worker waits.

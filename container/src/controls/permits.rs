@@ -1,7 +1,8 @@
 //! Limits the running handlers of a listener across its instances.
 //!
 //! A task keeps this instance's account in the [`Ledger`] in line with what its workers want, so a message costs no statement.
-//! It lowers the local allowance before it writes, and raises it afterwards. An idle instance has no account.
+//! The task lowers the number of allowed handlers before it writes the account, and raises that number only afterwards. An idle
+//! instance has no account.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::ledger::{Account, Ledger};
-use super::store::{Kind, ServiceStore};
+use super::store::{EntryKind, ServiceStore};
 use crate::lease::Lease;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
@@ -23,7 +24,7 @@ const CLOSING_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Permits {
     local: Arc<Local>,
-    /// Makes the workers take turns.
+    /// The lock for which workers queue, so that they get permits in the order in which they asked.
     queue: tokio::sync::Mutex<()>,
     _task: AbortOnDropHandle<()>,
 }
@@ -38,9 +39,9 @@ struct Local {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The handlers that run or wait.
+    /// The number of workers that hold a permit or wait for one.
     wanted: u32,
-    /// The most that did since the previous round. A worker wants nothing between two messages.
+    /// The highest value of `wanted` since the previous round. `wanted` itself drops whenever a worker is between two messages.
     peak: u32,
     running: u32,
     allowed: u32,
@@ -53,7 +54,7 @@ struct State {
 #[derive(Debug)]
 pub(crate) struct Permit {
     local: Arc<Local>,
-    /// `None` while the worker waits.
+    /// The lease under which the permit was granted, or `None` while the worker still waits.
     lease: Option<Arc<dyn Lease>>,
 }
 
@@ -83,16 +84,16 @@ impl Drop for Permit {
 impl Permits {
     pub(super) fn start(store: Arc<dyn ServiceStore>, key: String, limit: u32) -> Self {
         let local = Arc::<Local>::default();
-        let keeper =
-            Bookkeeper { store, key, limit, local: Arc::clone(&local), next_closing: Instant::now() };
+        let updater =
+            LedgerUpdater { store, key, limit, local: Arc::clone(&local), next_closing: Instant::now() };
         Self {
             local,
             queue: tokio::sync::Mutex::default(),
-            _task: AbortOnDropHandle::new(tokio::spawn(keeper.run())),
+            _task: AbortOnDropHandle::new(tokio::spawn(updater.run())),
         }
     }
 
-    /// Cancel safe.
+    /// Waits until this instance may run another handler, and returns the permit for it. Cancel safe.
     pub(super) async fn acquire(&self) -> Permit {
         let mut permit = {
             let mut state = self.local.state.lock();
@@ -101,7 +102,7 @@ impl Permits {
             Permit { local: Arc::clone(&self.local), lease: None }
         };
         self.local.demanded.notify_one();
-        let _turn = self.queue.lock().await;
+        let _guard = self.queue.lock().await;
         loop {
             let changed = self.local.changed.notified();
             {
@@ -135,7 +136,8 @@ impl Permits {
     }
 }
 
-struct Bookkeeper {
+/// The task that keeps this instance's account in the ledger up to date.
+struct LedgerUpdater {
     store: Arc<dyn ServiceStore>,
     key: String,
     limit: u32,
@@ -143,7 +145,7 @@ struct Bookkeeper {
     next_closing: Instant,
 }
 
-impl Bookkeeper {
+impl LedgerUpdater {
     async fn run(mut self) {
         loop {
             let (wanted, has_account) = {
@@ -156,7 +158,7 @@ impl Bookkeeper {
                 continue;
             }
             if let Err(error) = self.round(wanted).await {
-                // The data source's health reports an outage.
+                // The level is low because the data source's health check reports an outage.
                 tracing::debug!(listener = self.key, %error, "cannot update the permits of `shared_concurrency`");
             }
             self.local.changed.notify_waiters();
@@ -167,7 +169,7 @@ impl Bookkeeper {
     async fn round(&mut self, wanted: u32) -> Result<()> {
         let lease = self.lease().await?;
         loop {
-            let reading = self.store.read(Kind::Permits, &self.key).await?;
+            let reading = self.store.read(EntryKind::Permits, &self.key).await?;
             let mut ledger: Ledger =
                 reading.content.and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
             let previous = ledger.accounts.remove(lease.id());
@@ -185,7 +187,8 @@ impl Bookkeeper {
             }
             let is_current = previous == account && !has_closed;
             let content = serde_json::to_string(&ledger)?;
-            if is_current || self.store.swap(Kind::Permits, &self.key, reading.version, &content).await? {
+            if is_current || self.store.swap(EntryKind::Permits, &self.key, reading.version, &content).await?
+            {
                 let mut state = self.local.state.lock();
                 state.allowed = allowed;
                 state.has_account = account.is_some();
@@ -208,7 +211,8 @@ impl Bookkeeper {
         Ok(lease)
     }
 
-    /// Returns whether it has closed any. The leases are read after the ledger, so they include that of each living account.
+    /// Removes the accounts whose leases have ended, and returns whether there were any. The leases are read after the ledger,
+    /// so they include the lease of each live account.
     async fn close_ended_accounts(&mut self, ledger: &mut Ledger) -> Result<bool> {
         if ledger.accounts.is_empty() || Instant::now() < self.next_closing {
             return Ok(false);

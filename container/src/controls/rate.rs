@@ -13,31 +13,32 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::store::{Kind, ServiceStore};
+use super::store::{EntryKind, ServiceStore};
 
-/// How far ahead the first in line can reserve a slot. A process that stops wastes its reservation.
-const HORIZON: Duration = Duration::from_millis(500);
+/// How long before its start a slot can be reserved by the first instance in line. A process that stops wastes its reservation.
+const MAX_RESERVE_AHEAD: Duration = Duration::from_millis(500);
 /// How much earlier an instance may reserve than the one behind it.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// The length of a reservation, unless one message or batch needs more. It bounds the statements of a high rate.
-const RUN_LENGTH: Duration = Duration::from_millis(50);
+/// The length of a reservation, unless one message or batch needs more. This length bounds the number of SQL statements at a
+/// high rate.
+const RESERVATION_LENGTH: Duration = Duration::from_millis(50);
 /// How far in the past a reservation can begin, so that the time which reserving takes is not lost.
 const CATCH_UP: Duration = Duration::from_millis(20);
-/// How late a slot can still be used.
+/// How long after its start a slot can still be used.
 const MAX_LATENESS: Duration = Duration::from_millis(100);
-/// The longest time between two looks at the store. Another instance may have returned slots, or the store may be back.
+/// The longest time between two reads of the store. Another instance may have returned slots, or the store may be back.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct SharedRate {
-    account: Arc<Account>,
-    /// Workers queue for this lock.
+    client: Arc<ScheduleClient>,
+    /// The slots that this instance has reserved. Workers queue for this lock.
     own: Arc<Mutex<Slots>>,
 }
 
 /// This instance's access to the stored [`Schedule`].
 #[derive(Debug)]
-struct Account {
+struct ScheduleClient {
     store: Arc<dyn ServiceStore>,
     key: String,
     /// The name under which this instance stands in line.
@@ -50,7 +51,7 @@ struct Account {
 struct Slots {
     next: Instant,
     count: u32,
-    /// The reservation whose last slots they are.
+    /// The reservation to which the remaining slots belong.
     reservation: Reservation,
 }
 
@@ -80,33 +81,33 @@ impl Reservation {
 
 /// A worker's right to use the next slots. The other workers of this instance wait until it [ends](Self::end).
 #[derive(Debug)]
-pub(super) struct Turn {
-    account: Arc<Account>,
+pub(super) struct SlotGrant {
+    client: Arc<ScheduleClient>,
     own: OwnedMutexGuard<Slots>,
 }
 
 impl SharedRate {
     pub(super) fn new(store: Arc<dyn ServiceStore>, key: String, interval: Duration) -> Self {
-        let account = Account { store, key, id: ConnectionId::unique().to_string(), interval };
+        let client = ScheduleClient { store, key, id: ConnectionId::unique().to_string(), interval };
         let own = Slots { next: Instant::now(), count: 0, reservation: Reservation::default() };
-        Self { account: Arc::new(account), own: Arc::new(Mutex::new(own)) }
+        Self { client: Arc::new(client), own: Arc::new(Mutex::new(own)) }
     }
 
     /// Waits for the first of `messages` slots. Cancel safe.
-    pub(super) async fn wait(&self, messages: u32) -> Turn {
+    pub(super) async fn wait(&self, messages: u32) -> SlotGrant {
         let mut own = Arc::clone(&self.own).lock_owned().await;
         while own.count < messages || own.next.elapsed() > MAX_LATENESS {
-            match self.account.reserve(messages).await {
+            match self.client.reserve(messages).await {
                 Ok(slots) => *own = slots,
                 Err(error) => {
-                    // The data source's health reports an outage.
-                    tracing::debug!(listener = self.account.key, %error, "cannot reserve under the shared rate limit");
+                    // The level is low because the data source's health check reports an outage.
+                    tracing::debug!(listener = self.client.key, %error, "cannot reserve under the shared rate limit");
                     sleep(MAX_PAUSE).await;
                 }
             }
         }
         sleep_until(own.next).await;
-        Turn { account: Arc::clone(&self.account), own }
+        SlotGrant { client: Arc::clone(&self.client), own }
     }
 
     /// Returns whether a worker waits for a slot.
@@ -115,41 +116,41 @@ impl SharedRate {
     }
 }
 
-impl Turn {
+impl SlotGrant {
     /// Uses a slot for each of `messages`, which may be fewer than the worker has waited for.
     pub(super) fn end(mut self, messages: u32) {
-        let interval = self.account.interval;
+        let interval = self.client.interval;
         self.own.count = self.own.count.saturating_sub(messages);
         if self.own.count == 0 {
             return;
         }
         self.own.next += interval * messages;
-        // A short remainder is not worth a statement. This instance uses it, or it lapses.
-        if interval.saturating_mul(self.own.count) > RUN_LENGTH {
+        // A few remaining slots are not worth a statement to return them. This instance uses them, or they lapse.
+        if interval.saturating_mul(self.own.count) > RESERVATION_LENGTH {
             tokio::spawn(async move {
                 let unused = std::mem::take(&mut self.own.count);
-                // A failure only makes the service slower than its limit.
-                _ = self.account.give_back(self.own.reservation, unused).await;
+                // If the slots cannot be returned, the service is only slower than its limit.
+                _ = self.client.give_back(self.own.reservation, unused).await;
             });
         }
     }
 }
 
-impl Account {
+impl ScheduleClient {
     async fn reserve(&self, messages: u32) -> Result<Slots> {
-        let calls = RUN_LENGTH.div_duration_f64(self.interval.saturating_mul(messages)) as u32;
+        let calls = RESERVATION_LENGTH.div_duration_f64(self.interval.saturating_mul(messages)) as u32;
         let count = messages.saturating_mul(calls.max(1));
         loop {
-            let reading = self.store.read(Kind::Rate, &self.key).await?;
+            let reading = self.store.read(EntryKind::Rate, &self.key).await?;
             let read_at = Instant::now();
             let mut schedule = Schedule::parse(reading.content);
             let now = reading.now;
             let end = schedule.latest.end(self.interval);
-            let was_clock_set_back = schedule.latest.start > now + 2 * HORIZON;
+            let was_clock_set_back = schedule.latest.start > now + 2 * MAX_RESERVE_AHEAD;
             let free_from = if was_clock_set_back { now } else { end };
             let place = schedule.line.iter().position(|id| *id == self.id);
             let ahead = place.unwrap_or(schedule.line.len());
-            let first_may_reserve_at = free_from.saturating_sub(HORIZON);
+            let first_may_reserve_at = free_from.saturating_sub(MAX_RESERVE_AHEAD);
             if now >= first_may_reserve_at.saturating_add(HEAD_START * ahead as u32) {
                 let start = if now.saturating_sub(free_from) > CATCH_UP { now } else { free_from };
                 schedule.latest = Reservation { start, count, interval: self.interval };
@@ -164,7 +165,8 @@ impl Account {
                 schedule.line.push(self.id.clone());
                 self.write(reading.version, &schedule).await?;
             } else {
-                // Those ahead either reserve and move this instance up, or miss their moments.
+                // The instances ahead in the line either reserve, which moves this instance up, or let their time to reserve
+                // pass.
                 let step = self.interval.saturating_mul(count).min(HEAD_START);
                 let wake_at = first_may_reserve_at.saturating_add(step * ahead as u32);
                 sleep(wake_at.saturating_sub(now).clamp(CATCH_UP, MAX_PAUSE)).await;
@@ -175,7 +177,7 @@ impl Account {
     /// Shortens `reservation` by its last slots, unless another reservation follows it.
     async fn give_back(&self, reservation: Reservation, unused: u32) -> Result<()> {
         loop {
-            let reading = self.store.read(Kind::Rate, &self.key).await?;
+            let reading = self.store.read(EntryKind::Rate, &self.key).await?;
             let mut schedule = Schedule::parse(reading.content);
             if schedule.latest != reservation {
                 return Ok(());
@@ -188,7 +190,7 @@ impl Account {
     }
 
     async fn write(&self, version: i64, schedule: &Schedule) -> Result<bool> {
-        self.store.swap(Kind::Rate, &self.key, version, &serde_json::to_string(schedule)?).await
+        self.store.swap(EntryKind::Rate, &self.key, version, &serde_json::to_string(schedule)?).await
     }
 }
 

@@ -9,8 +9,8 @@ use crate::lease::Leases;
 
 /// What an entry is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// A listener is paused.
+pub enum EntryKind {
+    /// The pause of a listener.
     Pause,
     /// The latest reservation under a listener's rate limit.
     Rate,
@@ -28,8 +28,8 @@ pub enum Kind {
     RetryOwner,
 }
 
-impl Kind {
-    /// Returns the stored name.
+impl EntryKind {
+    /// Returns the name under which the store records this kind.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -60,19 +60,20 @@ pub struct Reading {
 #[async_trait]
 pub trait ServiceStore: Leases {
     /// Returns the contents of the entries of these kinds that have not expired.
-    async fn list(&self, kinds: &[Kind]) -> Result<Vec<(Kind, String)>>;
+    async fn list(&self, kinds: &[EntryKind]) -> Result<Vec<(EntryKind, String)>>;
 
     /// Reads one entry.
-    async fn read(&self, kind: Kind, name: &str) -> Result<Reading>;
+    async fn read(&self, kind: EntryKind, name: &str) -> Result<Reading>;
 
     /// Writes an entry, which expires after `lifetime` if there is one.
-    async fn put(&self, kind: Kind, name: &str, content: &str, lifetime: Option<Duration>) -> Result<()>;
+    async fn put(&self, kind: EntryKind, name: &str, content: &str, lifetime: Option<Duration>)
+    -> Result<()>;
 
-    /// Writes an entry that does not expire, if it still has `version`. Returns whether it had.
-    async fn swap(&self, kind: Kind, name: &str, version: i64, content: &str) -> Result<bool>;
+    /// Writes an entry that does not expire, if it still has `version`. Returns whether the entry was written.
+    async fn swap(&self, kind: EntryKind, name: &str, version: i64, content: &str) -> Result<bool>;
 
     /// Deletes an entry, if it exists.
-    async fn remove(&self, kind: Kind, name: &str) -> Result<()>;
+    async fn remove(&self, kind: EntryKind, name: &str) -> Result<()>;
 
     /// Deletes the entries that have expired.
     async fn remove_expired(&self) -> Result<()>;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use async_trait::async_trait;
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::schedule::PROGRESS_QUEUE_PREFIX;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, SendOptions, Session, Timestamp};
 use parking_lot::Mutex;
@@ -25,11 +26,11 @@ pub(crate) struct BrokerStore {
     /// The stored value of `claimed`, or `None` if it must be read, for example after a failed commit.
     stored: tokio::sync::Mutex<Option<Timestamp>>,
     progress: Mutex<Progress>,
-    /// Has the one permit that a run holds.
+    /// A semaphore with one permit, which the current run of the job holds.
     runs: Arc<Semaphore>,
 }
 
-/// The lease of a job that only this process runs. It cannot be lost.
+/// The lease of a job that only this process runs. Such a lease cannot be lost.
 #[derive(Debug)]
 struct LocalLease(Mutex<Option<OwnedSemaphorePermit>>);
 
@@ -89,7 +90,8 @@ impl BrokerStore {
     async fn write(&self, claimed: Timestamp, also_to: Option<&Destination>) -> Result<()> {
         let (session, state_queue) = self.open().await?;
         // A run waits for this call, so it must not wait for room that only a run would free.
-        let (message, options) = (message_for(claimed), SendOptions::default().with_timeout(Duration::ZERO));
+        let message = message_for(claimed);
+        let options = SendOptions::default().with_timeout(Duration::ZERO);
         if let Some(queue) = also_to {
             session.send(queue, &message, &options).await?;
         }

@@ -49,7 +49,7 @@ pub struct Job {
     store: Arc<dyn JobStore>,
     clock: Clock,
     status: Mutex<JobStatus>,
-    /// The next run that this process has last announced.
+    /// The time of the next run that this process has most recently written to the job's store.
     announced: Mutex<Option<Timestamp>>,
 }
 
@@ -117,7 +117,7 @@ impl Job {
         }
     }
 
-    /// Stores the time of the occurrence that follows `progress`, if that has changed, and returns it.
+    /// Returns the time of the occurrence that follows `progress`, and writes that time to the store if it has changed.
     async fn announce(&self, progress: Progress) -> anyhow::Result<Timestamp> {
         let next_run = self.settings.recurrence.after(progress.claimed).unwrap_or(Timestamp(u64::MAX));
         if *self.announced.lock() != Some(next_run) {

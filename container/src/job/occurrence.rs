@@ -1,5 +1,6 @@
 //! The message that starts a run, and the handler argument that describes it.
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Body, Message, Timestamp, Value};
 
 use crate::listener::{FromDelivery, Invocation, ListenerError};

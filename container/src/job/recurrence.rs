@@ -122,7 +122,8 @@ mod tests {
 
     /// Returns what a process claims if it looks every seven minutes.
     fn claims(expression: &str, start: &str, end: &str) -> Vec<Timestamp> {
-        let (recurrence, mut claims) = (in_rome(expression), Vec::new());
+        let recurrence = in_rome(expression);
+        let mut claims = Vec::new();
         for now in (at(start).0..at(end).0).step_by(7 * 60_000) {
             let since = claims.last().copied().unwrap_or(at(start));
             claims.extend(recurrence.latest(since, Timestamp(now)));

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::occurrence::time_of;
 use super::{Job, POLL_INTERVAL};
+use crate::internal::DispositionInternals;
 use crate::lease::Lease;
 use crate::listener::{Disposition, Invocation, ListenerError, Outcome, Shutdown};
 use crate::middleware::{Middleware, Next};
@@ -72,7 +73,8 @@ impl Job {
             Outcome::Handled { .. } => invocation.on_success(run.succeed(completed)),
             // Release the lease before the process ends, so that the next instance need not wait for it.
             Outcome::Failed(error) if invocation.is_interrupted_by(error) => run.succeed(NEVER).await,
-            // A postponed occurrence returns without a flag, and must not be taken for a dead letter.
+            // A postponed occurrence comes back without the redelivered flag. If it were recorded as failed, it would be
+            // mistaken for a retried dead letter.
             Outcome::Failed(error) if error.disposition().postponement().is_some() => {
                 run.succeed(NEVER).await;
             }
@@ -87,15 +89,15 @@ impl Job {
         Outcome::DONE
     }
 
-    /// Waits for the lease, unless runs may overlap.
-    async fn begin(&self, occurrence: Timestamp, shutdown: Shutdown) -> Result<Run> {
+    /// Begins a run of `occurrence`. Waits for the job's lease first, unless runs may overlap.
+    async fn begin(&self, occurrence: Timestamp, shutdown: Shutdown) -> Result<JobRun> {
         let lease =
             if self.settings.allow_overlap { None } else { Some(self.wait_for_lease(&shutdown).await?) };
         let (result, ended) = oneshot::channel();
         let job = self.id;
         let store = Arc::clone(&self.store);
         let held = lease.clone();
-        // A task records the end, because the run may be dropped.
+        // A separate task records the end of the run, because the `JobRun` may be dropped.
         let task = tokio::spawn(async move {
             let (completed, failed) = match ended.await {
                 Ok(result) => result,
@@ -109,7 +111,7 @@ impl Job {
                 lease.release().await;
             }
         });
-        Ok(Run { result, task, lease })
+        Ok(JobRun { result, task, lease })
     }
 
     async fn wait_for_lease(&self, shutdown: &Shutdown) -> Result<Arc<dyn Lease>> {
@@ -130,16 +132,16 @@ impl Job {
 }
 
 /// A run in progress. Dropping it releases the lease, and records a failure unless the listener is stopping.
-struct Run {
+struct JobRun {
     /// The latest completed occurrence and the failed one.
     result: oneshot::Sender<(Timestamp, Timestamp)>,
     task: JoinHandle<()>,
-    /// `None` if runs may overlap.
+    /// The job's lease, or `None` if runs may overlap.
     lease: Option<Arc<dyn Lease>>,
 }
 
-impl Run {
-    /// Waits until another run may soon begin.
+impl JobRun {
+    /// Waits until this run must end, because another run may soon get the lease.
     async fn must_end(&self) {
         match &self.lease {
             Some(lease) => lease.expiring().await,

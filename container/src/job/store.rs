@@ -23,8 +23,8 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Returns whether another run has done the work of `occurrence`. Unless it `is_redelivery`, that is never assumed of
-    /// one that may have failed, because an operator who retries a dead letter expects it to run.
+    /// Returns whether another run has done the work of `occurrence`. An occurrence that may have failed counts as done only if
+    /// it `is_redelivery`, because an operator who retries a dead letter expects it to run.
     pub(super) fn covers(self, occurrence: Timestamp, is_redelivery: bool) -> bool {
         let floor = if is_redelivery { Timestamp(0) } else { self.failed };
         floor < occurrence && occurrence <= self.completed
@@ -43,7 +43,7 @@ pub trait JobStore: Debug + Send + Sync {
     /// Makes the job start afresh at `now`. Does nothing unless `claimed` is still `previous`.
     async fn reset(&self, previous: Timestamp, now: Timestamp) -> Result<()>;
 
-    /// Records when the next occurrence is due, for those who start workers on demand.
+    /// Records when the next occurrence is due, so that an autoscaler can start workers on demand.
     async fn announce(&self, _next_run: Timestamp) -> Result<()> {
         Ok(())
     }
@@ -51,7 +51,7 @@ pub trait JobStore: Debug + Send + Sync {
     /// Takes the job's lease. Returns `None` if another run has it.
     async fn try_lease(&self) -> Result<Option<Arc<dyn Lease>>>;
 
-    /// Raises `completed` and `failed`, though not beyond `claimed`.
+    /// Raises the job's `Progress::completed` and `Progress::failed` to these times, but not beyond `Progress::claimed`.
     async fn finish(&self, completed: Timestamp, failed: Timestamp) -> Result<()>;
 }
 

@@ -11,7 +11,7 @@ use super::{FromDelivery, Invocation, ListenerError};
 /// The payloads of several messages, in delivery order. A batch is never empty.
 ///
 /// A handler with this argument is a batch listener. The `batch(size = …, linger = "…")` setting controls how
-/// the container collects messages.
+/// the container collects messages. By default, it collects up to 100, and waits 50 ms for more after the first.
 ///
 /// If the handler succeeds, the container acknowledges the whole batch. If the handler fails or a payload
 /// cannot be decoded, the container retries with smaller batches to isolate the failing message. Only the

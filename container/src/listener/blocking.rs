@@ -23,7 +23,8 @@ pub async fn call_blocking(
 ) -> Outcome {
     let session = invocation.session().clone();
     let converter = invocation.converter().clone();
-    let (span, container) = (Span::current(), ContainerId::current());
+    let span = Span::current();
+    let container = ContainerId::current();
     let call = move || run_blocking_handler(&session, || span.in_scope(|| function(&*converter)));
     let delivery = invocation.delivery().clone();
     let call = move || HANDLED_MESSAGE.sync_scope(delivery, call);
@@ -34,7 +35,8 @@ pub async fn call_blocking(
         None => call(),
     };
     let pending = PendingCall(Arc::new(Mutex::new(Some(call))));
-    let (slot, thread) = (Arc::clone(&pending.0), invocation.thread());
+    let slot = Arc::clone(&pending.0);
+    let thread = invocation.thread();
     let task = spawn_blocking(move || match thread.begin(&slot) {
         Some((call, _running)) => call(),
         None => Outcome::Failed(ListenerError::redeliver("invocation was cancelled before it started")),

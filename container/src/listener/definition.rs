@@ -18,6 +18,17 @@ use crate::config::{ConfigValue, ListenerDefaults, setting_text};
 /// `#[jms_listener]` generates a definition, such as `on_order::DEF` for the function `on_order`.
 /// [`ListenerDef::new`] creates a definition from a closure.
 ///
+/// ```
+/// use corriere::prelude::*;
+///
+/// async fn start_auditing() -> Result<Application, Error> {
+///     let audit = ListenerDef::new("audit", async |line: String| println!("{line}"))
+///         .queue("audit")
+///         .set("concurrency", "2-8");
+///     Application::builder().add_listener(audit).start().await
+/// }
+/// ```
+///
 /// Settings that the definition omits are taken from the `[listener_containers.NAME]` configuration table. A
 /// `[listeners.ID]` table overrides the definition.
 ///
@@ -177,12 +188,6 @@ impl ListenerDef {
         self
     }
 
-    /// Returns the unparsed value of the setting `key`, or `None` if this definition does not set it.
-    #[must_use]
-    pub fn setting(&self, key: &str) -> Option<&str> {
-        self.settings.iter().find(|(name, _)| *name == key).map(|(_, value)| &**value)
-    }
-
     /// Extracts the handler's arguments from the invocation and calls the handler. Dropping the future cancels
     /// an async handler.
     pub fn invoke<'a>(&self, invocation: &'a mut Invocation) -> BoxFuture<'a, Outcome> {
@@ -192,17 +197,23 @@ impl ListenerDef {
         }
     }
 
-    /// Returns the types of the beans that are injected into the handler's arguments.
-    pub fn bean_requests(&self) -> impl Iterator<Item = BeanRequest> {
-        self.beans.iter().flat_map(|argument| argument.requests.iter().copied())
-    }
-
     /// Returns all listeners linked into the program, sorted by module and id.
     #[must_use]
     pub fn all() -> Vec<Self> {
         let mut all: Vec<Self> = inventory::iter::<ListenerRegistration>().map(|found| found.0()).collect();
         all.sort_by_key(|listener| (listener.module, listener.id));
         all
+    }
+
+    /// Returns the unparsed value of the setting `key`, or `None` if this definition does not set it.
+    #[must_use]
+    pub fn setting(&self, key: &str) -> Option<&str> {
+        self.settings.iter().find(|(name, _)| *name == key).map(|(_, value)| &**value)
+    }
+
+    /// Returns the types of the beans that are injected into the handler's arguments.
+    pub fn bean_requests(&self) -> impl Iterator<Item = BeanRequest> {
+        self.beans.iter().flat_map(|argument| argument.requests.iter().copied())
     }
 }
 

@@ -6,11 +6,13 @@ use std::fmt;
 use std::time::Duration;
 
 use corriere_templates::{ConversionError, TemplateError};
+use easy_ext::ext;
 
 use super::ShuttingDown;
 use crate::settlement::Disposition;
 
-/// Nothing limits how often a message is postponed, so without a delay its worker would spin.
+/// The shortest delay of a postponed message. Nothing limits how often a message is postponed, so without a delay its worker
+/// would spin.
 const MIN_POSTPONEMENT: Duration = Duration::from_millis(100);
 
 /// The time after which a message asks for its schema again.
@@ -23,9 +25,27 @@ type Source = Box<dyn AsRef<DynError> + Send + Sync>;
 
 /// A handler error, with a [`Disposition`] for the failed message.
 ///
-/// If a handler propagates an error with `?`, the message is redelivered according to the destination's
-/// policy. Use [`OrListenerError`] to choose another disposition. The disposition is preserved when `?`
-/// converts this error to `anyhow::Error`, to `Box<dyn Error>` or, with the `eyre` feature, to `eyre::Report`.
+/// The disposition says what happens to the message next. If a handler propagates an error with `?`, the message is
+/// retried as the listener's `redelivery` setting says, by default six times, and then moved to a dead-letter queue.
+/// Use a constructor or [`OrListenerError`] to choose another disposition.
+///
+/// ```
+/// use corriere::prelude::*;
+///
+/// fn export_order(quantity: String) -> Result<(), ListenerError> {
+///     // Invalid input fails on every attempt, so skip the retries.
+///     let quantity = quantity.parse::<u32>().or_dead_letter()?;
+///     if quantity == 0 {
+///         return Err(ListenerError::discard("there is nothing to export"));
+///     }
+///     // An I/O error may be temporary. A plain `?` asks for a retry.
+///     std::fs::write("export/latest.txt", quantity.to_string())?;
+///     Ok(())
+/// }
+/// ```
+///
+/// The disposition is preserved when `?` converts this error to `anyhow::Error`, to `Box<dyn Error>` or, with the
+/// `eyre` feature, to `eyre::Report`.
 ///
 /// This type does not implement [`std::error::Error`], because doing so would conflict with the blanket
 /// `From` implementation.
@@ -141,34 +161,6 @@ impl ListenerError {
         Self::new(Disposition::Discard, source)
     }
 
-    /// Marks the error as an outage of something that every message needs. While it postpones its message, that is back
-    /// pressure.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn into_outage(mut self) -> Self {
-        self.0.condition = Some(Condition::Outage);
-        self
-    }
-
-    /// Creates the error of a failed conversion. Another attempt would fail in the same way, unless a schema is unavailable.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn of_conversion(error: ConversionError) -> Self {
-        if matches!(error, ConversionError::Unavailable { .. }) {
-            return Self::postpone(SCHEMA_RETRY_DELAY, error).into_outage();
-        }
-        Self::dead_letter(error)
-    }
-
-    /// Marks the error as the end of a call that was cut short from outside, as by a shutdown. The message is redelivered at
-    /// once and flagged, and uses up no attempt.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn into_interruption(mut self) -> Self {
-        self.0.condition = Some(Condition::Interruption);
-        self
-    }
-
     pub(crate) fn is_interruption(&self) -> bool {
         self.0.condition == Some(Condition::Interruption)
     }
@@ -176,15 +168,6 @@ impl ListenerError {
     pub(crate) fn is_outage(&self) -> bool {
         self.0.condition == Some(Condition::Outage)
             && matches!(self.0.disposition, Disposition::Postpone { .. })
-    }
-
-    /// Marks the error as the reason to skip a message that has already been processed. A single message is then
-    /// acknowledged. A batch fails, so that the container retries smaller ones until the duplicate is alone.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn into_duplicate(mut self) -> Self {
-        self.0.condition = Some(Condition::Duplicate);
-        self
     }
 
     pub(crate) fn is_duplicate(&self) -> bool {
@@ -214,6 +197,40 @@ impl ListenerError {
     #[must_use]
     pub fn chain(&self) -> String {
         chain(self.source())
+    }
+}
+
+/// Marks the error as the end of a call that was interrupted from outside, for example by a shutdown. The message is
+/// redelivered at once with the redelivered flag, and uses up no attempt.
+#[ext(ListenerErrorInternals)]
+pub impl ListenerError {
+    /// Marks the error as an outage of something that every message needs. While it postpones its message, that is back
+    /// pressure.
+    fn into_outage(mut self) -> Self {
+        self.0.condition = Some(Condition::Outage);
+        self
+    }
+
+    /// Creates the error of a failed conversion. Another attempt would fail in the same way, unless a schema is unavailable.
+    fn of_conversion(error: ConversionError) -> Self {
+        if matches!(error, ConversionError::Unavailable { .. }) {
+            return Self::postpone(SCHEMA_RETRY_DELAY, error).into_outage();
+        }
+        Self::dead_letter(error)
+    }
+
+    /// Marks the error as the end of a call that was cut short from outside, as by a shutdown. The message is redelivered at
+    /// once and flagged, and uses up no attempt.
+    fn into_interruption(mut self) -> Self {
+        self.0.condition = Some(Condition::Interruption);
+        self
+    }
+
+    /// Marks the error as the reason to skip a message that has already been processed. A single message is then
+    /// acknowledged. A batch fails, so that the container retries smaller ones until the duplicate is alone.
+    fn into_duplicate(mut self) -> Self {
+        self.0.condition = Some(Condition::Duplicate);
+        self
     }
 }
 

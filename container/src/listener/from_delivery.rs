@@ -3,12 +3,14 @@
 use std::any::Any;
 
 use corriere_core::{Body, Delivery, Headers, Message, NativeRecord, Properties, Session};
+use corriere_templates::internal::JmsTemplateInternals;
 use corriere_templates::{ConversionError, JmsTemplate, MessageConverter};
 use serde::de::value::{Error as UnitError, UnitDeserializer};
 use serde::de::{DeserializeOwned, IntoDeserializer};
 
 use super::{Invocation, ListenerError, Shutdown};
 use crate::beans::{Bean, BeanRequest};
+use crate::internal::ListenerErrorInternals;
 
 /// A type that can be an argument of a `#[jms_listener]` function.
 ///

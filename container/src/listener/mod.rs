@@ -6,14 +6,14 @@
 mod batch;
 mod blocking;
 pub(crate) mod current;
-mod definition;
+pub(crate) mod definition;
 mod destination_constant;
 mod empty_reply;
-mod error;
+pub(crate) mod error;
 mod from_delivery;
 mod handler;
 mod header;
-mod invocation;
+pub(crate) mod invocation;
 mod outcome;
 pub(crate) mod payload_types;
 mod probe;

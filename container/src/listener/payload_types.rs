@@ -22,7 +22,6 @@ pub struct PayloadTypes {
 impl PayloadTypes {
     /// Builds `received` from the handlers' argument types, and `replies` from their return types. The `bool`
     /// in each pair is `true` if the type is a message body. Other types are omitted.
-    #[doc(hidden)]
     #[must_use]
     pub fn select(arguments: &[(bool, PayloadType)], returned: &[(bool, PayloadType)]) -> Self {
         let select = |types: &[(bool, PayloadType)]| {
@@ -39,7 +38,6 @@ impl PayloadTypes {
     }
 
     /// Adds a destination that a saga sends to.
-    #[doc(hidden)]
     #[must_use]
     pub fn sending(mut self, destination: impl Into<DestinationRef>, payload: PayloadType) -> Self {
         self.sent.push((destination.into(), payload));

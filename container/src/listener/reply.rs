@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::empty_reply::{ReplyKind, kind_of};
 use super::{ListenerError, returned};
+use crate::internal::ListenerErrorInternals;
 
 /// A reply with its own destination, quality of service, properties or headers, like Spring's `JmsResponse`.
 ///
@@ -148,9 +149,9 @@ pub struct OutgoingReply {
 /// The parts of a [`Reply`] that depend on the container's broker and destinations.
 #[derive(Clone, Debug)]
 pub(crate) struct Unresolved {
-    /// Only the routing key and `reply_to` remain to be applied.
+    /// The reply's send settings, of which only the routing key and `reply_to` remain to be applied.
     pub(crate) settings: SendSettings<'static>,
-    /// Why JMS would refuse one of the properties.
+    /// The reason why JMS would refuse one of the reply's properties, if there is one.
     pub(crate) non_jms_property: Option<MessageError>,
 }
 

@@ -51,7 +51,7 @@ impl Shutdown {
         }
     }
 
-    /// Returns a handle that the loss of `message` requests too.
+    /// Returns a `Shutdown` that is also requested when `message` is lost.
     #[inline]
     pub(crate) fn watching(&self, message: Option<LossWatch>) -> Self {
         Self { stop: Arc::clone(&self.stop), message }

@@ -4,23 +4,27 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use corriere_core::Destination;
+use corriere_core::internal::{ConnectionFactoryInternals, ConnectionInternals};
 use corriere_core::provider::{Capability, RetryChange, RetryRequest, WaitingRetry};
 use corriere_templates::MessageConverter;
+use easy_ext::ext;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::holds::watchdog;
 use super::retries::attempt;
-use super::retries::stored::Obstacle;
+use super::retries::stored::StoredRetryConflict;
 use super::state::Shared;
 use super::state::chain::Chain;
 use super::{
     ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, drain, due_retries, holds,
 };
 use crate::hold::Hold;
+use crate::internal::BeansInternals;
 use crate::listener::current::ContainerId;
 use crate::listener::{AckMode, Concurrency, ListenerDef};
-use crate::stored_retries::{RetryTable, needs_retry_table};
+use crate::stored_retries::{RetryStore, needs_retry_store};
 
 /// A handle to the container that runs one listener. Clones refer to the same container. Dropping the last
 /// handle starts a graceful stop in the background.
@@ -34,55 +38,6 @@ pub struct ListenerContainer {
 pub(super) struct Owner(Arc<Shared>);
 
 impl ListenerContainer {
-    /// Starts a container for `listener`. The container connects to the broker in the background and retries
-    /// after failures. Use [`ListenerContainer::ready`] to wait until the container has subscribed.
-    ///
-    /// # Errors
-    /// - [`ContainerError::ConcurrentTopic`] if a topic listener is configured with concurrent consumers.
-    /// - [`ContainerError::SubscriptionWithoutTopic`] if a subscription is configured but the destination is
-    ///   not a topic.
-    /// - [`ContainerError::NoClientId`] if a durable subscription has no client id.
-    /// - [`ContainerError::Bean`] if a bean that the listener requires cannot be resolved.
-    /// - [`ContainerError::Conflict`] if the listener combines incompatible features.
-    /// - [`ContainerError::NoRuntime`] if called outside a Tokio runtime.
-    #[doc(hidden)]
-    pub fn start(listener: ListenerDef, mut settings: ContainerSettings) -> Result<Self, ContainerError> {
-        let id = || listener.id.to_owned();
-        check_bounds(&listener, &settings, settings.concurrency)?;
-        check_subscription(&listener, &settings)?;
-        if let Some((found, expected)) = settings.conflict(&listener) {
-            return Err(ContainerError::Conflict { listener: id(), found, expected });
-        }
-        check_routes(&listener, &*settings.converter)?;
-        let runtime = Handle::try_current().map_err(|_| ContainerError::NoRuntime { listener: id() })?;
-        let beans = std::mem::take(&mut settings.beans);
-        if settings.is_send_only {
-            let chain = Chain::without_middleware(&settings, beans);
-            return Ok(Self {
-                owner: Arc::new(Owner(Arc::new(Shared::new(listener, settings, chain, runtime)))),
-            });
-        }
-        for argument in listener.beans {
-            beans.check(argument).map_err(|source| ContainerError::Bean { listener: id(), source })?;
-        }
-        if settings.acknowledge == AckMode::Transacted && !settings.factory.profile().has_atomic_transactions
-        {
-            tracing::warn!(
-                listener = listener.id,
-                "the broker has no atomic transactions, so this transacted listener is at-least-once: a \
-                 failure during a commit can duplicate the messages that the listener sends"
-            );
-        }
-        let chain = Chain::new(&settings, listener.batch, beans)
-            .map_err(|source| ContainerError::Bean { listener: id(), source })?;
-        let shared = Arc::new(Shared::new(listener, settings, chain, runtime));
-        let container = Self { owner: Arc::new(Owner(shared)) };
-        if container.shared().settings.options.auto_start {
-            container.start_workers();
-        }
-        Ok(container)
-    }
-
     /// Starts a container that was stopped or that has `auto_start = false`. Does nothing if the container is
     /// running or paused. If the container is still stopping, this method first waits until it has stopped.
     /// Cancel safe.
@@ -133,52 +88,40 @@ impl ListenerContainer {
         shared.connector.reset_failure_count();
         shared.chain().rate_limited.end();
         shared.runtime().spawn(watchdog::watch(Arc::clone(shared)));
-        if let Some(waits) = shared.chain().long_waits.clone() {
-            let task = shared.runtime().spawn(due_retries::feed(Arc::clone(shared), waits));
+        if let Some(retries) = shared.chain().stored_retries.clone() {
+            let task = shared.runtime().spawn(due_retries::poll_stored_retries(Arc::clone(shared), retries));
             *shared.lifecycle.stored_retry_task.lock() = Some(AbortOnDropHandle::new(task));
         }
         shared.fill();
     }
 
-    /// Returns whether [`Self::check_long_waits`] depends on what the broker turns out to be.
-    pub(crate) fn needs_long_wait_check(&self) -> bool {
+    /// Returns whether the result of [`Self::check_stored_retries`] depends on the kind of broker, which is known only after
+    /// connecting.
+    pub(crate) fn needs_stored_retry_check(&self) -> bool {
         self.shared()
             .chain()
-            .long_waits
+            .stored_retries
             .as_ref()
-            .is_some_and(|waits| waits.obstacle_to_long_retries().is_some())
+            .is_some_and(|retries| retries.conflict_with_long_delays().is_some())
     }
 
-    /// Checks, once the listener has connected, that its long retries can wait in the data source as it expects.
-    pub(crate) fn check_long_waits(&self) -> Result<(), ContainerError> {
+    /// Checks, once the listener has connected, that it can store its retries if its redelivery policy relies on that.
+    pub(crate) fn check_stored_retries(&self) -> Result<(), ContainerError> {
         let chain = self.shared().chain();
-        let Some(waits) = &chain.long_waits else { return Ok(()) };
+        let Some(retries) = &chain.stored_retries else { return Ok(()) };
         if !self.broker_lacks(Capability::BrokerRedelivery) {
             return Ok(());
         }
-        if let Some(obstacle @ Obstacle::UnknownDeadLetterQueue) = waits.obstacle_to_long_retries() {
+        if let Some(conflict @ StoredRetryConflict::UnknownDeadLetterQueue) =
+            retries.conflict_with_long_delays()
+        {
             return Err(ContainerError::RetriesCannotBeStored {
                 listener: self.listener().id.to_owned(),
-                reason: obstacle.advice(),
+                reason: conflict.advice(),
             });
         }
-        waits.warn_about_obstacle();
+        retries.warn_about_conflict();
         Ok(())
-    }
-
-    /// Returns the table in which the listener's long retries wait, and their owner there.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn stored_retries(&self) -> Option<(Arc<dyn RetryTable>, String)> {
-        let waits = self.shared().chain().long_waits.clone()?;
-        Some((Arc::clone(&waits.table), waits.owner.clone()))
-    }
-
-    /// Returns the settings that the container was created with, except that their `beans` field is empty.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn settings(&self) -> &ContainerSettings {
-        &self.shared().settings
     }
 
     /// Returns whether the container is connected to a broker that does not have `capability`.
@@ -190,15 +133,6 @@ impl ListenerContainer {
         self.settings().options.phase
     }
 
-    /// Returns whether the container is running and no middleware has paused it.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_receiving(&self) -> bool {
-        let shared = self.shared();
-        shared.lifecycle.state() == ContainerState::Running
-            && shared.chain().pause(&shared.settings.clock).is_none()
-    }
-
     /// Returns the steady time until which middleware has paused the container.
     pub(crate) fn paused_until(&self) -> Option<corriere_core::Timestamp> {
         let shared = self.shared();
@@ -206,7 +140,7 @@ impl ListenerContainer {
     }
 
     /// Returns the destination of each request that a running handler is waiting for, at most one per handler.
-    pub(crate) fn awaited_requests(&self) -> Vec<corriere_core::Destination> {
+    pub(crate) fn awaited_requests(&self) -> Vec<Destination> {
         let windows = self.shared().workers.pool().windows();
         let busy = windows.iter().filter(|(_, window)| window.has_current());
         let sessions: Vec<_> = busy.map(|(_, window)| window.session.session().clone()).collect();
@@ -217,6 +151,12 @@ impl ListenerContainer {
     #[must_use]
     pub fn listener(&self) -> &ListenerDef {
         &self.shared().listener
+    }
+
+    /// Returns the queue or topic from which the listener receives.
+    #[must_use]
+    pub fn destination(&self) -> &Destination {
+        &self.settings().destination
     }
 
     /// Waits until the minimum number of workers have subscribed, or the container is paused or stopped.
@@ -281,18 +221,13 @@ impl ListenerContainer {
         self.shared().connector.wait_for_failure().await
     }
 
-    /// Waits until the broker has refused the container's connection or consumer. An outage is not a refusal.
-    #[doc(hidden)]
-    pub async fn wait_for_refusal(&self) {
-        self.shared().connector.refused().cancelled().await;
-    }
-
-    /// Returns the service's pause of the listener.
+    /// Returns the pause that was set for the listener through the `Service`, if there is one.
     pub(crate) fn service_pause(&self) -> Option<Hold> {
         self.shared().lifecycle.pause()
     }
 
-    /// Applies the beginning or the end of the service's pause. A stopped container keeps it for its next start.
+    /// Applies the beginning or the end of a pause that was set through the `Service`. A stopped container keeps the pause for
+    /// its next start.
     pub(crate) fn set_service_pause(&self, pause: Option<Hold>) {
         let is_paused = pause.is_some();
         self.shared().lifecycle.set_pause(pause);
@@ -327,17 +262,18 @@ impl ListenerContainer {
         self.shared().workers.pool().oldest_blocking_retry(&self.settings().clock).is_some()
     }
 
-    /// Records that the messages which first failed `before` that time will not return.
+    /// Records that the messages of the blocking retries that first failed before the time `before` will not be redelivered.
     pub(crate) fn forget_blocking_retries(&self, before: Instant) {
         self.shared().workers.pool().forget_blocking_retries(|retry| retry.since < before);
     }
 
     /// Returns whether the listener's connection can keep failed messages until their next attempt.
     pub(crate) fn can_keep_retries(&self) -> bool {
-        needs_retry_table(&self.settings().factory)
+        needs_retry_store(&self.settings().factory)
     }
 
-    /// Returns the failed messages that the listener's connections keep, or only those with `ids`, and applies `change`.
+    /// Returns the failed messages that the listener's connections keep, or only those with `ids`, and applies `change` to
+    /// them.
     pub(crate) async fn waiting_retries(
         &self,
         ids: Option<HashSet<String>>,
@@ -361,7 +297,8 @@ impl ListenerContainer {
         retries
     }
 
-    /// Cancels the handler of a message, and dead-letters it. Returns whether it was running, or why it cannot be cancelled.
+    /// Cancels the handler of a message, and dead-letters the message. Returns whether the handler was running, or why it
+    /// cannot be cancelled.
     pub(crate) fn cancel(&self, message_id: &str) -> Result<bool, &'static str> {
         let windows = self.shared().workers.pool().windows();
         let mut was_running = false;
@@ -398,6 +335,84 @@ impl ListenerContainer {
             return Err(ContainerError::Stopped { listener: self.listener().id.to_owned(), operation });
         }
         Ok(())
+    }
+}
+
+/// The methods of [`ListenerContainer`] that only Corriere's own crates call.
+#[ext(ListenerContainerInternals)]
+pub impl ListenerContainer
+where
+    Self: Sized,
+{
+    /// Starts a container for `listener`. The container connects to the broker in the background and retries
+    /// after failures. Use [`ListenerContainer::ready`] to wait until the container has subscribed.
+    ///
+    /// # Errors
+    /// - [`ContainerError::ConcurrentTopic`] if a topic listener is configured with concurrent consumers.
+    /// - [`ContainerError::SubscriptionWithoutTopic`] if a subscription is configured but the destination is
+    ///   not a topic.
+    /// - [`ContainerError::NoClientId`] if a durable subscription has no client id.
+    /// - [`ContainerError::Bean`] if a bean that the listener requires cannot be resolved.
+    /// - [`ContainerError::Conflict`] if the listener combines incompatible features.
+    /// - [`ContainerError::NoRuntime`] if called outside a Tokio runtime.
+    fn start(listener: ListenerDef, mut settings: ContainerSettings) -> Result<Self, ContainerError> {
+        let id = || listener.id.to_owned();
+        check_bounds(&listener, &settings, settings.concurrency)?;
+        check_subscription(&listener, &settings)?;
+        if let Some((found, expected)) = settings.conflict(&listener) {
+            return Err(ContainerError::Conflict { listener: id(), found, expected });
+        }
+        check_routes(&listener, &*settings.converter)?;
+        let runtime = Handle::try_current().map_err(|_| ContainerError::NoRuntime { listener: id() })?;
+        let beans = std::mem::take(&mut settings.beans);
+        if settings.is_send_only {
+            let chain = Chain::without_middleware(&settings, beans);
+            return Ok(Self {
+                owner: Arc::new(Owner(Arc::new(Shared::new(listener, settings, chain, runtime)))),
+            });
+        }
+        for argument in listener.beans {
+            beans.check(argument).map_err(|source| ContainerError::Bean { listener: id(), source })?;
+        }
+        if settings.acknowledge == AckMode::Transacted && !settings.factory.profile().has_atomic_transactions
+        {
+            tracing::warn!(
+                listener = listener.id,
+                "the broker has no atomic transactions, so this transacted listener is at-least-once: a \
+                 failure during a commit can duplicate the messages that the listener sends"
+            );
+        }
+        let chain = Chain::new(&settings, listener.batch, beans)
+            .map_err(|source| ContainerError::Bean { listener: id(), source })?;
+        let shared = Arc::new(Shared::new(listener, settings, chain, runtime));
+        let container = Self { owner: Arc::new(Owner(shared)) };
+        if container.shared().settings.options.auto_start {
+            container.start_workers();
+        }
+        Ok(container)
+    }
+
+    /// Returns the listener's retry store, and the owner name under which the listener's retries are stored.
+    fn stored_retries(&self) -> Option<(Arc<dyn RetryStore>, String)> {
+        let retries = self.shared().chain().stored_retries.clone()?;
+        Some((Arc::clone(&retries.table), retries.owner.clone()))
+    }
+
+    /// Returns the settings that the container was created with, except that their `beans` field is empty.
+    fn settings(&self) -> &ContainerSettings {
+        &self.shared().settings
+    }
+
+    /// Returns whether the container is running and no middleware has paused it.
+    fn is_receiving(&self) -> bool {
+        let shared = self.shared();
+        shared.lifecycle.state() == ContainerState::Running
+            && shared.chain().pause(&shared.settings.clock).is_none()
+    }
+
+    /// Waits until the broker has refused the container's connection or consumer. An outage is not a refusal.
+    async fn wait_for_refusal(&self) {
+        self.shared().connector.refused().cancelled().await;
     }
 }
 
@@ -469,7 +484,8 @@ fn check_bounds(
 
 fn check_subscription(listener: &ListenerDef, settings: &ContainerSettings) -> Result<(), ContainerError> {
     let Some(subscription) = settings.subscription.name() else { return Ok(()) };
-    let (listener, subscription) = (listener.id.to_owned(), subscription.to_string());
+    let listener = listener.id.to_owned();
+    let subscription = subscription.to_string();
     if !settings.destination.is_topic() {
         let destination = settings.destination.clone();
         return Err(ContainerError::SubscriptionWithoutTopic { listener, subscription, destination });

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use corriere_core::Connection;
 use corriere_core::client::OwnedSession;
+use corriere_core::internal::{ConnectionFactoryInternals, DeliveryInternals};
 use futures_util::future::join_all;
 
 use super::settle::report::notify;
@@ -73,7 +74,8 @@ pub(super) fn kill(shared: &Arc<Shared>) -> impl Future<Output = ()> + use<> {
 }
 
 async fn drain(shared: Arc<Shared>, timeout: Duration) {
-    let (began, idle) = (tokio::time::Instant::now(), wait_for_workers(&shared));
+    let began = tokio::time::Instant::now();
+    let idle = wait_for_workers(&shared);
     // Use real time, so that shutdown completes even with a manual test clock.
     let in_time = tokio::time::timeout(timeout, idle).await.is_ok();
     let abandoned = if in_time { Vec::new() } else { abandon(&shared).await };
@@ -86,13 +88,14 @@ async fn drain(shared: Arc<Shared>, timeout: Duration) {
     finish(&shared, StopReport { deferred: false, abandoned });
 }
 
-/// Waits until the outcomes of the last stored retries are in the data source. After a timeout, their leases lapse.
+/// Waits until the outcomes of the last stored retries are recorded in the data source. If the wait times out, the lease on
+/// those retries expires.
 async fn record_stored_retries(shared: &Shared) {
     let task = shared.lifecycle.stored_retry_task.lock().take();
     if let Some(task) = task {
         _ = tokio::time::timeout(STEP_TIMEOUT, task).await;
     }
-    shared.offers.withdraw_stored();
+    shared.pending_retries.withdraw_stored();
 }
 
 fn finish(shared: &Shared, report: StopReport) {
@@ -117,7 +120,8 @@ async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
         // A worker whose handler blocks its thread has not done this itself.
         window.abandon();
         for activity in window.take_abandoned() {
-            let (shared, session) = (Arc::clone(shared), window.session.clone());
+            let shared = Arc::clone(shared);
+            let session = window.session.clone();
             tasks.push(tokio::spawn(
                 async move { release_abandoned(&shared, worker, &session, &activity).await },
             ));

@@ -1,12 +1,14 @@
 //! Leases the stored retries that are due, and has the listener's workers handle them.
 //!
-//! Nothing is published again, which would reach other subscribers too. A message takes the way of a retried dead letter,
-//! through `offers` and a `loopback` connection, and the ack that settles it there decides about its row.
+//! A stored retry is not published again, because it would then reach other subscribers too. Like a retried dead letter, it
+//! reaches a worker through `PendingRetries` and a `Loopback` connection. The ack that settles the message on that connection
+//! decides what happens to its row.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use corriere_core::internal::SessionInternals;
 use corriere_core::provider::{AckKind, Cause, CauseKind};
 use corriere_core::{AcknowledgeMode, DiscardReason};
 use futures_util::future::join_all;
@@ -16,62 +18,66 @@ use tokio::time::{sleep, timeout};
 
 use super::ContainerState;
 use super::retries::loopback::{Attempt, Loopback};
-use super::retries::pending::Offer;
-use super::retries::stored::{LongWaits, in_time};
+use super::retries::pending::PendingRetry;
+use super::retries::stored::{StoredRetries, in_time};
 use super::state::Shared;
 use crate::lease::Lease;
 use crate::stored_retries::{POLL_INTERVAL, StoredRetry, Wait};
 
 const CRASHED: &str = "its process ended repeatedly; it may crash its consumers";
-/// Precedes the error of a message whose dead letter could not be sent. It must not run again even if it has attempts left.
+/// The prefix of the stored error of a message whose dead letter could not be sent. Such a message must not be handled again,
+/// even if it has attempts left.
 const GIVEN_UP: &str = "waits for its dead-letter queue: ";
-/// The delay of a message whose dead letter cannot be sent.
+/// The delay before the next attempt to send a dead letter that could not be sent.
 const DEAD_LETTER_DELAY: Duration = Duration::from_secs(60);
 
-/// Runs until the listener stops and the outcomes of its last calls are recorded.
-pub(super) async fn feed(shared: Arc<Shared>, waits: Arc<LongWaits>) {
-    let mut feeder = Feeder { shared, waits, loopback: None, lease: None, calls: JoinSet::new() };
-    while !feeder.shared.lifecycle.is_stopping() {
-        match feeder.start_calls().await {
+/// Polls for due stored retries and hands them to the workers, until the listener stops and the outcomes of its last handler
+/// calls are recorded.
+pub(super) async fn poll_stored_retries(shared: Arc<Shared>, retries: Arc<StoredRetries>) {
+    let mut poller =
+        StoredRetryPoller { shared, retries, loopback: None, lease: None, calls: JoinSet::new() };
+    while !poller.shared.lifecycle.is_stopping() {
+        match poller.start_calls().await {
             Ok(true) => continue,
             Ok(false) => {}
-            Err(error) => feeder.waits.report_outage(&error),
+            Err(error) => poller.retries.report_outage(&error),
         }
         tokio::select! {
-            Some(_) = feeder.calls.join_next() => {}
+            Some(_) = poller.calls.join_next() => {}
             () = sleep(POLL_INTERVAL) => {
-                // A worker may have gone on to wait for its consumer.
-                if feeder.shared.offers.has_waiting() {
-                    feeder.shared.lifecycle.wake_workers();
+                // A worker may have missed the earlier wake-up, and be waiting for its consumer.
+                if poller.shared.pending_retries.has_waiting() {
+                    poller.shared.lifecycle.wake_workers();
                 }
             }
-            () = feeder.shared.lifecycle.wait_for_stop() => {}
+            () = poller.shared.lifecycle.wait_for_stop() => {}
         }
     }
-    feeder.shared.offers.withdraw_stored();
-    while feeder.calls.join_next().await.is_some() {}
-    if let Some(loopback) = feeder.loopback {
-        // Every send has been confirmed.
+    poller.shared.pending_retries.withdraw_stored();
+    while poller.calls.join_next().await.is_some() {}
+    if let Some(loopback) = poller.loopback {
+        // A failure to close loses nothing, because every send has been confirmed.
         _ = loopback.connection.close().await;
     }
 }
 
-struct Feeder {
+struct StoredRetryPoller {
     shared: Arc<Shared>,
-    waits: Arc<LongWaits>,
-    /// Opened for the first due message.
+    retries: Arc<StoredRetries>,
+    /// The connection on which the workers get the stored retries. It is opened when the first message is due.
     loopback: Option<Loopback>,
-    /// The lease for the next claim, while messages are due.
+    /// The lease for the next claim, which is kept while messages are due.
     lease: Option<Arc<dyn Lease>>,
-    /// One task for each handler call, and at most one for each worker.
+    /// One task for each handler call. There are at most as many tasks as the listener can have workers.
     calls: JoinSet<()>,
 }
 
-impl Feeder {
-    /// Claims as much as the workers can handle at once. Returns whether there was anything.
+impl StoredRetryPoller {
+    /// Claims as many due retries as the workers can handle at once, and starts their calls. Returns whether it has claimed
+    /// any.
     async fn start_calls(&mut self) -> Result<bool> {
         while self.calls.try_join_next().is_some() {}
-        let Self { shared, waits, .. } = self;
+        let Self { shared, retries, .. } = self;
         let chain = shared.chain();
         let has_fault = chain.pause(&shared.settings.clock).is_some_and(|it| it.fault.is_some());
         let is_suspended = has_fault || chain.rate_limited.is_active();
@@ -79,8 +85,8 @@ impl Feeder {
             || is_suspended
             || shared.connector.failure().is_some()
         {
-            // Another instance may be able to handle them.
-            shared.offers.withdraw_stored();
+            // Give up the claimed retries, because another instance may be able to handle them.
+            shared.pending_retries.withdraw_stored();
             self.lease = None;
             return Ok(false);
         }
@@ -88,34 +94,36 @@ impl Feeder {
         if room == 0 {
             return Ok(false);
         }
-        // A failed claim may have taken rows that nobody knows of. They become free with their lease, so it is not kept then.
+        // A failed claim may have taken rows without reporting them. Such rows become free when their lease ends, so the lease
+        // is put back only after a successful claim.
         let lease = self.lease.take();
-        if !in_time(waits.table.has_due(&waits.owner)).await? {
+        if !in_time(retries.table.has_due(&retries.owner)).await? {
             return Ok(false);
         }
         let lease = match lease {
             Some(lease) if !lease.is_in_doubt() => lease,
-            _ => in_time(waits.table.leases().acquire()).await?,
+            _ => in_time(retries.table.leases().acquire()).await?,
         };
         let is_batch = shared.listener.batch;
         let limit = if is_batch { shared.settings.options.batch.size as usize } else { room };
-        let rows = in_time(waits.table.claim(&waits.owner, lease.id(), limit, is_batch)).await?;
+        let rows = in_time(retries.table.claim(&retries.owner, lease.id(), limit, is_batch)).await?;
         if rows.is_empty() {
             self.lease = Some(lease);
             return Ok(false);
         }
-        let (shared, waits) = (Arc::clone(shared), Arc::clone(waits));
+        let shared = Arc::clone(shared);
+        let retries = Arc::clone(retries);
         let loopback = match in_time(self.connect()).await {
             Ok(loopback) => loopback,
             Err(error) => {
                 for row in &rows {
-                    in_time(waits.table.release(lease.id(), row.id, None)).await?;
+                    in_time(retries.table.release(lease.id(), row.id, None)).await?;
                 }
                 bail!("cannot connect to the broker: {error}");
             }
         };
         self.lease = Some(Arc::clone(&lease));
-        let claim = Arc::new(Claim { shared, waits, loopback, lease });
+        let claim = Arc::new(Claim { shared, retries, loopback, lease });
         for rows in rows.chunks(if is_batch { limit } else { 1 }) {
             self.calls.spawn(Arc::clone(&claim).run(rows.to_vec()));
         }
@@ -131,16 +139,16 @@ impl Feeder {
     }
 }
 
-/// The rows that one request has claimed.
+/// What the handler calls for the rows of one claim request share.
 struct Claim {
     shared: Arc<Shared>,
-    waits: Arc<LongWaits>,
+    retries: Arc<StoredRetries>,
     loopback: Loopback,
     lease: Arc<dyn Lease>,
 }
 
-/// What becomes of a row.
-enum Fate {
+/// What happens to the row of a stored retry after it has been claimed.
+enum RowOutcome {
     Finished,
     Waiting(Wait),
     Untried,
@@ -150,27 +158,28 @@ impl Claim {
     async fn run(self: Arc<Self>, rows: Vec<StoredRetry>) {
         let mut deliverable = Vec::new();
         for row in rows {
-            match self.fate_without_call(&row).await {
-                Some(fate) => self.record(&row, fate).await,
+            match self.outcome_without_call(&row).await {
+                Some(outcome) => self.record(&row, outcome).await,
                 None => deliverable.push(row),
             }
         }
         let mut batches = vec![deliverable];
         while let Some(batch) = batches.pop() {
-            let (verdicts, is_divisible) = (self.call(&batch).await, batch.len() > 1);
-            if verdicts.iter().any(Option::is_none) {
-                // Such a row is due again at once, and whatever has left it unsettled may do so again.
+            let acks = self.call(&batch).await;
+            let is_divisible = batch.len() > 1;
+            if acks.iter().any(Option::is_none) {
+                // A row without an ack is due again at once. Wait, because whatever has left it unsettled may do so again.
                 _ = timeout(POLL_INTERVAL, self.shared.lifecycle.wait_for_stop()).await;
             }
             let mut undecided = Vec::new();
-            for (row, verdict) in batch.into_iter().zip(verdicts) {
-                match verdict {
+            for (row, ack) in batch.into_iter().zip(acks) {
+                match ack {
                     Some(AckKind::Redelivered { cause, .. })
                         if is_divisible && cause.kind == CauseKind::Resource =>
                     {
                         undecided.push(row);
                     }
-                    verdict => self.record(&row, self.fate_of(&row, verdict).await).await,
+                    ack => self.record(&row, self.outcome_of(&row, ack).await).await,
                 }
             }
             // A failed batch is halved until the failing message is alone.
@@ -181,81 +190,90 @@ impl Claim {
         }
     }
 
-    /// Returns `None` if the handler should get the message.
-    async fn fate_without_call(&self, row: &StoredRetry) -> Option<Fate> {
-        let (settings, headers) = (&self.shared.settings, row.message.headers());
+    /// Returns the outcome of a row that must not reach the handler, such as an expired one. Returns `None` if the handler
+    /// should get the message.
+    async fn outcome_without_call(&self, row: &StoredRetry) -> Option<RowOutcome> {
+        let settings = &self.shared.settings;
+        let headers = row.message.headers();
         let is_expired = headers.is_expired(settings.clock.now());
-        let fate = if let Some(reason) = row.error.strip_prefix(GIVEN_UP) {
+        let outcome = if let Some(reason) = row.error.strip_prefix(GIVEN_UP) {
             self.dead_letter(row, &Cause::failure(reason), row.failures).await
         } else if row.is_damaged {
             self.dead_letter(row, &Cause::failure("the stored message cannot be decoded"), row.failures).await
         } else if is_expired && !headers.is_persistent() {
             DiscardReason::Expired.record(&settings.destination, 1);
-            Fate::Finished
+            RowOutcome::Finished
         } else if is_expired {
             self.dead_letter(row, &Cause::failure("expired while it waited for a retry"), row.failures).await
-        } else if self.waits.policy.is_exhausted(row.failures) {
+        } else if self.retries.policy.is_exhausted(row.failures) {
             self.dead_letter(row, &Cause::failure(&*row.error), row.failures).await
         } else if row.crashes > 1 {
-            // One lapse may be another message's fault. After a second, the delay's jitter separates the two.
-            self.fate_of(row, Some(AckKind::Redelivered { delay: None, cause: Cause::failure(CRASHED) }))
+            // The first crash may be another message's fault. After a second crash, the message waits like a failed one, and
+            // the jitter of its delay separates it from the other message.
+            self.outcome_of(row, Some(AckKind::Redelivered { delay: None, cause: Cause::failure(CRASHED) }))
                 .await
         } else {
             return None;
         };
-        Some(fate)
+        Some(outcome)
     }
 
-    /// Has a worker handle `rows` in one call, and returns the ack of each, if it has got one.
+    /// Has a worker handle `rows` in one call. Returns the ack of each row, or `None` for a row that was not settled.
     async fn call(&self, rows: &[StoredRetry]) -> Vec<Option<AckKind>> {
         if rows.is_empty() {
             return Vec::new();
         }
-        let (mut attempts, mut verdicts) = (Vec::new(), Vec::new());
+        let mut attempts = Vec::new();
+        let mut ack_receivers = Vec::new();
         for row in rows {
-            let (verdict, settled) = oneshot::channel();
+            let (ack_sender, settled) = oneshot::channel();
             attempts.push(Attempt {
                 message: Arc::new(row.message.clone()),
                 delivery_count: row.failures.max(row.crashes.min(1)).saturating_add(1),
-                is_last: self.waits.policy.is_exhausted(row.failures.saturating_add(1)),
+                is_last: self.retries.policy.is_exhausted(row.failures.saturating_add(1)),
                 lease: Some(Arc::clone(&self.lease)),
-                verdict,
+                ack_sender,
             });
-            verdicts.push(settled);
+            ack_receivers.push(settled);
         }
         let shared = &self.shared;
-        shared.offers.add_stored(Offer { loopback: self.loopback.clone(), attempts, is_dead_letter: false });
+        shared.pending_retries.add_stored(PendingRetry {
+            loopback: self.loopback.clone(),
+            attempts,
+            is_dead_letter: false,
+        });
         if shared.lifecycle.is_stopping() {
-            shared.offers.withdraw_stored();
+            shared.pending_retries.withdraw_stored();
         }
         shared.lifecycle.wake_workers();
         shared.grow();
-        join_all(verdicts).await.into_iter().map(Result::ok).collect()
+        join_all(ack_receivers).await.into_iter().map(Result::ok).collect()
     }
 
-    async fn fate_of(&self, row: &StoredRetry, verdict: Option<AckKind>) -> Fate {
-        match verdict {
-            Some(AckKind::Standard | AckKind::Individual | AckKind::Durable) => Fate::Finished,
+    async fn outcome_of(&self, row: &StoredRetry, ack: Option<AckKind>) -> RowOutcome {
+        match ack {
+            Some(AckKind::Standard | AckKind::Individual | AckKind::Durable) => RowOutcome::Finished,
             Some(AckKind::Poison { cause }) => {
                 self.dead_letter(row, &cause, row.failures.saturating_add(1)).await
             }
             Some(AckKind::Redelivered { delay, cause }) => {
-                match self.waits.next_wait(&row.message, row.failures, delay, &cause) {
-                    Ok(wait) => Fate::Waiting(wait),
+                match self.retries.next_wait(&row.message, row.failures, delay, &cause) {
+                    Ok(wait) => RowOutcome::Waiting(wait),
                     Err(failures) => self.dead_letter(row, &cause, failures).await,
                 }
             }
-            Some(_) | None => Fate::Untried,
+            Some(_) | None => RowOutcome::Untried,
         }
     }
 
-    async fn dead_letter(&self, row: &StoredRetry, cause: &Cause, failures: u32) -> Fate {
+    async fn dead_letter(&self, row: &StoredRetry, cause: &Cause, failures: u32) -> RowOutcome {
         let reason = &*cause.text;
-        let (listener, message_id) = (self.shared.listener.id, row.message.headers().jms_message_id());
+        let listener = self.shared.listener.id;
+        let message_id = row.message.headers().jms_message_id();
         if let Err(error) = in_time(self.send_letter(row, cause, failures)).await {
             tracing::warn!(listener, message_id, %error, "cannot dead-letter a stored retry; retrying");
-            self.waits.report_stuck_letter(&error, 2 * DEAD_LETTER_DELAY);
-            return Fate::Waiting(Wait {
+            self.retries.report_stuck_letter(&error, 2 * DEAD_LETTER_DELAY);
+            return RowOutcome::Waiting(Wait {
                 delay: DEAD_LETTER_DELAY,
                 failures,
                 error: format!("{GIVEN_UP}{reason}"),
@@ -264,10 +282,10 @@ impl Claim {
         if !cause.is_logged {
             tracing::warn!(listener, message_id, cause = reason, "moved a message to its dead-letter queue");
         }
-        Fate::Finished
+        RowOutcome::Finished
     }
 
-    /// Has the provider write the letter, with the same code as for a message that has stayed in the broker.
+    /// Has the provider write the dead letter, with the same code as for a message that has stayed in the broker.
     async fn send_letter(&self, row: &StoredRetry, cause: &Cause, failures: u32) -> Result<()> {
         let Shared { settings, listener, .. } = &*self.shared;
         let mut cause = cause.clone().with_listener(Some(listener.id.into()));
@@ -279,17 +297,18 @@ impl Claim {
             .await?)
     }
 
-    /// Tries until the listener has stopped, because giving up would run a finished handler again.
-    async fn record(&self, row: &StoredRetry, fate: Fate) {
-        let table = &self.waits.table;
+    /// Writes `outcome` to the row. Keeps trying until the listener has stopped, because giving up would run a finished handler
+    /// again.
+    async fn record(&self, row: &StoredRetry, outcome: RowOutcome) {
+        let table = &self.retries.table;
         loop {
-            let request = match &fate {
-                Fate::Finished => table.finish(row.id),
-                Fate::Waiting(wait) => table.release(self.lease.id(), row.id, Some(wait)),
-                Fate::Untried => table.release(self.lease.id(), row.id, None),
+            let request = match &outcome {
+                RowOutcome::Finished => table.finish(row.id),
+                RowOutcome::Waiting(wait) => table.release(self.lease.id(), row.id, Some(wait)),
+                RowOutcome::Untried => table.release(self.lease.id(), row.id, None),
             };
             let Err(error) = in_time(request).await else { return };
-            self.waits.report_outage(&error);
+            self.retries.report_outage(&error);
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use corriere_core::internal::SessionInternals;
 use corriere_core::panic::{catch_panic, catch_panic_sync};
 use corriere_core::provider::CauseKind;
 use corriere_core::{AcknowledgeMode, Delivery, JmsError};
@@ -45,7 +46,7 @@ pub(super) async fn resolve(
     invocation.roll_back_participants();
     let is_interrupted = invocation.is_interrupted_by(&error);
     if is_batch && error.is_duplicate() {
-        // Only smaller batches get rid of the duplicate.
+        // Redeliver the batch, because only smaller batches can isolate the duplicate.
         error = error.with_disposition(Disposition::Redeliver { delay: None });
     }
     if is_interrupted || is_batch {
@@ -112,7 +113,8 @@ impl Refusal {
             .rejection
             .as_deref()
             .unwrap_or("the request could not be processed; see the responder's log");
-        let (request, headers) = (delivery.message(), delivery.headers());
+        let request = delivery.message();
+        let headers = delivery.headers();
         let Some(destination) = &headers.reply_to else { return };
         let is_invalid = self.rejection.is_some() || self.is_unreadable;
         let from_converter = || settings.converter.failure_reply(request, reason, is_invalid);

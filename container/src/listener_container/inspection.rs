@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use easy_ext::ext;
+
 use super::ListenerContainer;
-pub use super::state::recorder::{Measurement, PendingRetry, RecentFailure};
+pub use super::state::recorder::{Measurement, RecentFailure, ScheduledRetry};
 pub use crate::listener::current::ContainerId;
 
 /// A worker that has a session.
@@ -32,37 +34,35 @@ pub struct ActiveMessage {
     pub is_settling: bool,
 }
 
+/// The methods of [`ListenerContainer`] that only Corriere's own crates call.
+#[ext(ListenerContainerInspectionInternals)]
 #[doc(hidden)]
-impl ListenerContainer {
+pub impl ListenerContainer {
     /// Returns the id that [`ContainerId::current`] has in this container's handlers.
-    #[must_use]
-    pub fn container_id(&self) -> ContainerId {
+    fn container_id(&self) -> ContainerId {
         self.shared().id
     }
 
-    /// Returns the counters and the sampled latencies. The sampling lasts only while this is called about every second.
-    #[must_use]
-    pub fn measure(&self) -> Measurement {
+    /// Returns the listener's counters and sampled latencies. Latencies are sampled only while this method is called about
+    /// every second.
+    fn measure(&self) -> Measurement {
         let shared = self.shared();
         let handled = shared.statistics.counters.handled.load(Ordering::Relaxed);
         shared.statistics.recorder.collect(handled, shared.statistics.counters.failed.load(Ordering::Relaxed))
     }
 
     /// Returns the latest 50 failures, newest first.
-    #[must_use]
-    pub fn recent_failures(&self) -> Vec<RecentFailure> {
+    fn recent_failures(&self) -> Vec<RecentFailure> {
         self.shared().statistics.recorder.failures()
     }
 
     /// Returns the latest 200 messages that wait for a retry.
-    #[must_use]
-    pub fn pending_retries(&self) -> Vec<PendingRetry> {
+    fn scheduled_retries(&self) -> Vec<ScheduledRetry> {
         self.shared().statistics.recorder.retries()
     }
 
     /// Returns what each worker is doing.
-    #[must_use]
-    pub fn worker_activities(&self) -> Vec<WorkerActivity> {
+    fn worker_activities(&self) -> Vec<WorkerActivity> {
         let windows = self.shared().workers.pool().windows();
         let mut workers = Vec::new();
         for (worker, window) in windows {

@@ -7,7 +7,7 @@
 //! The container acknowledges a message only after the handler has succeeded or has asked for the message to
 //! be discarded. Messages are acknowledged individually, even in `client` and `manual` mode.
 //!
-//! Each part uses only those below it:
+//! Each part uses only those below it, except that `container` starts the workers:
 //!
 //! | Part | Purpose |
 //! | --- | --- |
@@ -20,13 +20,12 @@
 //! | `settings`, `status`, `failure`, `observer`, `error` | Plain data |
 
 mod connection;
-mod container;
+pub(crate) mod container;
 mod drain;
 mod due_retries;
 mod error;
 mod failure;
 mod holds;
-#[doc(hidden)]
 pub mod inspection;
 mod observer;
 mod registry;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use super::{ContainerError, ContainerSettings, ListenerContainer, StopReport};
+use crate::internal::ListenerContainerInternals;
 use crate::listener::ListenerDef;
 
 /// A view of an application's containers that does not keep them running.

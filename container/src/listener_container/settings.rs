@@ -5,6 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::dead_letter::Subscriber;
+use corriere_core::internal::{
+    ConnectionFactoryInternals, DestinationInternals, RedeliveryOverridesInternals,
+};
 use corriere_core::provider::{Cursor, RetryDelays, StartPosition, SubscriptionKind};
 use corriere_core::redelivery::RetryScope;
 use corriere_core::{
@@ -76,30 +79,22 @@ pub struct ContainerSettings {
     /// The clock that measures `idle_timeout`, and how long middleware pauses the listener.
     pub clock: Clock,
     /// The observer of delivery outcomes and slow-consumer events.
-    #[doc(hidden)]
     pub observer: Option<Arc<dyn DeliveryObserver>>,
     /// The token that is cancelled when handlers may begin to run. Default: none, so they run at once.
-    #[doc(hidden)]
     pub started: Option<CancellationToken>,
     /// The application's send middleware. Default: only tracing.
-    #[doc(hidden)]
     pub send_chain: SendChain,
     /// The layers that extensions put around all other middleware. Default: none.
-    #[doc(hidden)]
     pub layers: Vec<Arc<dyn Middleware>>,
     /// The recurring job that the listener runs. Default: none.
-    #[doc(hidden)]
     pub job: Option<Arc<Job>>,
     /// The pause and the limits that the listener shares with other instances, if there is a data source.
-    #[doc(hidden)]
     pub controls: Option<Arc<Controls>>,
-    /// The service's pause of the listener when the container is created.
+    /// The pause that is set for the listener through the `Service` when the container is created.
     pub pause: Option<Hold>,
-    /// The data source in which long retries wait. Default: none.
-    #[doc(hidden)]
+    /// The name of the data source that has the listener's stored retries. Default: none.
     pub retry_data_source: Option<String>,
-    /// Whether that data source accepts further retries.
-    #[doc(hidden)]
+    /// Whether `retry_data_source` accepts new retries.
     pub stores_retries: bool,
     /// Whether the listener runs only in other processes, because this one only sends. Default: `false`.
     pub is_send_only: bool,
@@ -178,7 +173,7 @@ impl ContainerSettings {
         }
     }
 
-    /// Returns what tells the listener from the other readers of its destination.
+    /// Returns the identity that distinguishes the listener from the other readers of its destination.
     pub(crate) fn subscriber(&self) -> Subscriber {
         let Self { factory, destination, subscription, cursor, .. } = self;
         let log_group = factory
@@ -193,7 +188,7 @@ impl ContainerSettings {
         self.concurrency.upper() == 1 || self.destination.consumer_exclusive()
     }
 
-    /// Returns whether the listener has been promised the order of all its messages, also through their retries.
+    /// Returns whether the listener is guaranteed to get all its messages in order, even when some are retried.
     pub(crate) fn keeps_queue_order(&self) -> bool {
         self.is_sequential() && self.redelivery_policy().orders_ungrouped()
     }
@@ -217,13 +212,14 @@ impl ContainerSettings {
         overrides
     }
 
-    /// Returns [`Self::redelivery`] with its defaults. Our broker may have others, which the client does not know.
+    /// Returns [`Self::redelivery`] with the client's defaults. A Corriere broker may have other defaults, which the client
+    /// does not know.
     pub(crate) fn redelivery_policy(&self) -> RedeliveryPolicy {
         self.redelivery().apply_to(&RedeliveryPolicy::default())
     }
 
-    /// Returns [`Self::redelivery`] on top of the broker's policy, and whether the client knows that policy. It may lock an
-    /// embedded broker.
+    /// Returns [`Self::redelivery`] on top of the broker's policy, and whether the client knows that policy. This method may
+    /// lock an embedded broker.
     pub(crate) fn effective_redelivery(&self) -> (RedeliveryPolicy, bool) {
         let base = self.factory.provider().ok().and_then(|it| it.redelivery_policy(&self.destination));
         let is_known = base.is_some();
@@ -244,7 +240,6 @@ impl ContainerSettings {
 
     /// Returns whether the listener misses what is published before it first subscribes: it consumes a topic or the
     /// queue of a virtual topic, or starts at the end of a log.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_subscriber(&self) -> bool {
         self.destination.is_topic()
@@ -263,8 +258,8 @@ impl ContainerSettings {
         !self.destination.is_topic() || matches!(self.subscription, SubscriptionKind::SharedDurable(_))
     }
 
-    /// Returns whether a consumer can close without costing a prefetched message an attempt or its place, a failed one its
-    /// delay, or the consumer its turn.
+    /// Returns whether a consumer can close at no cost: prefetched messages keep their attempts and their places in the queue,
+    /// failed messages keep their delays, and no exclusive consumer loses its role.
     pub(crate) fn has_free_handover(&self) -> bool {
         !self.destination.consumer_exclusive()
             && self.factory.profile().retry_delays == RetryDelays::StoredByBroker

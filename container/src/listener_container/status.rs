@@ -51,7 +51,7 @@ pub struct ContainerStatus {
 }
 
 impl ContainerStatus {
-    /// Returns whether the listener would get a new message.
+    /// Returns whether the listener would receive a message that arrives now.
     pub(crate) fn is_receiving(&self) -> bool {
         // A worker gives up its consumer while middleware pauses it because of a fault.
         let is_suspension = |hold: &Hold| {

@@ -11,10 +11,26 @@ use crate::listener::{Disposition, Invocation, ListenerError};
 /// setting.
 pub(crate) const DEFAULT_ERROR_HANDLER: &str = "error_handler";
 
-/// Handles listener errors. Similar to Spring's `ErrorHandler` and the JMS `ExceptionListener`.
+/// Decides what happens to a message whose listener has failed. Similar to Spring's `ErrorHandler` and the JMS `ExceptionListener`.
 ///
 /// Every `Fn(&ListenerError, &Invocation) -> Disposition` is an error handler. If an error handler panics, the
 /// container logs the panic and applies the error's own disposition.
+///
+/// ```
+/// use corriere::prelude::*;
+///
+/// fn on_error(error: &ListenerError, _invocation: &Invocation) -> Disposition {
+///     // A retry cannot repair a malformed number, whichever listener has found it.
+///     if error.source().is::<std::num::ParseIntError>() {
+///         return Disposition::DeadLetter;
+///     }
+///     error.disposition()
+/// }
+///
+/// async fn start() -> Result<Application, Error> {
+///     Application::builder().error_handler(on_error).start().await
+/// }
+/// ```
 #[async_trait]
 pub trait ErrorHandler: Send + Sync + 'static {
     /// Decides what happens to a message whose processing failed. The error can come from payload conversion,

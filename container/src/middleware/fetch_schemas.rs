@@ -4,6 +4,7 @@ use async_trait::async_trait;
 use corriere_templates::ConversionError;
 
 use super::layer::{Middleware, Next};
+use crate::internal::ListenerErrorInternals;
 use crate::listener::{Invocation, ListenerError, Outcome};
 
 /// The outermost layer of a listener whose converter has its schemas on a server.

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_core::internal::SessionInternals;
 use corriere_core::{Message, identity};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -46,7 +47,8 @@ impl IdempotentConsumer {
         let listener = invocation.listener();
         let keys: Result<_, _> = invocation.deliveries().iter().map(|delivery| self.key(delivery)).collect();
         let guard = self.locks.lock(keys?).await;
-        let (mut new_keys, mut new_deliveries) = (HashSet::new(), Vec::new());
+        let mut new_keys = HashSet::new();
+        let mut new_deliveries = Vec::new();
         for (key, delivery) in guard.keys.iter().zip(invocation.deliveries()) {
             if !self.store.contains(listener, key).await? && new_keys.insert(key.clone()) {
                 new_deliveries.push(delivery.clone());

@@ -4,14 +4,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use corriere_core::internal::ClockInternals;
 use corriere_core::{Clock, Timestamp};
 use parking_lot::Mutex;
 
 use super::layer::{Middleware, Next, Pause};
 use crate::hold::{Hold, HoldReason};
+use crate::internal::ListenerErrorInternals;
 use crate::listener::{Invocation, ListenerError, Outcome};
 
-/// The longest hold. The delay often comes from another service, whose mistake must not stop the listener for hours.
+/// The maximum length of a hold. The delay often comes from another service, whose mistake must not stop the listener for
+/// hours.
 const MAX_HOLD: Duration = Duration::from_mins(5);
 /// The number of holds without a success between them that degrades the listener's health.
 const FAULT_THRESHOLD_HOLDS: u32 = 3;
@@ -27,7 +30,7 @@ pub(crate) struct RateLimited {
 
 #[derive(Debug, Default)]
 struct LatestHold {
-    /// The end, in steady time.
+    /// The end of the hold, in steady time.
     until: Timestamp,
     /// The error of the handler.
     reason: String,
@@ -45,7 +48,7 @@ impl RateLimited {
         Self { clock, is_set: AtomicBool::new(false), latest: Mutex::default() }
     }
 
-    /// Returns `false` if there is certainly no hold.
+    /// Returns whether there may be a hold, without taking the lock. `false` means that there is certainly none.
     #[inline]
     pub(crate) fn is_set(&self) -> bool {
         self.is_set.load(Ordering::Relaxed)
@@ -56,7 +59,7 @@ impl RateLimited {
         let now = self.clock.steady();
         let mut latest = self.latest.lock();
         let hold = latest.get_or_insert_default();
-        // The calls that were running when a hold began belong to that hold.
+        // A call that was already running when the current hold began does not count as a further hold.
         if hold.until <= now {
             hold.holds_without_success = hold.holds_without_success.saturating_add(1);
         }
@@ -65,14 +68,15 @@ impl RateLimited {
         self.is_set.store(true, Ordering::Relaxed);
     }
 
-    /// Ends the hold. Returns whether there was one, whose workers the caller must then wake.
+    /// Ends the hold. Returns whether there was one, in which case the caller must wake the workers.
     pub(crate) fn end(&self) -> bool {
         let mut latest = self.latest.lock();
         self.is_set.store(false, Ordering::Relaxed);
         latest.take().is_some()
     }
 
-    /// Records a call that has succeeded, or has given up its message for another reason. One that was running when the hold began does not end it.
+    /// Records a call that has succeeded, or has given up its message for another reason than a rate limit. A call that was
+    /// already running when the hold began does not end the hold.
     #[inline]
     pub(crate) fn on_progress(&self) {
         if !self.is_set() {
@@ -111,8 +115,8 @@ impl RateLimited {
     }
 }
 
-/// As a layer, this returns the messages that a worker had taken before the hold began, and that have since waited for a
-/// limit or for the rest of their batch.
+/// As middleware, `RateLimited` releases the messages that a worker had taken before the hold began, and that have since waited
+/// for a limit or for the rest of their batch.
 #[async_trait]
 impl Middleware for RateLimited {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {

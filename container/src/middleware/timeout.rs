@@ -29,7 +29,8 @@ impl Timeout {
         Self { limit, blocking_warning: Once::new() }
     }
 
-    /// Runs `handler`, and warns once if it keeps its thread for the whole limit. It cannot be cancelled meanwhile.
+    /// Runs `handler`, and warns once if the handler blocks its thread for the whole time limit. A handler cannot be cancelled
+    /// while it blocks.
     async fn watch_blocking(&self, handler: impl Future<Output = Outcome>) -> Outcome {
         let mut handler = pin!(handler);
         poll_fn(|context| {

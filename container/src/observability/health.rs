@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::ConnectionFactory;
+use corriere_core::internal::ConnectionFactoryInternals;
+use easy_ext::ext;
 use futures_util::future::{BoxFuture, join, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
@@ -16,6 +18,7 @@ use serde::Serialize;
 
 #[cfg(feature = "metrics")]
 use self::sampler::Sampler;
+use crate::internal::ListenerContainerInternals;
 use crate::listener_container::{ContainerState, ContainerStatus, WeakContainerSet};
 
 /// How long the readiness check waits for one broker of a `failover:` URL before it also tries the next one.
@@ -33,7 +36,7 @@ const NEXT_BROKER_DELAY: Duration = Duration::from_millis(250);
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct Health {
-    phase: Arc<Mutex<Phase>>,
+    phase: Arc<Mutex<ApplicationPhase>>,
     timeout: Duration,
     indicators: Arc<Mutex<Vec<Arc<dyn HealthIndicator>>>>,
     #[cfg(feature = "metrics")]
@@ -46,7 +49,7 @@ pub struct Health {
 /// The health and the sampled metrics of an extension. `is_running` is `false` during startup and shutdown.
 pub trait HealthIndicator: Debug + Send + Sync {
     /// Returns the components that `probe` covers, by name. Does no I/O.
-    fn check(&self, probe: Probe<'_>, is_running: bool) -> Vec<(String, ComponentHealth)>;
+    fn check(&self, probe: HealthProbe<'_>, is_running: bool) -> Vec<(String, ComponentHealth)>;
 
     /// Returns the components whose readiness takes I/O to judge. The future must complete within `timeout`. It is only
     /// called while the application is running.
@@ -57,7 +60,7 @@ pub trait HealthIndicator: Debug + Send + Sync {
     /// Updates the extension's gauges.
     fn sample_metrics(&self, _is_running: bool) {}
 
-    /// Returns the gauges that take I/O to read. It is called only for somebody who reads them.
+    /// Returns the gauges whose values need I/O. This method is called only when somebody reads the metrics.
     fn read_gauges(&self) -> BoxFuture<'_, Vec<GaugeValue>> {
         Box::pin(std::future::ready(Vec::new()))
     }
@@ -65,11 +68,14 @@ pub trait HealthIndicator: Debug + Send + Sync {
 
 /// One series of a gauge, with its value.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
 pub struct GaugeValue {
+    /// The name of the metric.
     pub name: &'static str,
+    /// The help text of the metric.
     pub description: &'static str,
+    /// The name and the value of each label.
     pub labels: Vec<(&'static str, String)>,
+    /// The current value.
     pub value: f64,
 }
 
@@ -84,9 +90,10 @@ impl GaugeValue {
 
 /// A question to the health checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
-pub enum Probe<'a> {
+pub enum HealthProbe<'a> {
+    /// Whether the process should be restarted.
     Liveness,
+    /// Whether the process can do its work.
     Readiness,
     /// A probe that only an extension knows.
     Named(&'a str),
@@ -94,7 +101,7 @@ pub enum Probe<'a> {
 
 /// The lifecycle phase of the application.
 #[derive(Clone, Debug, Default)]
-pub(super) enum Phase {
+pub(super) enum ApplicationPhase {
     #[default]
     Starting,
     /// An extension waits for another process. The field explains why.
@@ -117,81 +124,29 @@ impl Health {
         Self { timeout, ..Self::default() }
     }
 
-    pub(super) fn phase(&self) -> Phase {
+    pub(super) fn phase(&self) -> ApplicationPhase {
         self.phase.lock().clone()
     }
 
-    pub(super) fn set_phase(&self, phase: Phase) {
+    pub(super) fn set_phase(&self, phase: ApplicationPhase) {
         *self.phase.lock() = phase;
     }
 
     /// Reports that the application has stopped, and releases what its extensions have registered.
     pub(super) fn set_stopped(&self) {
-        self.set_phase(Phase::Stopped);
+        self.set_phase(ApplicationPhase::Stopped);
         self.indicators.lock().clear();
     }
 
-    /// Reports that the startup waits for another process.
-    #[doc(hidden)]
-    pub fn set_standby(&self, reason: &str) {
-        self.set_phase(Phase::Standby(reason.to_owned()));
-    }
-
-    /// Adds an extension's components to the reports, until the application has stopped.
-    #[doc(hidden)]
-    pub fn add_indicator(&self, indicator: Arc<dyn HealthIndicator>) {
-        self.indicators.lock().push(indicator);
-    }
-
-    /// Runs the probe that an extension offers under `name`. Returns `None` if none does.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn probe(&self, name: &str) -> Option<HealthReport> {
-        let checks = self.ask_indicators(Probe::Named(name));
-        (!checks.is_empty()).then(|| HealthReport::new(checks))
-    }
-
-    fn ask_indicators(&self, probe: Probe<'_>) -> BTreeMap<String, ComponentHealth> {
-        let is_running = matches!(self.phase(), Phase::Running(_));
+    fn ask_indicators(&self, probe: HealthProbe<'_>) -> BTreeMap<String, ComponentHealth> {
+        let is_running = matches!(self.phase(), ApplicationPhase::Running(_));
         let indicators = self.indicators.lock().clone();
         indicators.iter().flat_map(|indicator| indicator.check(probe, is_running)).collect()
-    }
-
-    /// Declares that an endpoint calls [`Self::record_gauges`], so that nothing is counted between two scrapes.
-    #[cfg(feature = "metrics")]
-    #[doc(hidden)]
-    pub fn set_scraped(&self) {
-        self.is_scraped.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
     #[cfg(feature = "metrics")]
     pub(crate) fn is_scraped(&self) -> bool {
         self.is_scraped.load(std::sync::atomic::Ordering::Relaxed)
-    }
-
-    /// Writes the gauges that take I/O into `recorder`. With a new recorder for each scrape, the series of a queue end with it.
-    #[cfg(feature = "metrics")]
-    #[doc(hidden)]
-    pub async fn record_gauges(&self, recorder: &(impl metrics::Recorder + Sync)) {
-        let indicators = self.indicators.lock().clone();
-        for indicator in indicators {
-            let gauges = indicator.read_gauges().await;
-            metrics::with_local_recorder(recorder, || gauges.iter().for_each(GaugeValue::record));
-        }
-    }
-
-    /// Updates the metrics that are sampled rather than counted.
-    #[cfg(feature = "metrics")]
-    #[doc(hidden)]
-    pub fn sample_metrics(&self) {
-        let phase = self.phase();
-        let indicators = self.indicators.lock().clone();
-        for indicator in indicators {
-            indicator.sample_metrics(matches!(phase, Phase::Running(_)));
-        }
-        if let Phase::Running(components) = phase {
-            self.sampler.sample(&components);
-        }
     }
 
     /// Checks whether the application can continue without a restart. This method does no I/O.
@@ -202,7 +157,7 @@ impl Health {
     #[must_use]
     pub fn liveness(&self) -> HealthReport {
         let mut checks = local_checks(&self.phase(), HealthStatus::Degraded);
-        checks.extend(self.ask_indicators(Probe::Liveness));
+        checks.extend(self.ask_indicators(HealthProbe::Liveness));
         HealthReport::new(checks)
     }
 
@@ -214,7 +169,7 @@ impl Health {
     /// most `management.health_timeout` (default: 2 s). Cancel safe.
     pub async fn readiness(&self) -> HealthReport {
         let mut connections = Vec::new();
-        if let Phase::Running(components) = self.phase() {
+        if let ApplicationPhase::Running(components) = self.phase() {
             let mut checks = Vec::new();
             for (name, factory) in &components.factories {
                 checks.push(check_connection(name, factory, self.timeout));
@@ -226,23 +181,73 @@ impl Health {
         }
         let mut checks = local_checks(&self.phase(), HealthStatus::Down);
         checks.extend(connections);
-        checks.extend(self.ask_indicators(Probe::Readiness));
+        checks.extend(self.ask_indicators(HealthProbe::Readiness));
         HealthReport::new(checks)
+    }
+}
+
+/// The methods of [`Health`] that only Corriere's own crates call.
+#[ext(HealthInternals)]
+pub impl Health {
+    /// Reports that the startup waits for another process.
+    fn set_standby(&self, reason: &str) {
+        self.set_phase(ApplicationPhase::Standby(reason.to_owned()));
+    }
+
+    /// Adds an extension's components to the reports, until the application has stopped.
+    fn add_indicator(&self, indicator: Arc<dyn HealthIndicator>) {
+        self.indicators.lock().push(indicator);
+    }
+
+    /// Runs the probe that an extension offers under `name`. Returns `None` if none does.
+    fn probe(&self, name: &str) -> Option<HealthReport> {
+        let checks = self.ask_indicators(HealthProbe::Named(name));
+        (!checks.is_empty()).then(|| HealthReport::new(checks))
+    }
+
+    /// Declares that an endpoint calls [`Self::record_gauges`], so that nothing is counted between two scrapes.
+    #[cfg(feature = "metrics")]
+    fn set_scraped(&self) {
+        self.is_scraped.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// Writes the gauges whose values need I/O into `recorder`. If each scrape has a new recorder, a queue's series end when
+    /// the queue is gone.
+    #[cfg(feature = "metrics")]
+    async fn record_gauges(&self, recorder: &(impl metrics::Recorder + Sync)) {
+        let indicators = self.indicators.lock().clone();
+        for indicator in indicators {
+            let gauges = indicator.read_gauges().await;
+            metrics::with_local_recorder(recorder, || gauges.iter().for_each(GaugeValue::record));
+        }
+    }
+
+    /// Updates the metrics that are sampled rather than counted.
+    #[cfg(feature = "metrics")]
+    fn sample_metrics(&self) {
+        let phase = self.phase();
+        let indicators = self.indicators.lock().clone();
+        for indicator in indicators {
+            indicator.sample_metrics(matches!(phase, ApplicationPhase::Running(_)));
+        }
+        if let ApplicationPhase::Running(components) = phase {
+            self.sampler.sample(&components);
+        }
     }
 }
 
 /// Runs the health checks that need no I/O. The `unavailable` argument is the status to report for a
 /// component with a temporary outage.
-fn local_checks(phase: &Phase, unavailable: HealthStatus) -> BTreeMap<String, ComponentHealth> {
+fn local_checks(phase: &ApplicationPhase, unavailable: HealthStatus) -> BTreeMap<String, ComponentHealth> {
     let application = match phase {
-        Phase::Starting => ComponentHealth::new(unavailable, "starting"),
-        Phase::Standby(reason) => ComponentHealth::new(unavailable, format!("standby: {reason}")),
-        Phase::Running(_) => ComponentHealth::UP,
-        Phase::Stopping => ComponentHealth::new(unavailable, "stopping"),
-        Phase::Stopped => ComponentHealth::new(HealthStatus::Down, "stopped"),
+        ApplicationPhase::Starting => ComponentHealth::new(unavailable, "starting"),
+        ApplicationPhase::Standby(reason) => ComponentHealth::new(unavailable, format!("standby: {reason}")),
+        ApplicationPhase::Running(_) => ComponentHealth::UP,
+        ApplicationPhase::Stopping => ComponentHealth::new(unavailable, "stopping"),
+        ApplicationPhase::Stopped => ComponentHealth::new(HealthStatus::Down, "stopped"),
     };
     let mut checks = BTreeMap::from([("application".to_owned(), application)]);
-    let Phase::Running(components) = phase else { return checks };
+    let ApplicationPhase::Running(components) = phase else { return checks };
     for container in components.listeners.all() {
         let health = check_listener(&container.status(), unavailable);
         checks.insert(format!("listeners.{}", container.listener().id), health);
@@ -271,7 +276,7 @@ fn check_listener(status: &ContainerStatus, unavailable: HealthStatus) -> Compon
         (Stopped, Some(error), _) => ComponentHealth::new(HealthStatus::Down, error),
         (Running, Some(error), _) => ComponentHealth::new(unavailable, error),
         (_, _, Some(problem)) => match &status.hold {
-            // Unlike the problem, the hold says when it ends.
+            // Prefer the text of the hold to that of the problem, because only the hold says when it ends.
             Some(hold) if hold.description == problem => {
                 ComponentHealth::new(HealthStatus::Degraded, hold.to_string())
             }
@@ -295,7 +300,7 @@ async fn check_connection(
     // A client id is exclusive, so the check must not compete with the application's connection for it.
     let factory = factory.clone().without_client_id();
     let health = match tokio::time::timeout(timeout, reach_any_broker(&factory)).await {
-        // Consumers must go on, because they can end the alarm.
+        // A broker's alarm only degrades the health. Consumers must keep running, because consuming can end the alarm.
         Ok(Ok(())) => match factory.provider().ok().and_then(|provider| provider.alarm()) {
             Some(alarm) => ComponentHealth::new(HealthStatus::Degraded, alarm),
             None => ComponentHealth::UP,
@@ -312,12 +317,13 @@ async fn check_connection(
 /// Succeeds if the factory is connected or any of its brokers accepts a connection, and otherwise returns all the errors.
 /// The attempts run concurrently, so that one unresponsive host cannot use up the whole health check timeout.
 async fn reach_any_broker(factory: &ConnectionFactory) -> Result<(), String> {
-    // A connection watches its broker itself. A new one could pick a silent address while the application works.
+    // An open connection monitors its broker itself. A new connection could pick a silent address while the application works.
     if factory.is_connected() {
         return Ok(());
     }
     let mut brokers = factory.broker_factories().into_iter();
-    let (mut attempts, mut errors) = (FuturesUnordered::new(), Vec::new());
+    let mut attempts = FuturesUnordered::new();
+    let mut errors = Vec::new();
     loop {
         if let Some(broker) = brokers.next() {
             attempts.push(async move { broker.create_connection().await?.close().await });
@@ -370,9 +376,13 @@ pub struct ComponentHealth {
 impl ComponentHealth {
     #[doc(hidden)]
     pub const UP: Self = Self { status: HealthStatus::Up, detail: None };
+}
 
-    #[doc(hidden)]
-    pub fn new(status: HealthStatus, detail: impl Into<String>) -> Self {
+/// The methods of [`ComponentHealth`] that only Corriere's own crates call.
+#[ext(ComponentHealthInternals)]
+pub impl ComponentHealth {
+    /// Creates a result with a `detail` that explains its `status`.
+    fn new(status: HealthStatus, detail: impl Into<String>) -> Self {
         Self { status, detail: Some(detail.into()) }
     }
 }

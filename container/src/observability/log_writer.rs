@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use corriere_core::log::DROPPED_LINES;
+use easy_ext::ext;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 const MAX_QUEUED_BYTES: usize = 4 << 20;
@@ -38,10 +39,11 @@ static STANDARD_ERROR: LazyLock<Option<Arc<LineQueue>>> =
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogWriter;
 
-impl LogWriter {
+/// The methods of [`LogWriter`] that only Corriere's own crates call.
+#[ext(LogWriterInternals)]
+pub impl LogWriter {
     /// Replaces the panic hook with one that uses this writer. The default hook blocks on standard error.
-    #[doc(hidden)]
-    pub fn capture_panics() {
+    fn capture_panics() {
         std::panic::set_hook(Box::new(|panic| {
             let mut text = format!("thread '{}' {panic}\n", thread::current().name().unwrap_or("<unnamed>"));
             let backtrace = Backtrace::capture();
@@ -58,8 +60,7 @@ impl LogWriter {
 
     /// Flushes the log and calls `report`, which may print the error that ends the program. If standard error blocks
     /// that too, exits with `failure_code`, so that a service manager can restart the program.
-    #[doc(hidden)]
-    pub fn finish<T>(failure_code: i32, report: impl FnOnce() -> T) -> T {
+    fn finish<T>(failure_code: i32, report: impl FnOnce() -> T) -> T {
         let (_reporting, reported) = mpsc::channel::<()>();
         if Self.flush().is_err() {
             _ = thread::Builder::new().spawn(move || {
@@ -129,7 +130,8 @@ impl LineQueue {
 
         let now = Instant::now();
         if state.second.is_none_or(|start| now - start >= Duration::from_secs(1)) {
-            (state.second, state.waited) = (Some(now), Duration::ZERO);
+            state.second = Some(now);
+            state.waited = Duration::ZERO;
         }
         if let Some(limit) = MAX_WAIT_PER_SECOND.checked_sub(state.waited) {
             self.wait_until_written(&mut state, limit);

@@ -4,8 +4,8 @@
 //! metrics, the management endpoint and distributed tracing. The "Observability" chapter of the user guide
 //! lists the metrics and spans.
 
-mod health;
-mod log_writer;
+pub(crate) mod health;
+pub(crate) mod log_writer;
 pub(crate) mod logging;
 mod monitor;
 
@@ -16,8 +16,7 @@ pub use health::{ComponentHealth, Health, HealthReport, HealthStatus};
 pub use log_writer::LogWriter;
 pub use logging::{EscapedFields, log_filter};
 pub(crate) use monitor::Monitor;
-#[doc(hidden)]
 pub use {
-    health::{GaugeValue, HealthIndicator, Probe},
+    health::{GaugeValue, HealthIndicator, HealthProbe},
     logging::{SpanExport, SpanLayer},
 };

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use super::health::{Components, Health, Phase};
+use super::health::{ApplicationPhase, Components, Health};
 use crate::config::ManagementConfig;
+#[cfg(feature = "metrics")]
+use crate::internal::HealthInternals;
 
 /// The monitoring of one application. Dropping the monitor stops it.
 #[derive(Debug, Default)]
@@ -24,11 +26,11 @@ impl Monitor {
     }
 
     pub(crate) fn set_running(&self, components: Components) {
-        self.health.set_phase(Phase::Running(Arc::new(components)));
+        self.health.set_phase(ApplicationPhase::Running(Arc::new(components)));
     }
 
     pub(crate) fn set_stopping(&self) {
-        self.health.set_phase(Phase::Stopping);
+        self.health.set_phase(ApplicationPhase::Stopping);
     }
 
     pub(crate) fn health(&self) -> Health {

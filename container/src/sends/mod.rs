@@ -1,5 +1,5 @@
-//! Learns which listener sends to which destination, and how often. The console draws this, and `unreceived` warns of the
-//! destinations that nobody receives from.
+//! Records which listener sends to which destination, and how often. The console draws these routes, and `unreceived` warns of
+//! the destinations that nobody receives from.
 
 pub(crate) mod unreceived;
 
@@ -14,7 +14,8 @@ use tokio::sync::Notify;
 use crate::listener::current::ContainerId;
 
 const SLOTS: usize = 2_048;
-/// The number of slots that a route may try. If others have them all, the route is neither shown nor checked.
+/// The number of slots of the table that a route may try. If other routes occupy all of them, the route is neither shown nor
+/// checked.
 const MAX_PROBES: usize = 8;
 
 /// A hash table of routes that only grows, so that a send takes no lock.

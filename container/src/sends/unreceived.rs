@@ -1,18 +1,22 @@
 //! Warns once about each destination that this process sends to, and that nobody receives from.
 //!
-//! Only the embedded broker and PostgreSQL can tell. A queue counts as received if it has ever had a consumer, so that a
-//! template that polls it, or workers that are scaled to zero, cause no warning.
+//! Only the embedded broker and PostgreSQL can tell whether a destination has a receiver. A queue counts as having one if it
+//! has ever had a consumer, so that a template that polls it, or workers that are scaled to zero, cause no warning.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::internal::{
+    ConnectionFactoryInternals, DestinationInternals, DestinationRoutingInternals,
+};
 use corriere_core::nearest::nearest;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Route, SendTable};
+use crate::internal::ListenerContainerInternals;
 use crate::listener_container::{ListenerContainer, WeakContainerSet};
 use crate::service::messages::CatalogProvider;
 
@@ -20,8 +24,8 @@ use crate::service::messages::CatalogProvider;
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The longest time for which the last check delays a shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Names that a program computes, such as a topic for each order, must not fill the log. The limit applies separately to the
-/// names that resemble a listener's, so that the others cannot hide a typo.
+/// The maximum number of warnings. Names that a program computes, such as a topic for each order, must not fill the log. The
+/// limit applies separately to the names that resemble a listener's destination, so that the other names cannot hide a typo.
 const MAX_WARNINGS: usize = 10;
 
 /// The task that checks the destinations. Dropping this value aborts it.
@@ -72,10 +76,10 @@ async fn keep_checking(sends: Arc<SendTable>, listeners: WeakContainerSet, stopp
     }
 }
 
-/// Returns `false` if the broker cannot tell.
+/// Returns whether nobody receives from the destination of `route`. Returns `false` if the broker cannot tell.
 async fn lacks_receiver(route: &Route, listeners: &WeakContainerSet) -> bool {
     let Route { destination, factory, .. } = route;
-    // Somebody else has chosen a reply address, and an operator reads a dead-letter queue.
+    // Neither case is a mistake: the requester has chosen a reply address, and an operator reads a dead-letter queue.
     if destination.is_reply_address() || destination.name().starts_with("DLQ.") {
         return false;
     }
@@ -96,7 +100,7 @@ async fn lacks_receiver(route: &Route, listeners: &WeakContainerSet) -> bool {
     has_receiver == Some(false)
 }
 
-/// How many warnings there have been.
+/// The numbers of warnings that have been logged.
 #[derive(Default)]
 struct Warnings {
     with_listener: usize,

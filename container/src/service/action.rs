@@ -9,12 +9,12 @@ use futures_core::future::BoxFuture;
 use futures_util::future::try_join_all;
 use tokio_util::sync::CancellationToken;
 
+use super::components::ServiceComponents;
 use super::criteria::Criteria;
-use super::dead_letters::{Edit, Filter, LetterAction, LetterSelection, Verb, remote};
+use super::dead_letters::{Edit, Filter, LetterAction, LetterOperation, LetterSelection, remote};
 use super::error::{Result, ServiceError, unavailable};
 use super::instances::{ActionSummary, LoggedAction};
 use super::model::{Operation, Progress, State};
-use super::parts::Parts;
 
 type Report = Box<dyn Fn(Progress) + Send + Sync>;
 
@@ -24,12 +24,12 @@ type Report = Box<dyn Fn(Progress) + Send + Sync>;
 /// handlers have returned. After an error, the messages that were not dealt with are still there. The console of every
 /// instance shows the action, and can stop it.
 ///
-/// It fails with [`ServiceError::Refused`] if the broker cannot do this, and with [`ServiceError::NotFound`] if the
-/// selection is one id that does not exist. A listener's dead letters have one action at a time in each process, and with a
-/// table or on PostgreSQL in all.
+/// The action fails with [`ServiceError::Refused`] if the broker cannot do this, and with [`ServiceError::NotFound`] if the
+/// selection is one id that does not exist. Each process runs one action at a time on a listener's dead letters. If the letters
+/// are collected in a table or are on PostgreSQL, that limit covers all processes together.
 #[must_use = "an action does nothing until it is awaited"]
 pub struct Action {
-    parts: Weak<Parts>,
+    components: Weak<ServiceComponents>,
     id: u64,
     criteria: Criteria,
     operation: Operation,
@@ -39,10 +39,15 @@ pub struct Action {
 }
 
 impl Action {
-    pub(super) fn new(parts: Weak<Parts>, criteria: Criteria, operation: Operation, edit: Edit) -> Self {
+    pub(super) fn new(
+        components: Weak<ServiceComponents>,
+        criteria: Criteria,
+        operation: Operation,
+        edit: Edit,
+    ) -> Self {
         let id = RandomState::new().hash_one(std::process::id()) % 1_000_000_000_000;
         Self {
-            parts,
+            components,
             id,
             criteria,
             operation,
@@ -52,7 +57,7 @@ impl Action {
         }
     }
 
-    /// Calls `report` after each dead letter, or after each step of other messages. It must not block.
+    /// Calls `report` after each dead letter, or after each step of other messages. `report` must not block.
     pub fn on_progress(self, report: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         Self { report: Some(Box::new(report)), ..self }
     }
@@ -92,16 +97,21 @@ impl IntoFuture for Action {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let parts = Parts::of(&self.parts)?;
-            let stop = parts.stopping.child_token();
+            let components = ServiceComponents::of(&self.components)?;
+            let stop = components.stopping.child_token();
             let _stop_when_dropped = stop.clone().drop_guard();
-            let logged = parts.member.actions.add(self.summary(), stop.clone());
+            let logged = components.member.actions.add(self.summary(), stop.clone());
             let Self { criteria, operation, edit, report, stop_signal, .. } = self;
-            let run =
-                Run { parts: Arc::clone(&parts), criteria, operation, logged: Arc::clone(&logged), stop };
-            // In a task, so that a letter whose handler is running is still removed if the caller goes away.
-            let mut task = parts.tasks.spawn(run.execute(edit, report));
-            drop(parts);
+            let run = RunningAction {
+                components: Arc::clone(&components),
+                criteria,
+                operation,
+                logged: Arc::clone(&logged),
+                stop,
+            };
+            // The action runs in a task, so that a letter whose handler is running is still removed if the caller goes away.
+            let mut task = components.tasks.spawn(run.execute(edit, report));
+            drop(components);
             let ended = tokio::select! {
                 ended = &mut task => ended,
                 () = stop_signal => {
@@ -124,20 +134,20 @@ impl fmt::Debug for Action {
 }
 
 /// An action that has begun.
-struct Run {
-    parts: Arc<Parts>,
+struct RunningAction {
+    components: Arc<ServiceComponents>,
     criteria: Criteria,
     operation: Operation,
     logged: Arc<LoggedAction>,
     stop: CancellationToken,
 }
 
-impl Run {
+impl RunningAction {
     async fn execute(self, edit: Edit, callback: Option<Report>) -> Result<Progress> {
         let action = self.logged.summary.lock().id;
         let Criteria { scope, state, .. } = &self.criteria;
         tracing::info!(action, operation = %self.operation, %state, of = %scope, "started an action on messages");
-        self.parts.member.state_changed.notify_one();
+        self.components.member.state_changed.notify_one();
         let logged = Arc::clone(&self.logged);
         let report = Box::new(move |progress| {
             logged.summary.lock().progress = progress;
@@ -146,8 +156,8 @@ impl Run {
             }
         });
         let result = match (state, self.operation) {
-            (State::Dead, Operation::Retry) => self.take_letters(Verb::Retry(edit), report).await,
-            (State::Dead, Operation::Delete) => self.take_letters(Verb::Delete, report).await,
+            (State::Dead, Operation::Retry) => self.take_letters(LetterOperation::Retry(edit), report).await,
+            (State::Dead, Operation::Delete) => self.take_letters(LetterOperation::Delete, report).await,
             _ => self.change_messages(report).await,
         };
         if let Ok(progress) = result {
@@ -160,40 +170,41 @@ impl Run {
         let Progress { succeeded, failed, skipped, is_complete } = self.logged.summary.lock().progress;
         tracing::info!(action, succeeded, failed, skipped, is_complete, error, "ended an action on messages");
         self.logged.end(error);
-        self.parts.member.state_changed.notify_one();
+        self.components.member.state_changed.notify_one();
         result
     }
 
-    async fn take_letters(&self, verb: Verb, report: Report) -> Result<Progress> {
-        let Self { parts, criteria, .. } = self;
-        let listener = criteria.listener(parts).await?;
+    async fn take_letters(&self, operation: LetterOperation, report: Report) -> Result<Progress> {
+        let Self { components, criteria, .. } = self;
+        let listener = criteria.listener(components).await?;
         let mut ids = criteria.ids.clone();
         let mut has_found_all = true;
         if criteria.needs_reading() {
             let (found, is_complete) =
-                criteria.count(parts, &criteria.sources(parts, Operation::List).await?).await?;
+                criteria.count(components, &criteria.sources(components, Operation::List).await?).await?;
             ids = Some(found);
             has_found_all = is_complete;
         }
         let mut limit = criteria.limit.unwrap_or(u64::MAX);
         if let Some(ids) = &ids {
-            // The limit ends the search as soon as all have been found.
+            // The limit ends the search as soon as all selected ids have been found.
             limit = limit.min(ids.len() as u64);
         }
         let filter = Filter::new(ids.map(HashSet::from_iter), criteria.cause.clone());
-        let order = LetterAction { listener, verb, selection: LetterSelection { filter, limit }, report };
-        let mut progress = remote::run_anywhere(&parts.letters, order, self.stop.clone()).await?;
+        let action =
+            LetterAction { listener, operation, selection: LetterSelection { filter, limit }, report };
+        let mut progress = remote::run_anywhere(&components.letters, action, self.stop.clone()).await?;
         progress.is_complete &= has_found_all;
         Ok(progress)
     }
 
     async fn change_messages(&self, report: Report) -> Result<Progress> {
-        let Self { parts, criteria, operation, .. } = self;
-        let sources = criteria.sources(parts, *operation).await?;
+        let Self { components, criteria, operation, .. } = self;
+        let sources = criteria.sources(components, *operation).await?;
         // The messages are found first, so the action ends even beside a sender that never stops.
         let (ids, has_found_all) = match &criteria.ids {
             Some(ids) if !criteria.needs_reading() && criteria.limit.is_none() => (ids.clone(), true),
-            _ => criteria.count(parts, &sources).await?,
+            _ => criteria.count(components, &sources).await?,
         };
         self.logged.summary.lock().total = Some(ids.len() as u64);
         let step_size = sources.values().map(|source| source.step_size()).min().unwrap_or(1);
@@ -206,7 +217,7 @@ impl Run {
                 let source = Arc::clone(source);
                 let operation = *operation;
                 let step = step.to_vec();
-                parts.locks.run(source.backend(), async move { source.apply(operation, &step).await })
+                components.locks.run(source.backend(), async move { source.apply(operation, &step).await })
             });
             let changed: u64 = try_join_all(changes).await.map_err(unavailable)?.into_iter().sum();
             progress.succeeded += changed;
@@ -234,7 +245,7 @@ impl Run {
                  message that waits for a retry or behind its group, which only the broker's own tools can delete"
             }
         };
-        match self.criteria.list(&self.parts, None).await {
+        match self.criteria.list(&self.components, None).await {
             Ok(page) if page.messages.is_empty() => self.criteria.not_found(id),
             Ok(_) => {
                 ServiceError::Refused(format!("{state} message `{}` of {scope}: {reason}", id.escape_debug()))

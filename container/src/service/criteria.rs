@@ -8,23 +8,24 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
+use super::components::ServiceComponents;
 use super::error::{Result, ServiceError, unavailable};
 use super::messages::QueueSummary;
 use super::model::{Operation, Page, State};
-use super::parts::Parts;
 use super::source::{Listing, Query, Source};
 
 const DEFAULT_PAGE_MESSAGES: usize = 100;
 const MAX_PAGE_MESSAGES: usize = 1_000;
 const MAX_SEARCH_BYTES: usize = 1_000;
-/// How long a listing goes on to further sources, while it has found nothing.
+/// How long a listing that has found nothing continues with further sources.
 const MAX_LISTING_TIME: Duration = Duration::from_secs(3);
-/// How long a count goes on. The console's requests end after 30 s.
+/// The time limit of a count. The console's requests end after 30 s.
 const MAX_COUNTING_TIME: Duration = Duration::from_secs(20);
-/// The size at which a count ends. The console sends the ids back in one request, which can have 16 MiB.
+/// The total size of the ids at which a count ends. The console sends the ids back in one request, which can have 16 MiB.
 const MAX_COUNTED_ID_BYTES: usize = 12 << 20;
 const COUNTED_PAGE_MESSAGES: usize = 50_000;
-/// Only the sources of the queues are needed, so a count of this age will do.
+/// The age up to which the queues' counts are reused. A selection needs only the sources of the queues, so old counts do no
+/// harm.
 const MAX_COUNT_AGE: Duration = Duration::from_secs(10);
 
 pub(super) type Sources = BTreeMap<String, Arc<dyn Source>>;
@@ -54,11 +55,11 @@ impl fmt::Display for Scope {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Counted {
-    /// Their number.
+    /// The number of messages.
     pub messages: u64,
     /// `false` if the selection may have more. A count ends after 20 s, or at about a million messages.
     pub is_complete: bool,
-    /// Their ids, or `None` for dead letters that [cannot be listed](super::Causes::can_list).
+    /// The ids of the messages, or `None` for dead letters that [cannot be listed](super::Causes::can_list).
     pub ids: Option<Vec<String>>,
 }
 
@@ -76,13 +77,13 @@ pub(super) struct Criteria {
 }
 
 impl Criteria {
-    pub(super) async fn list(&self, parts: &Parts, cursor: Option<&str>) -> Result<Page> {
+    pub(super) async fn list(&self, components: &ServiceComponents, cursor: Option<&str>) -> Result<Page> {
         let (after, first_key) = parse_cursor(cursor)?;
         let limit = self
             .limit
             .map_or(DEFAULT_PAGE_MESSAGES, |limit| limit.clamp(1, MAX_PAGE_MESSAGES as u64) as usize);
         let mut query = Query { limit, ..self.query()? };
-        let sources = self.sources(parts, Operation::List).await?;
+        let sources = self.sources(components, Operation::List).await?;
         let started_at = Instant::now();
         let mut page = Page::default();
         for (key, source) in sources.iter().filter(|(key, _)| key.as_str() >= first_key) {
@@ -91,7 +92,7 @@ impl Criteria {
                 break;
             }
             query.after = if key == first_key { after } else { 0 };
-            let listing = read(parts, source, &query).await?;
+            let listing = read(components, source, &query).await?;
             page.examined += listing.examined;
             page.messages = listing.messages;
             if let Some(position) = listing.next {
@@ -102,13 +103,17 @@ impl Criteria {
         Ok(page)
     }
 
-    /// Finds the ids of the selected messages in `sources`.
-    pub(super) async fn count(&self, parts: &Parts, sources: &Sources) -> Result<(Vec<String>, bool)> {
+    /// Returns the ids of the selected messages in `sources`, and whether all of them were found.
+    pub(super) async fn count(
+        &self,
+        components: &ServiceComponents,
+        sources: &Sources,
+    ) -> Result<(Vec<String>, bool)> {
         let limit = self.limit.map_or(usize::MAX, |limit| limit.try_into().unwrap_or(usize::MAX));
         let query = Query { is_count: true, ..self.query()? };
         // Each instance takes seconds to answer, so they are asked together.
         let found =
-            try_join_all(sources.values().map(|source| find_ids(parts, source, query.clone(), limit)))
+            try_join_all(sources.values().map(|source| find_ids(components, source, query.clone(), limit)))
                 .await?;
         let is_complete = found.iter().all(|(_, is_complete)| *is_complete);
         let mut ids = Vec::from_iter(found.into_iter().flat_map(|(ids, _)| ids));
@@ -140,12 +145,16 @@ impl Criteria {
     }
 
     /// Returns the sources of the state that can do `operation`, or fails if there is none.
-    pub(super) async fn sources(&self, parts: &Parts, operation: Operation) -> Result<Sources> {
+    pub(super) async fn sources(
+        &self,
+        components: &ServiceComponents,
+        operation: Operation,
+    ) -> Result<Sources> {
         if self.state == State::Dead && operation == Operation::List {
-            let letters = parts.letters.listed(&self.listener(parts).await?).await??;
+            let letters = components.letters.listed(&self.listener(components).await?).await??;
             return Ok(Sources::from([(String::new(), letters)]));
         }
-        let queue = self.queue(parts).await?;
+        let queue = self.queue(components).await?;
         let sources = queue.sources(self.state, operation);
         if sources.is_empty() {
             let Self { scope, state, .. } = self;
@@ -158,11 +167,11 @@ impl Criteria {
     }
 
     /// Returns the listener whose dead letters are selected.
-    pub(super) async fn listener(&self, parts: &Parts) -> Result<String> {
+    pub(super) async fn listener(&self, components: &ServiceComponents) -> Result<String> {
         if let Scope::Listener(id) = &self.scope {
             return Ok(id.clone());
         }
-        match self.queue(parts).await?.listeners.as_slice() {
+        match self.queue(components).await?.listeners.as_slice() {
             [only] => Ok((*only).to_owned()),
             listeners => Err(ServiceError::Refused(format!(
                 "dead letters belong to a listener, and {} has {}; select a listener, or the waiting messages of the \
@@ -173,12 +182,12 @@ impl Criteria {
         }
     }
 
-    async fn queue(&self, parts: &Parts) -> Result<QueueSummary> {
+    async fn queue(&self, components: &ServiceComponents) -> Result<QueueSummary> {
         let is_selected = |queue: &QueueSummary| match &self.scope {
             Scope::Listener(id) => queue.listeners.contains(&id.as_str()),
             Scope::Queue(name) => queue.name == *name,
         };
-        let queues = parts.queues.all(MAX_COUNT_AGE).await.map_err(unavailable)?;
+        let queues = components.queues.all(MAX_COUNT_AGE).await.map_err(unavailable)?;
         queues.into_iter().find(is_selected).ok_or_else(|| {
             ServiceError::NotFound(match &self.scope {
                 Scope::Listener(_) => format!("{} has no queue, because it has never subscribed", self.scope),
@@ -206,14 +215,14 @@ fn parse_cursor(cursor: Option<&str>) -> Result<(u64, &str)> {
     parsed.ok_or_else(|| ServiceError::Invalid("the cursor is not that of a previous page".to_owned()))
 }
 
-async fn read(parts: &Parts, source: &Arc<dyn Source>, query: &Query) -> Result<Listing> {
-    let listing = parts.locks.list(source, query.clone()).await;
+async fn read(components: &ServiceComponents, source: &Arc<dyn Source>, query: &Query) -> Result<Listing> {
+    let listing = components.locks.list(source, query.clone()).await;
     listing.map_err(|error| error.downcast().unwrap_or_else(unavailable))
 }
 
 /// Returns the first `limit` ids that `query` selects, and whether it has found all of those.
 async fn find_ids(
-    parts: &Parts,
+    components: &ServiceComponents,
     source: &Arc<dyn Source>,
     mut query: Query,
     limit: usize,
@@ -226,7 +235,7 @@ async fn find_ids(
             return Ok((ids, false));
         }
         query.limit = COUNTED_PAGE_MESSAGES.min(limit - ids.len());
-        let listing = read(parts, source, &query).await?;
+        let listing = read(components, source, &query).await?;
         // In JSON, an id has two quotes and a comma.
         bytes += listing.ids.iter().map(|id| id.len() + 3).sum::<usize>();
         ids.extend(listing.ids);

@@ -44,7 +44,7 @@ pub(super) fn unavailable(reason: impl Display) -> ServiceError {
 pub(super) async fn in_time<T, E: From<anyhow::Error>>(
     request: impl Future<Output = std::result::Result<T, E>>,
 ) -> std::result::Result<T, E> {
-    /// Long enough to join a Kafka group whose previous member has crashed.
+    /// The time limit, which is long enough to join a Kafka group whose previous member has crashed.
     const LIMIT: Duration = Duration::from_secs(60);
     match tokio::time::timeout(LIMIT, request).await {
         Ok(result) => result,

@@ -4,28 +4,31 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use corriere_core::internal::ConnectionFactoryInternals;
 use futures_core::future::BoxFuture;
 use metrics::{describe_gauge, gauge};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
+use super::components::ServiceComponents;
 use super::dead_letters::Letters;
 use super::messages::{CatalogProvider, QueueSummary};
 use super::model::State;
-use super::parts::Parts;
-use crate::controls::{Kind, Reading, ServiceStore};
+use crate::controls::{EntryKind, Reading, ServiceStore};
+use crate::internal::ListenerContainerInternals;
 use crate::listener_container::ContainerState;
-use crate::observability::{ComponentHealth, GaugeValue, Health, HealthIndicator, Probe};
+use crate::observability::{ComponentHealth, GaugeValue, Health, HealthIndicator, HealthProbe};
 
 const FIRST_DELAY: Duration = Duration::from_secs(3);
 const INTERVAL: Duration = Duration::from_secs(15);
-/// The instances share one count for this long.
+/// How long the instances reuse one count of the queues.
 const MAX_COUNT_AGE: Duration = Duration::from_secs(10);
 /// How long a scrape waits for new values, before it takes the previous ones.
 const SCRAPE_WAIT: Duration = Duration::from_secs(3);
-/// Counting dead letters at a broker transfers them.
+/// The pause between two rounds of counting dead letters. It is long because counting them at a broker transfers them.
 const DEAD_LETTER_INTERVAL: Duration = Duration::from_secs(30);
-/// Keeps the load of an idle instance from growing with the number of its listeners.
+/// The pause after counting one listener's dead letters. It keeps the load of an idle instance from growing with the number of
+/// its listeners.
 const LISTENER_PAUSE: Duration = Duration::from_secs(5);
 
 /// The name and the description of a gauge.
@@ -46,24 +49,27 @@ const DEAD_LETTERS: Metric = ("corriere_dead_letters", "Dead letters of a listen
 
 #[derive(Clone, Debug)]
 pub(super) struct Gauges {
-    parts: Weak<Parts>,
-    /// The values of the latest reading that has ended. Those that it could not read are missing.
+    components: Weak<ServiceComponents>,
+    /// The values of the latest reading that has ended. The gauges that could not be read are missing.
     latest: Arc<Mutex<Vec<GaugeValue>>>,
-    /// Held during a reading. It says whether the previous one has failed.
+    /// The lock that is held during a reading. Its value says whether the previous reading has failed.
     reading: Arc<tokio::sync::Mutex<bool>>,
 }
 
 impl Gauges {
-    pub(super) fn new(parts: Weak<Parts>) -> Self {
-        Self { parts, latest: Arc::default(), reading: Arc::default() }
+    pub(super) fn new(components: Weak<ServiceComponents>) -> Self {
+        Self { components, latest: Arc::default(), reading: Arc::default() }
     }
 
     /// Renews the values, or waits for the reading that is in progress.
     async fn renew(self) {
         let Ok(mut has_failed) = self.reading.try_lock() else { return drop(self.reading.lock().await) };
-        let Ok(parts) = Parts::of(&self.parts) else { return self.latest.lock().clear() };
+        let Ok(components) = ServiceComponents::of(&self.components) else {
+            return self.latest.lock().clear();
+        };
         let mut values = Vec::new();
-        let results = [read_instances(&parts, &mut values).await, read_queues(&parts, &mut values).await];
+        let results =
+            [read_instances(&components, &mut values).await, read_queues(&components, &mut values).await];
         let error = results.into_iter().find_map(Result::err);
         if let Some(error) = &error
             && !*has_failed
@@ -79,7 +85,7 @@ impl Gauges {
         sleep(FIRST_DELAY).await;
         let mut previous = Vec::<GaugeValue>::new();
         loop {
-            // The recorder that stands for "none" has no state. Nothing else tells it from a real one.
+            // The no-op recorder of `metrics` has a size of zero. Nothing else tells it from an installed recorder.
             let has_recorder = metrics::with_recorder(|recorder| size_of_val(recorder) > 0);
             if has_recorder && !health.is_scraped() {
                 self.clone().renew().await;
@@ -90,7 +96,8 @@ impl Gauges {
                     ended.remove(&(gauge.name, &gauge.labels));
                     gauge.record();
                 }
-                // A recorder cannot remove a series. This is its last value, so the recorder's idle timeout can.
+                // A recorder cannot be told to remove a series. An ended series is set to NaN once, and then left to the
+                // recorder's idle timeout.
                 for gauge in ended.into_values() {
                     GaugeValue { value: f64::NAN, ..gauge.clone() }.record();
                 }
@@ -102,13 +109,13 @@ impl Gauges {
 }
 
 impl HealthIndicator for Gauges {
-    fn check(&self, _probe: Probe<'_>, _is_running: bool) -> Vec<(String, ComponentHealth)> {
+    fn check(&self, _probe: HealthProbe<'_>, _is_running: bool) -> Vec<(String, ComponentHealth)> {
         Vec::new()
     }
 
     fn read_gauges(&self) -> BoxFuture<'_, Vec<GaugeValue>> {
         Box::pin(async {
-            // In a task, so that a slow count still ends, and serves the next scrape.
+            // The reading runs in a task, so that a slow count still ends, and serves the next scrape.
             _ = timeout(SCRAPE_WAIT, tokio::spawn(self.clone().renew())).await;
             self.latest.lock().clone()
         })
@@ -119,14 +126,14 @@ fn value_of((name, description): Metric, labels: Labels, value: f64) -> GaugeVal
     GaugeValue { name, description, labels, value }
 }
 
-async fn read_instances(parts: &Parts, values: &mut Vec<GaugeValue>) -> anyhow::Result<()> {
-    let instances = parts.member.instances().await?;
-    for container in parts.member.listeners.all() {
+async fn read_instances(components: &ServiceComponents, values: &mut Vec<GaugeValue>) -> anyhow::Result<()> {
+    let instances = components.member.instances().await?;
+    for container in components.member.listeners.all() {
         let settings = container.settings();
         let is_left_to_others = container.status().state == ContainerState::Stopped
             && (settings.is_send_only || !settings.options.auto_start);
         // Without a data source, this process cannot know whether another one runs the listener.
-        if is_left_to_others && parts.member.store.is_none() {
+        if is_left_to_others && components.member.store.is_none() {
             continue;
         }
         let receiving =
@@ -140,8 +147,8 @@ async fn read_instances(parts: &Parts, values: &mut Vec<GaugeValue>) -> anyhow::
     Ok(())
 }
 
-async fn read_queues(parts: &Parts, values: &mut Vec<GaugeValue>) -> anyhow::Result<()> {
-    for queue in parts.queues.all(MAX_COUNT_AGE).await? {
+async fn read_queues(components: &ServiceComponents, values: &mut Vec<GaugeValue>) -> anyhow::Result<()> {
+    for queue in components.queues.all(MAX_COUNT_AGE).await? {
         describe(&queue, values);
     }
     Ok(())
@@ -174,14 +181,14 @@ fn describe(queue: &QueueSummary, values: &mut Vec<GaugeValue>) {
     values.push(value_of(DUE, labels, due as f64));
 }
 
-/// Counts the letters that are not in the queues of a catalog.
-pub(super) async fn publish_dead_letters(parts: Arc<Parts>) {
-    let are_collected = parts.letters.table.is_some();
+/// Keeps publishing each listener's number of dead letters, unless a catalog already counts them as the messages of a queue.
+pub(super) async fn publish_dead_letters(components: Arc<ServiceComponents>) {
+    let are_collected = components.letters.table.is_some();
     loop {
         sleep(DEAD_LETTER_INTERVAL).await;
         describe_gauge!(DEAD_LETTERS.0, DEAD_LETTERS.1);
         let mut listeners = Vec::new();
-        for container in parts.member.listeners.all() {
+        for container in components.member.listeners.all() {
             let settings = container.settings();
             if are_collected || CatalogProvider::catalog_of(&settings.factory).is_none() {
                 // Each embedded broker has letters of its own.
@@ -191,11 +198,11 @@ pub(super) async fn publish_dead_letters(parts: Arc<Parts>) {
             }
         }
         for (listener, controls) in listeners {
-            let count = match (&parts.member.store, controls) {
+            let count = match (&components.member.store, controls) {
                 (Some(store), Some(controls)) => {
-                    count_for_all(&**store, &controls.key, &parts.letters, listener).await
+                    count_for_all(&**store, &controls.key, &components.letters, listener).await
                 }
-                _ => count_letters(&parts.letters, listener).await,
+                _ => count_letters(&components.letters, listener).await,
             };
             gauge!(DEAD_LETTERS.0, "listener" => listener).set(count.map_or(f64::NAN, |count| count as f64));
             sleep(LISTENER_PAUSE).await;
@@ -203,18 +210,19 @@ pub(super) async fn publish_dead_letters(parts: Arc<Parts>) {
     }
 }
 
-/// Counts only if no other instance has done so lately, or the store is away.
+/// Returns the number of a listener's dead letters that an instance has lately stored. If there is none, or the store is
+/// unavailable, counts the letters and stores the result for the other instances.
 async fn count_for_all(
     store: &dyn ServiceStore,
     key: &str,
     letters: &Arc<Letters>,
     listener: &str,
 ) -> Option<u64> {
-    if let Ok(Reading { content: Some(count), .. }) = store.read(Kind::Count, key).await {
+    if let Ok(Reading { content: Some(count), .. }) = store.read(EntryKind::Count, key).await {
         return count.parse().ok();
     }
     let count = count_letters(letters, listener).await?;
-    _ = store.put(Kind::Count, key, &count.to_string(), Some(DEAD_LETTER_INTERVAL)).await;
+    _ = store.put(EntryKind::Count, key, &count.to_string(), Some(DEAD_LETTER_INTERVAL)).await;
     Some(count)
 }
 

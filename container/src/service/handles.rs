@@ -6,18 +6,19 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
+use super::components::ServiceComponents;
 use super::criteria::Scope;
 use super::error::{Result, ServiceError, unavailable};
 use super::instances::{ActionSummary, Command, Instance, ListenerSummary, Member, StoredPause};
 use super::messages::{CatalogProvider, QueueSummary};
 use super::model::State;
-use super::parts::Parts;
 use super::selection::Selection;
-use crate::controls::{Kind, service_of};
+use crate::controls::{EntryKind, service_of};
 use crate::hold::Hold;
+use crate::internal::ListenerContainerInternals;
 use crate::listener_container::{ContainerState, ListenerContainer, Suspend};
 
-/// How long a pause waits for the other instances. One that has died stays listed for a while.
+/// How long a pause waits for the other instances. An instance that has died stays listed for a while.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_COUNT_AGE: Duration = Duration::from_secs(1);
@@ -40,22 +41,22 @@ const MAX_COUNT_AGE: Duration = Duration::from_secs(1);
 /// }
 /// ```
 #[derive(Clone, Debug)]
-pub struct Service(pub(super) Weak<Parts>);
+pub struct Service(pub(super) Weak<ServiceComponents>);
 
 impl Service {
     /// Returns whether there is a data source, so that this handle reaches other instances and a pause survives a restart.
     #[must_use]
     pub fn is_shared(&self) -> bool {
-        self.0.upgrade().is_some_and(|parts| parts.member.store.is_some())
+        self.0.upgrade().is_some_and(|components| components.member.store.is_some())
     }
 
     /// Returns this instance and those that have a listener in common with it, ordered by name. Their summaries are about a
-    /// second old. One that has crashed stays listed for up to 15 s.
+    /// second old. An instance that has crashed stays listed for up to 15 s.
     ///
     /// # Errors
     /// Fails if the data source is unavailable.
     pub async fn instances(&self) -> Result<Vec<Instance>> {
-        Parts::of(&self.0)?.member.instances().await.map_err(unavailable)
+        ServiceComponents::of(&self.0)?.member.instances().await.map_err(unavailable)
     }
 
     /// Returns the queues and subscriptions of the listeners, and on PostgreSQL all others. It is cheap enough for polling:
@@ -64,7 +65,7 @@ impl Service {
     /// # Errors
     /// Fails if the database does not answer within a minute.
     pub async fn queues(&self) -> Result<Vec<QueueSummary>> {
-        Parts::of(&self.0)?.queues.all(MAX_COUNT_AGE).await.map_err(unavailable)
+        ServiceComponents::of(&self.0)?.queues.all(MAX_COUNT_AGE).await.map_err(unavailable)
     }
 
     /// Returns the handle of the listener with this id, which is by default the name of its function.
@@ -72,14 +73,14 @@ impl Service {
     /// # Errors
     /// Returns [`ServiceError::NotFound`] if this process declares no such listener.
     pub fn listener(&self, id: &str) -> Result<ListenerHandle> {
-        let id = Parts::of(&self.0)?.member.listeners.get(id)?.listener().id;
-        Ok(ListenerHandle { parts: Weak::clone(&self.0), id })
+        let id = ServiceComponents::of(&self.0)?.member.listeners.get(id)?.listener().id;
+        Ok(ListenerHandle { components: Weak::clone(&self.0), id })
     }
 
     /// Returns the handle of a queue, which needs no listener. `name` is a [`QueueSummary::name`], such as `queue://orders`.
     #[must_use]
     pub fn queue(&self, name: &str) -> QueueHandle {
-        QueueHandle { parts: Weak::clone(&self.0), name: name.to_owned() }
+        QueueHandle { components: Weak::clone(&self.0), name: name.to_owned() }
     }
 }
 
@@ -94,7 +95,8 @@ pub trait ActionsOfService {
 
 impl ActionsOfService for Service {
     fn actions(&self, instances: &[Instance]) -> Vec<ActionSummary> {
-        let mut actions = self.0.upgrade().map(|parts| parts.member.actions.summaries()).unwrap_or_default();
+        let mut actions =
+            self.0.upgrade().map(|components| components.member.actions.summaries()).unwrap_or_default();
         for other in instances.iter().filter(|instance| !instance.is_current) {
             actions.extend_from_slice(&other.actions);
         }
@@ -102,7 +104,7 @@ impl ActionsOfService for Service {
     }
 
     async fn stop_action(&self, id: u64) -> Result<()> {
-        let member = &Parts::of(&self.0)?.member;
+        let member = &ServiceComponents::of(&self.0)?.member;
         // This process must be able to stop its own action while the data source is away.
         if member.ask(&member.id, Command::StopAction { id }).await.map_err(unavailable)? == Some(true) {
             return Ok(());
@@ -118,28 +120,28 @@ impl ActionsOfService for Service {
 /// A queue or a subscription of the [`Service`].
 #[derive(Clone, Debug)]
 pub struct QueueHandle {
-    parts: Weak<Parts>,
+    components: Weak<ServiceComponents>,
     name: String,
 }
 
 impl QueueHandle {
     /// Selects the messages in `state`. Dead letters need a queue with exactly one listener.
     pub fn messages(&self, state: State) -> Selection {
-        Selection::new(Weak::clone(&self.parts), Scope::Queue(self.name.clone()), state)
+        Selection::new(Weak::clone(&self.components), Scope::Queue(self.name.clone()), state)
     }
 }
 
 /// A listener in all instances of the [`Service`].
 #[derive(Clone, Debug)]
 pub struct ListenerHandle {
-    parts: Weak<Parts>,
+    components: Weak<ServiceComponents>,
     id: &'static str,
 }
 
 impl ListenerHandle {
-    /// Selects the listener's messages in `state`. It has only its own dead letters, even in a shared queue.
+    /// Selects the listener's messages in `state`. The selection has only this listener's dead letters, even in a shared queue.
     pub fn messages(&self, state: State) -> Selection {
-        Selection::new(Weak::clone(&self.parts), Scope::Listener(self.id.to_owned()), state)
+        Selection::new(Weak::clone(&self.components), Scope::Listener(self.id.to_owned()), state)
     }
 
     /// Pauses the listener in every instance, including those that start later. Running handlers finish, and a topic's
@@ -150,7 +152,7 @@ impl ListenerHandle {
     /// # Errors
     /// Fails if the data source is unavailable, or if there is none and this process only sends.
     pub async fn pause(&self) -> Result<()> {
-        self.pause_as(&Parts::of(&self.parts)?.member.name.clone()).await
+        self.pause_as(&ServiceComponents::of(&self.components)?.member.name.clone()).await
     }
 
     /// Like [`Self::pause`], but the console and the listener's status name `author` instead of this instance.
@@ -161,7 +163,8 @@ impl ListenerHandle {
         self.set_pause(Some(author)).await
     }
 
-    /// Ends a [pause](Self::pause), and this instance's wait after [`rate_limited`](crate::listener::ListenerError::rate_limited).
+    /// Ends a [pause](Self::pause), and this instance's wait after
+    /// [`rate_limited`](crate::listener::ListenerError::rate_limited).
     ///
     /// # Errors
     /// See [`Self::pause`].
@@ -174,7 +177,7 @@ impl ListenerHandle {
     /// # Errors
     /// Fails if the data source is unavailable.
     pub async fn is_paused(&self) -> Result<bool> {
-        let member = &Parts::of(&self.parts)?.member;
+        let member = &ServiceComponents::of(&self.components)?.member;
         member.load_pauses().await.map_err(unavailable)?;
         Ok(member.listeners.get(self.id)?.service_pause().is_some())
     }
@@ -186,7 +189,7 @@ impl ListenerHandle {
     /// Returns [`ServiceError::Refused`] if the message is not running or is part of a batch, or if the handler is a plain
     /// `fn`. Also fails if the data source is unavailable.
     pub async fn cancel(&self, message_id: &str) -> Result<()> {
-        let member = &Parts::of(&self.parts)?.member;
+        let member = &ServiceComponents::of(&self.components)?.member;
         let mut result = member.listeners.get(self.id)?.cancel(message_id).map_err(str::to_owned);
         let runs_it =
             |it: &ListenerSummary| it.running.iter().any(|running| running.id.as_deref() == Some(message_id));
@@ -205,7 +208,7 @@ impl ListenerHandle {
 
     /// Begins a pause of `author`, or ends the pause.
     async fn set_pause(&self, author: Option<&str>) -> Result<()> {
-        let member = &Parts::of(&self.parts)?.member;
+        let member = &ServiceComponents::of(&self.components)?.member;
         let container = member.listeners.get(self.id)?;
         let settings = container.settings();
         let (Some(store), Some(controls)) = (&member.store, &settings.controls) else {
@@ -220,14 +223,14 @@ impl ListenerHandle {
         let written = match author {
             Some(author) => {
                 let pause = stored_pause(member, &container, &controls.key, author);
-                store.put(Kind::Pause, &controls.key, &json!(pause).to_string(), None).await
+                store.put(EntryKind::Pause, &controls.key, &json!(pause).to_string(), None).await
             }
-            None => store.remove(Kind::Pause, &controls.key).await,
+            None => store.remove(EntryKind::Pause, &controls.key).await,
         };
         written.map_err(unavailable)?;
         member.load_pauses().await.map_err(unavailable)?;
         if container.service_pause().is_none() {
-            // This also ends the wait after `rate_limited`. It fails if the listener is stopped here.
+            // Resuming also ends the wait after `rate_limited`. It fails harmlessly if the listener is stopped in this process.
             _ = container.resume();
         }
         let former = if author.is_some() { ContainerState::Running } else { ContainerState::Paused };

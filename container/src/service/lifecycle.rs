@@ -10,15 +10,18 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
+use super::components::ServiceComponents;
 use super::dead_letters::remote::Executor;
 use super::dead_letters::{LetterTable, Letters, collector};
 use super::error::{Result, unavailable};
 use super::handles::Service;
 use super::instances::Member;
-use super::messages::{Queues, blockers};
-use super::parts::Parts;
+use super::messages::{QueueFinder, blockers};
 use crate::beans::{Bean, Beans};
-use crate::controls::{Controls, Kind, ServiceStore};
+use crate::controls::{Controls, EntryKind, ServiceStore};
+#[cfg(feature = "metrics")]
+use crate::internal::HealthInternals;
+use crate::internal::{BeanInternals, BeansInternals, ListenerContainerInternals};
 use crate::listener::Concurrency;
 use crate::listener_container::{ContainerSet, ContainerSettings, WeakContainerSet};
 use crate::observability::HealthIndicator;
@@ -26,7 +29,8 @@ use crate::observability::HealthIndicator;
 /// How long a stopping instance tries to remove its entries, which otherwise expire.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An application's place among the instances, from before its listeners start. Dropping it looks like a crash to the others.
+/// An application's membership of the service, which begins before its listeners start. Dropping it looks like a crash to the
+/// other instances.
 #[derive(Debug)]
 pub(crate) struct Membership {
     member: Arc<Member>,
@@ -64,11 +68,12 @@ impl Membership {
     }
 
     /// Gives a listener the pause and the shared limits that are stored under `key`.
-    pub(crate) fn equip(&self, key: String, settings: &mut ContainerSettings) {
+    pub(crate) fn apply_controls(&self, key: String, settings: &mut ContainerSettings) {
         settings.pause = self.member.pause_of(&key);
         settings.controls =
             self.member.store.as_ref().map(|store| Arc::new(Controls::new(store, key, &settings.options)));
-        // Only a test has a shared limit and no store, and it is the only instance.
+        // Only a test has a shared limit and no store. The test is the only instance, so limiting its workers has the same
+        // effect.
         if let (None, Some(limit)) = (&settings.controls, settings.options.shared_concurrency) {
             let capped = |workers: usize| workers.min(limit as usize);
             settings.concurrency =
@@ -95,7 +100,7 @@ impl Membership {
                     controls.wait_until_released().await;
                 }
             }
-            store.remove(Kind::Instance, &self.member.id).await
+            store.remove(EntryKind::Instance, &self.member.id).await
         };
         _ = timeout(limit.min(LEAVE_TIMEOUT), left).await;
     }
@@ -108,15 +113,16 @@ impl Default for Membership {
     }
 }
 
-/// An application's ownership of the operators' API. Dropping it ends the actions and the background work.
+/// The operators' API of a running application. Dropping it ends the actions and the background work.
 #[derive(Debug)]
 pub(crate) struct RunningService {
-    parts: Arc<Parts>,
+    components: Arc<ServiceComponents>,
     _stop_when_dropped: DropGuard,
 }
 
 impl RunningService {
-    /// Joins the other instances, and collects dead letters if a data source asks for it. Call it when the listeners have started.
+    /// Joins the other instances, and collects dead letters if a data source asks for it. Call it when the listeners have
+    /// started.
     pub(crate) fn start(
         membership: &Membership,
         beans: &Beans,
@@ -125,53 +131,54 @@ impl RunningService {
         let member = &membership.member;
         let locks = Arc::default();
         let table = beans.all::<dyn LetterTable>().next().map(Bean::into_arc);
-        let parts = Arc::new(Parts {
+        let components = Arc::new(ServiceComponents {
             member: Arc::clone(member),
-            queues: Arc::new(Queues::new(Arc::clone(member), Arc::clone(&locks), factories)),
+            queues: Arc::new(QueueFinder::new(Arc::clone(member), Arc::clone(&locks), factories)),
             letters: Arc::new(Letters::new(Arc::clone(member), Arc::clone(&locks), table.clone())),
             locks,
             tasks: TaskTracker::new(),
             stopping: CancellationToken::new(),
         });
         if let Some(table) = table {
-            let letters = Arc::clone(&parts.letters);
-            parts.spawn(async move { collector::collect(&letters, &*table).await });
+            let letters = Arc::clone(&components.letters);
+            components.spawn(async move { collector::collect(&letters, &*table).await });
         }
         membership.start(Executor {
-            letters: Arc::downgrade(&parts.letters),
-            tasks: parts.tasks.clone(),
-            stopping: parts.stopping.clone(),
+            letters: Arc::downgrade(&components.letters),
+            tasks: components.tasks.clone(),
+            stopping: components.stopping.clone(),
         });
-        Self { _stop_when_dropped: parts.stopping.clone().drop_guard(), parts }
+        Self { _stop_when_dropped: components.stopping.clone().drop_guard(), components }
     }
 
     /// Begins to look for deleted retries for which a worker still waits.
     pub(crate) fn watch_deleted_retries(&self) {
-        self.parts.spawn(blockers::forget_deleted(Arc::clone(&self.parts.queues)));
+        self.components.spawn(blockers::forget_deleted(Arc::clone(&self.components.queues)));
     }
 
-    /// Offers the gauges of the whole service. Counting dead letters can burden a broker, so that needs an `endpoint`.
+    /// Publishes the gauges of the whole service. Counting dead letters can burden a broker, so they are counted only if
+    /// `has_endpoint` is set.
     #[cfg(feature = "metrics")]
     pub(crate) fn publish_gauges(&self, health: &crate::observability::Health, has_endpoint: bool) {
-        let gauges = super::gauges::Gauges::new(Arc::downgrade(&self.parts));
+        let gauges = super::gauges::Gauges::new(Arc::downgrade(&self.components));
         health.add_indicator(Arc::new(gauges.clone()));
-        self.parts.spawn(gauges.publish(health.clone()));
+        self.components.spawn(gauges.publish(health.clone()));
         if has_endpoint {
-            self.parts.spawn(super::gauges::publish_dead_letters(Arc::clone(&self.parts)));
+            self.components.spawn(super::gauges::publish_dead_letters(Arc::clone(&self.components)));
         }
     }
 
     pub(crate) fn handle(&self) -> Service {
-        Service(Arc::downgrade(&self.parts))
+        Service(Arc::downgrade(&self.components))
     }
 
     /// Waits up to `limit` for the actions to remove what has been handled, and disconnects.
     pub(crate) async fn stop(&self, limit: Duration) {
-        self.parts.stopping.cancel();
-        self.parts.tasks.close();
+        self.components.stopping.cancel();
+        self.components.tasks.close();
         let stopped = async {
-            self.parts.tasks.wait().await;
-            let connections = self.parts.letters.take_connections();
+            self.components.tasks.wait().await;
+            let connections = self.components.letters.take_connections();
             join_all(connections.iter().map(Connection::close)).await;
         };
         if timeout(limit, stopped).await.is_err() {

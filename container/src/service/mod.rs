@@ -1,18 +1,20 @@
 //! The one API for operators: it shows the instances of a service, pauses its listeners, and lists and changes its messages.
 //!
-//! It reaches listeners only through their containers, and databases only through traits. Each row uses only those below it.
+//! This folder reaches listeners only through their containers, brokers only through the client API, and databases only through
+//! traits. The modules in each row use only those in the rows below.
 //!
 //! | Modules | Responsibility |
 //! | --- | --- |
 //! | `lifecycle`, `gauges` | Start and stop with the application, and publish the counts as metrics |
 //! | `handles`, `selection`, `action` | What a user calls |
-//! | `criteria`, `parts` | Find the messages of a selection, in whichever sources |
+//! | `criteria`, `components` | Find the messages of a selection, in whichever sources |
 //! | `dead_letters` | The sources of the dead messages, and the retry |
 //! | `messages` | The queues, and the sources of the other states |
 //! | `instances` | The pauses, summaries and orders that the instances exchange |
 //! | `source`, `query_locks`, `model`, `error` | One search, one page, one time limit and one error |
 
 mod action;
+mod components;
 mod criteria;
 pub mod dead_letters;
 mod error;
@@ -22,8 +24,7 @@ mod handles;
 mod instances;
 mod lifecycle;
 pub mod messages;
-mod model;
-mod parts;
+pub(crate) mod model;
 mod query_locks;
 mod selection;
 pub mod source;

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use corriere_core::{Message, Timestamp};
+use easy_ext::ext;
 use serde::{Deserialize, Serialize};
 
 /// What a message that has not been handled is waiting for.
@@ -15,15 +16,15 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum State {
-    /// It was sent without a delay, and waits for a worker or for an earlier message that it must follow.
+    /// The message was sent without a delay, and waits for a worker or for an earlier message that it must follow.
     Waiting,
-    /// It was sent with a delay.
+    /// The message was sent with a delay.
     Scheduled,
-    /// It has failed or was postponed, and gets another attempt.
+    /// The message has failed or was postponed, and gets another attempt.
     Retrying,
-    /// A worker handles it, or has prefetched it.
+    /// A worker handles the message, or has prefetched it.
     Running,
-    /// Its listener has given up, so it is a dead letter and waits for an operator.
+    /// The listener has given up, so the message is a dead letter and waits for an operator.
     Dead,
 }
 
@@ -54,15 +55,15 @@ impl fmt::Display for State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Operation {
-    /// List, search and count them.
+    /// List, search and count the messages.
     List,
-    /// End their delays.
+    /// End the delays of the messages.
     RunNow,
     /// Give dead letters to their listener.
     Retry,
-    /// Delete them.
+    /// Delete the messages.
     Delete,
-    /// Move them to their dead-letter queue.
+    /// Move the messages to their dead-letter queue.
     DeadLetter,
 }
 
@@ -77,15 +78,15 @@ impl fmt::Display for Operation {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Count {
-    /// Their number.
+    /// The number of messages.
     pub messages: u64,
-    /// `false` if there may be more. PostgreSQL stops counting at 50,000.
+    /// Whether `messages` is exact, and not only a lower bound. PostgreSQL stops counting at 50,000.
     pub is_complete: bool,
-    /// The time since the oldest was sent, if there is one and it is known.
+    /// The time since the oldest message was sent, if there is one and it is known.
     pub oldest: Option<Duration>,
-    /// The number of those that are known to wait for no delay, but only for a worker.
+    /// The number of messages that are known to wait only for a worker, and not for a delay.
     pub due: u64,
-    /// The longest time for which one of those has waited, if it is known.
+    /// The longest time for which a due message has waited for a worker, if it is known.
     pub due_for: Option<Duration>,
 }
 
@@ -97,7 +98,8 @@ pub struct Page {
     pub messages: Vec<QueuedMessage>,
     /// The number of messages that were examined for this page.
     pub examined: u64,
-    /// The cursor of the next page, or `None` on the last. Start again after an action, which can move the others up.
+    /// The cursor of the next page, or `None` on the last. Start again after an action, which can move the remaining messages
+    /// to earlier pages.
     pub next: Option<String>,
 }
 
@@ -105,7 +107,7 @@ pub struct Page {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct QueuedMessage {
-    /// The id with which to select it. It can change with its state, and when a retry fails.
+    /// The id with which to select the message. The id can change with the message's state, and when a retry fails.
     pub id: String,
     /// The number of failed attempts, unless the broker does not record it.
     pub attempts: Option<u32>,
@@ -113,21 +115,21 @@ pub struct QueuedMessage {
     pub last_error: Option<String>,
     /// The time of the send, if it is known.
     pub enqueued_at: Option<Timestamp>,
-    /// The end of its delay.
+    /// The end of the message's delay.
     pub due_at: Option<Timestamp>,
-    /// The time at which it has become a dead letter, unless the broker does not record it.
+    /// The time at which the message became a dead letter, unless the broker does not record it.
     pub failed_at: Option<Timestamp>,
-    /// The name of the instance in whose memory it waits for its retry, if it does.
+    /// The name of the instance in whose memory the message waits for its retry, if it does.
     pub instance: Option<String>,
     /// The message as its listener gets it.
     pub message: Message,
 }
 
-impl QueuedMessage {
+/// The methods of [`QueuedMessage`] that only Corriere's own crates call.
+#[ext(QueuedMessageInternals)]
+pub impl QueuedMessage {
     /// Describes `message` as far as its headers do.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn new(id: String, message: Message) -> Self {
+    fn new(id: String, message: Message) -> Self {
         let headers = message.headers();
         Self {
             id,

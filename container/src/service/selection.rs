@@ -3,11 +3,11 @@
 use std::sync::Weak;
 
 use super::action::Action;
+use super::components::ServiceComponents;
 use super::criteria::{Counted, Criteria, Scope};
 use super::dead_letters::{Causes, Edit};
 use super::error::{Result, ServiceError};
 use super::model::{Operation, Page, QueuedMessage, State};
-use super::parts::Parts;
 
 /// Some messages of a listener or a queue in one [`State`]. Its conditions add up, and without any it has all of them.
 ///
@@ -29,14 +29,14 @@ use super::parts::Parts;
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Selection {
-    parts: Weak<Parts>,
+    components: Weak<ServiceComponents>,
     criteria: Criteria,
 }
 
 impl Selection {
-    pub(super) fn new(parts: Weak<Parts>, scope: Scope, state: State) -> Self {
+    pub(super) fn new(components: Weak<ServiceComponents>, scope: Scope, state: State) -> Self {
         Self {
-            parts,
+            components,
             criteria: Criteria {
                 scope,
                 state,
@@ -81,7 +81,8 @@ impl Selection {
     pub fn only(self, counted: Counted) -> Self {
         match counted.ids {
             Some(ids) => {
-                let mut selection = Self::new(self.parts, self.criteria.scope, self.criteria.state).ids(ids);
+                let mut selection =
+                    Self::new(self.components, self.criteria.scope, self.criteria.state).ids(ids);
                 selection.criteria.is_counted = true;
                 selection
             }
@@ -95,7 +96,7 @@ impl Selection {
     /// Fails if the listener or the queue is unknown, the search is invalid, the broker cannot list these messages, or the
     /// broker or the database does not answer within a minute.
     pub async fn list(&self) -> Result<Page> {
-        self.criteria.list(&*Parts::of(&self.parts)?, None).await
+        self.criteria.list(&*ServiceComponents::of(&self.components)?, None).await
     }
 
     /// Returns the page whose `cursor` is the [`Page::next`] of the previous one.
@@ -103,7 +104,7 @@ impl Selection {
     /// # Errors
     /// Returns [`ServiceError::Invalid`] for another cursor. See also [`Self::list`].
     pub async fn list_after(&self, cursor: &str) -> Result<Page> {
-        self.criteria.list(&*Parts::of(&self.parts)?, Some(cursor)).await
+        self.criteria.list(&*ServiceComponents::of(&self.components)?, Some(cursor)).await
     }
 
     /// Returns the message with this [`QueuedMessage::id`].
@@ -126,30 +127,31 @@ impl Selection {
     /// # Errors
     /// See [`Self::list`].
     pub async fn count(&self) -> Result<Counted> {
-        let parts = Parts::of(&self.parts)?;
+        let components = ServiceComponents::of(&self.components)?;
         let Criteria { state, search, cause, ids, limit, .. } = &self.criteria;
         if *state == State::Dead && search.is_none() && cause.is_none() && ids.is_none() {
-            let listener = self.criteria.listener(&parts).await?;
-            if parts.letters.listed(&listener).await?.is_err() {
-                let messages = parts.letters.causes(&listener).await?.messages.min(limit.unwrap_or(u64::MAX));
+            let listener = self.criteria.listener(&components).await?;
+            if components.letters.listed(&listener).await?.is_err() {
+                let messages =
+                    components.letters.causes(&listener).await?.messages.min(limit.unwrap_or(u64::MAX));
                 return Ok(Counted { messages, is_complete: true, ids: None });
             }
         }
-        let sources = self.criteria.sources(&parts, Operation::List).await?;
-        let (ids, is_complete) = self.criteria.count(&parts, &sources).await?;
+        let sources = self.criteria.sources(&components, Operation::List).await?;
+        let (ids, is_complete) = self.criteria.count(&components, &sources).await?;
         Ok(Counted { messages: ids.len() as u64, is_complete, ids: Some(ids) })
     }
 
     /// Counts all dead letters of the listener, groups them by cause, and says what can be done with them.
     ///
-    /// In a broker's queue, it examines 20,000 letters, and up to 50,000 within half a second. In a data source, it examines
-    /// up to 200,000.
+    /// In a broker's queue, the count examines 20,000 letters, and up to 50,000 within half a second. In a data source, it
+    /// examines up to 200,000.
     ///
     /// # Errors
     /// Returns [`ServiceError::Refused`] unless the state is [`State::Dead`]. See also [`Self::list`].
     pub async fn causes(&self) -> Result<Causes> {
-        let parts = Parts::of(&self.parts)?;
-        parts.letters.causes(&self.listener_of_letters(&parts).await?).await
+        let components = ServiceComponents::of(&self.components)?;
+        components.letters.causes(&self.listener_of_letters(&components).await?).await
     }
 
     /// Like [`Self::causes`], but cheap enough for polling. The result can be 2 s old, or up to a minute if there are many
@@ -158,8 +160,8 @@ impl Selection {
     /// # Errors
     /// See [`Self::causes`].
     pub async fn recent_causes(&self) -> Result<Causes> {
-        let parts = Parts::of(&self.parts)?;
-        parts.letters.recent_causes(&self.listener_of_letters(&parts).await?).await
+        let components = ServiceComponents::of(&self.components)?;
+        components.letters.recent_causes(&self.listener_of_letters(&components).await?).await
     }
 
     /// Ends the delays of scheduled or retrying messages. They keep their attempts.
@@ -170,16 +172,17 @@ impl Selection {
     /// Gives dead letters to the workers of their listener, oldest first, with fresh attempts. If the listener is stopped in
     /// this process, another instance does it.
     ///
-    /// A letter is removed when its handler has succeeded, so a crash loses nothing, but can repeat a few letters. One
-    /// that runs out of attempts, or would wait more than a minute in all for them, stays dead with its new cause.
-    /// Letters that arrive meanwhile are left for the next retry.
+    /// A letter is removed when its handler has succeeded, so a crash loses nothing, but can repeat a few letters. A letter
+    /// that runs out of attempts, or would wait more than a minute in all for them, stays dead with its new cause. Letters that
+    /// arrive meanwhile are left for the next retry.
     ///
-    /// The action is refused if the listener is paused or runs nowhere, and ends with that error if it becomes so.
+    /// The action is refused if the listener is paused or runs nowhere, and ends with that error if the listener is paused or
+    /// stopped meanwhile.
     pub fn retry(self) -> Action {
         self.action(Operation::Retry, Edit::default())
     }
 
-    /// Like [`Self::retry`], but the listener gets each letter with the changes of `edit`. If one fails again, the edited
+    /// Like [`Self::retry`], but the listener gets each letter with the changes of `edit`. If a letter fails again, the edited
     /// letter replaces the original.
     pub fn retry_edited(self, edit: Edit) -> Action {
         self.action(Operation::Retry, edit)
@@ -197,16 +200,16 @@ impl Selection {
     }
 
     fn action(self, operation: Operation, edit: Edit) -> Action {
-        Action::new(self.parts, self.criteria, operation, edit)
+        Action::new(self.components, self.criteria, operation, edit)
     }
 
-    async fn listener_of_letters(&self, parts: &Parts) -> Result<String> {
+    async fn listener_of_letters(&self, components: &ServiceComponents) -> Result<String> {
         let Criteria { scope, state, .. } = &self.criteria;
         if *state != State::Dead {
             return Err(ServiceError::Refused(format!(
                 "only dead letters are grouped by cause, and not the {state} messages of {scope}"
             )));
         }
-        self.criteria.listener(parts).await
+        self.criteria.listener(components).await
     }
 }

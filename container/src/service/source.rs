@@ -14,7 +14,8 @@ use super::model::{Operation, QueuedMessage};
 pub const MAX_PAGE_BYTES: usize = 32 << 20;
 /// The most messages that one page examines in this process.
 pub(super) const MAX_EXAMINED_MESSAGES: u64 = 10_000;
-/// The same for a count, or a search for ids. A broker can only be browsed from the start, so those need few pages.
+/// The most messages that one page of a count, or of a search for ids, examines. A broker can only be browsed from the start,
+/// so these queries should need few pages.
 const MAX_SCANNED_MESSAGES: u64 = 100_000;
 /// The default of ActiveMQ's `maxBrowsePageSize`, at which it ends a browser without saying so.
 pub(super) const ACTIVEMQ_BROWSE_LIMIT: u64 = 400;
@@ -22,16 +23,16 @@ pub(super) const ACTIVEMQ_BROWSE_LIMIT: u64 = 400;
 /// Messages of one queue in one state. Only the operations that it lists are called.
 #[async_trait]
 pub trait Source: Debug + Send + Sync {
-    /// Returns what answers its queries.
+    /// Returns what answers the source's queries.
     fn backend(&self) -> Backend;
 
-    /// Returns what it can do.
+    /// Returns the operations that the source supports.
     fn operations(&self) -> &'static [Operation];
 
-    /// Examines a bounded number of messages.
+    /// Returns a page of the messages that `query` selects, after examining a bounded number of messages.
     async fn list(&self, query: &Query) -> Result<Listing>;
 
-    /// Applies `operation` to those of `ids` that it has, and that no consumer is about to run. Returns their number.
+    /// Applies `operation` to those of `ids` that the source has, and that no consumer is about to run. Returns their number.
     async fn apply(&self, operation: Operation, ids: &[String]) -> Result<u64>;
 
     /// Returns the most ids for one call of [`Self::apply`].
@@ -47,7 +48,7 @@ pub struct Query {
     pub search: Option<String>,
     /// The last error, with `#` in the place of each number or id.
     pub cause: Option<String>,
-    /// The [`QueuedMessage::id`]s.
+    /// The [`QueuedMessage::id`]s to choose from, or `None` for any.
     pub ids: Option<HashSet<String>>,
     /// The position of the last message that the previous page has examined, or 0.
     pub after: u64,
@@ -58,7 +59,7 @@ pub struct Query {
 }
 
 impl Query {
-    /// Returns whether the last error of `message` has the cause, if there is one.
+    /// Returns whether the last error of `message` has the query's cause. Returns `true` if the query names no cause.
     #[must_use]
     pub fn has_cause_of(&self, message: &QueuedMessage) -> bool {
         let error = message.last_error.as_deref().unwrap_or_default();
@@ -99,7 +100,7 @@ pub struct Listing {
     pub examined: u64,
     /// The position after which to continue, if there are more.
     pub next: Option<u64>,
-    /// Whether there may be more, which the broker does not show.
+    /// Whether there may be more messages, which the broker does not show.
     pub is_truncated: bool,
 }
 
@@ -178,7 +179,7 @@ pub fn is_found_by(message: &Message, text: &str) -> bool {
 pub enum Backend {
     /// A data source, or the queues in PostgreSQL.
     Database,
-    /// Another broker.
+    /// A broker other than PostgreSQL.
     Broker,
     /// The memory of an instance.
     Process,

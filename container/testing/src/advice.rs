@@ -1,14 +1,14 @@
 //! Tells the author of a test why a fault matters, and what to do about it.
 //!
-//! The same fault makes one service repeat work and another lose it, and the cures differ. The effects of the struck
-//! message, compared with those in a run without a fault, show which has happened.
+//! One fault can make one service repeat work and another lose it, and the remedies differ. Comparing the effects of the
+//! affected message with its effects in a run without a fault shows whether work was repeated or lost.
 
 use std::cmp::Ordering;
 
-use super::case::{Action, BACKGROUND, CALLER, Case, Kind, Timing};
-use super::run::Record;
+use super::case::{BACKGROUND, CALLER, Case, FaultKind, StepKind, Timing};
+use super::run::RunRecord;
 
-/// The only ways to make an effect happen once.
+/// The advice that names the only ways to make an effect happen once.
 const ONCE: &str = "Give the outside service a key by which it ignores a repeat, such as the order's id. For database writes, use an `Inbox`.";
 const ONCE_FOR_REQUEST: &str = "Let the caller choose a key, and store it in one transaction with the writes and the sends \
     (`convert_and_send_in`).\nIf the key is known, do nothing and succeed. Pass it on to any outside service.";
@@ -19,14 +19,16 @@ const FOR_UNKNOWN_WORK: &str = "Record work as done in the same transaction, as 
 
 enum Remedy {
     Always(&'static str),
-    /// Cures a repeat, which is the usual consequence of the fault.
+    /// A remedy for repeated work, which is the usual consequence of the fault. It is shown unless an effect is known to be lost.
     UnlessLost(&'static str),
-    /// Cures a repeat, although the fault loses work just as often.
+    /// A remedy for repeated work. It is shown only if an effect is known to be repeated, because the fault loses work just
+    /// as often.
     IfRepeated(&'static str),
 }
 
-/// Returns why the fault matters, and on further lines what to do. Without the fault, the struck call has the `expected` effects.
-pub(super) fn advice(case: &Case, record: &Record, expected: &[String]) -> String {
+/// Returns why the fault matters, and on further lines what to do. `expected` has the affected call's effects in a run
+/// without the fault.
+pub(super) fn advice(case: &Case, record: &RunRecord, expected: &[String]) -> String {
     let (reason, remedy) = explain(case, record);
     let lost = find_effect(Ordering::Less, &record.attempts, expected);
     let repeated = find_effect(Ordering::Greater, &record.attempts, expected);
@@ -42,7 +44,8 @@ pub(super) fn advice(case: &Case, record: &Record, expected: &[String]) -> Strin
     }
 }
 
-/// Returns an `expected` effect that all `attempts` together have had less often, or more often.
+/// Returns an `expected` effect that all `attempts` together have had too rarely if `ordering` is `Less`, or too often if
+/// it is `Greater`.
 fn find_effect<'a>(
     ordering: Ordering,
     attempts: &[Vec<String>],
@@ -57,7 +60,7 @@ fn find_effect<'a>(
     expected.iter().find(|effect| count(&actual, effect).cmp(&count(expected, effect)) == ordering)
 }
 
-fn explain(case: &Case, record: &Record) -> (String, Remedy) {
+fn explain(case: &Case, record: &RunRecord) -> (String, Remedy) {
     const REPEATED_REQUEST: &str =
         "A caller that gets no answer repeats its request, although some or all of the work is done.";
     let (reason, remedy) = match case.kind {
@@ -69,7 +72,7 @@ fn explain(case: &Case, record: &Record) -> (String, Remedy) {
                  If the test's next step can only follow this message's work, assert that work before the step.",
             ),
         ),
-        Kind::Disconnect if case.timing == Timing::During => {
+        FaultKind::Disconnect if case.timing == Timing::During => {
             let broker = if let [broker] = record.brokers[..] { broker } else { "this broker" };
             let reason = format!(
                 "A commit on {broker} is not atomic: the sends take effect first, so a `transacted` listener can send a \
@@ -78,23 +81,25 @@ fn explain(case: &Case, record: &Record) -> (String, Remedy) {
             let remedy = "Let the receiver recognise the copy by a key in the message, or give both listeners an `Inbox`.";
             return (reason, Remedy::Always(remedy));
         }
-        Kind::Disconnect => explain_disconnect(case),
-        Kind::Crash if case.step.owner == CALLER => (REPEATED_REQUEST, Remedy::IfRepeated(ONCE_FOR_REQUEST)),
-        Kind::Crash => explain_crash(case),
-        Kind::Repeat => (REPEATED_REQUEST, Remedy::UnlessLost(ONCE_FOR_REQUEST)),
-        Kind::Retry => (
+        FaultKind::Disconnect => explain_disconnect(case),
+        FaultKind::Crash if case.step.owner == CALLER => {
+            (REPEATED_REQUEST, Remedy::IfRepeated(ONCE_FOR_REQUEST))
+        }
+        FaultKind::Crash => explain_crash(case),
+        FaultKind::Repeat => (REPEATED_REQUEST, Remedy::UnlessLost(ONCE_FOR_REQUEST)),
+        FaultKind::Retry => (
             "While a message waits for its retry, later ones overtake it if the listener has several workers or is \
              `non_blocking`, or if they take another queue.",
             Remedy::Always(
                 "Send related messages in one `group`, or give each a version and ignore the older ones.",
             ),
         ),
-        Kind::Error | Kind::Timeout => explain_failed_call(case, record),
+        FaultKind::Error | FaultKind::Timeout => explain_failed_call(case, record),
     };
     (reason.to_owned(), remedy)
 }
 
-fn explain_failed_call(case: &Case, record: &Record) -> (&'static str, Remedy) {
+fn explain_failed_call(case: &Case, record: &RunRecord) -> (&'static str, Remedy) {
     if case.timing == Timing::After {
         return (
             "A call that times out may have taken effect, so its error does not mean that nothing has happened.",
@@ -123,7 +128,7 @@ fn explain_crash(case: &Case) -> (&'static str, Remedy) {
     const RUNS_AGAIN: &str = "After a crash, the handler runs again from its start, even if it is `idempotent` with a durable store.\n\
         It repeats work that it has not recorded yet, or only in memory, and skips work that it has recorded too early.";
     let is_settled =
-        matches!((case.step.action, case.timing), (Action::Acknowledge | Action::Commit, Timing::After));
+        matches!((case.step.action, case.timing), (StepKind::Acknowledge | StepKind::Commit, Timing::After));
     if is_settled || case.step.owner == BACKGROUND {
         return (
             "A crash ends the application's tasks and empties its memory, including the default store of `idempotent`. An \
@@ -134,44 +139,44 @@ fn explain_crash(case: &Case) -> (&'static str, Remedy) {
         );
     }
     match case.step.action {
-        Action::Return | Action::Committed => (RUNS_AGAIN, Remedy::UnlessLost(ONCE)),
+        StepKind::Return | StepKind::Committed => (RUNS_AGAIN, Remedy::UnlessLost(ONCE)),
         _ => (RUNS_AGAIN, Remedy::IfRepeated(ONCE)),
     }
 }
 
 fn explain_disconnect(case: &Case) -> (&'static str, Remedy) {
     match (case.step.action, case.timing) {
-        (Action::Commit, Timing::Before) => (
+        (StepKind::Commit, Timing::Before) => (
             "The transaction is rolled back and the handler runs again, but what it did outside the broker stays done.",
             Remedy::UnlessLost(ONCE),
         ),
-        (Action::Acknowledge, Timing::Before) => (
+        (StepKind::Acknowledge, Timing::Before) => (
             "The broker delivers a message again until it is acknowledged, so a handler can run twice.",
             Remedy::UnlessLost(ONCE),
         ),
-        (Action::Acknowledge | Action::Commit, _) => (
+        (StepKind::Acknowledge | StepKind::Commit, _) => (
             "The broker has done what it was asked, but the application cannot know that.",
             Remedy::Always("Do nothing that matters after an acknowledgement or a commit."),
         ),
-        (Action::Send, Timing::Before) => (
+        (StepKind::Send, Timing::Before) => (
             "What was done before the send stays done, so the next attempt repeats it, or finds it done and sends nothing.",
             Remedy::Always(
                 "To commit a database write and a send together, use an `Inbox`, or the outbox's `convert_and_send_in`.",
             ),
         ),
-        (Action::Send, _) => (
+        (StepKind::Send, _) => (
             "The sender cannot know that the broker has its message, so the next attempt sends another, with a new id.",
             Remedy::UnlessLost(
                 "Send in a `transacted` listener or through the outbox, or let the receiver skip the copy by a key of your own.",
             ),
         ),
-        (Action::Transaction, Timing::Before) => (
+        (StepKind::Transaction, Timing::Before) => (
             "The transaction is rolled back and the handler runs again, but what it did outside the database stays done.",
             Remedy::IfRepeated(
                 "Give the outside service a key by which it ignores a repeat, such as the order's id.",
             ),
         ),
-        (Action::Transaction, _) => (
+        (StepKind::Transaction, _) => (
             "The transaction has committed, but the listener gets an error, and its message is delivered again.",
             Remedy::Always("An error handler must let it be retried, so that the inbox can skip it."),
         ),

@@ -1,10 +1,10 @@
 //! Names one fault: a step of the application, and what goes wrong before or after it.
 //!
-//! Listeners run in parallel, so a step has no fixed position in a run. It is named by who takes it, its kind, and the
+//! Listeners run in parallel, so a step has no fixed position in a run. A step is named by its owner, its kind, and the
 //! number of messages that have taken this step before.
 //!
-//! The test itself runs in stages, each of which ends when `idle` or `settled` returns. They are numbered from 1. Reports
-//! and the guide call a stage a step of the test.
+//! The test itself runs in stages, each of which ends when `idle` or `settled` returns. The stages are numbered from 1.
+//! Reports and the guide call a stage a step of the test.
 
 use std::fmt;
 
@@ -16,7 +16,7 @@ pub(super) const CALLER: &str = "caller";
 pub(super) const BACKGROUND: &str = "background";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Kind {
+pub(super) enum FaultKind {
     /// The connection to the broker or the database is lost.
     Disconnect,
     Crash,
@@ -31,7 +31,7 @@ pub(super) enum Kind {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Action {
+pub(super) enum StepKind {
     /// A send outside a transaction. The sends of a transaction have no effect before its commit.
     Send,
     Acknowledge,
@@ -47,14 +47,14 @@ pub(super) enum Action {
     Return,
     /// The moment after a [`Self::Transaction`].
     Committed,
-    /// A suspension that the runtime ends.
+    /// A suspension at an `.await` that a task of the runtime wakes.
     Await,
-    /// A suspension that another thread ends, such as SQLite's. Their number varies from run to run, so they must not shift
-    /// the numbers of the others.
+    /// A suspension at an `.await` that another thread wakes, such as SQLite's. The number of these suspensions varies from
+    /// run to run, so they are counted apart from `Await`.
     ThreadAwait,
     /// The start of an [`outside_call`](crate::outside_call).
     OutsideCall,
-    /// Its end.
+    /// The end of an `outside_call`, after its effect.
     OutsideAnswer,
 }
 
@@ -69,25 +69,27 @@ pub(super) enum Timing {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Step {
+pub(super) struct StepId {
     /// A listener's id, [`OUTBOX`], [`CALLER`] or [`BACKGROUND`].
     pub(super) owner: String,
-    pub(super) action: Action,
-    /// Starts at 1.
+    pub(super) action: StepKind,
+    /// The position of the step among its owner's steps of this kind, starting at 1.
     pub(super) number: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Case {
-    pub(super) step: Step,
-    pub(super) kind: Kind,
+    pub(super) step: StepId,
+    pub(super) kind: FaultKind,
     pub(super) timing: Timing,
-    /// Makes the retry late: the struck message waits until the end of this stage of the test, instead of its own.
+    /// The stage of the test until whose end a late retry waits. If it is `None`, the affected message is retried in its
+    /// own stage.
     pub(super) late_until: Option<u32>,
 }
 
-impl Kind {
-    /// In the order of exploration. `Repeat` is first, because other faults in the test's call also make it repeat.
+impl FaultKind {
+    /// All kinds of fault, in the order of exploration. `Repeat` is first, because other faults in the test's call also
+    /// make the call repeat.
     pub(super) const ALL: [Self; 6] =
         [Self::Repeat, Self::Disconnect, Self::Crash, Self::Retry, Self::Error, Self::Timeout];
 
@@ -107,11 +109,11 @@ impl Kind {
     }
 }
 
-impl Action {
+impl StepKind {
     /// The steps that change what the broker or the database stores.
     pub(super) const WRITES: [Self; 5] =
         [Self::Send, Self::Acknowledge, Self::Commit, Self::Transaction, Self::Publish];
-    /// The points in the course of a call.
+    /// The steps that write nothing, but mark a point in the course of a call.
     const POINTS: [Self; 7] = [
         Self::Attempt,
         Self::Return,
@@ -155,18 +157,18 @@ impl Timing {
 impl Case {
     /// Returns the kind to turn off for a service that accepts this case's consequence. Turning off [`Self::kind`] would
     /// also hide the faults that have other consequences.
-    pub(super) fn accepted_as(&self) -> Kind {
-        let repeats_work = self.kind == Kind::Crash || self.timing == Timing::After;
+    pub(super) fn accepted_as(&self) -> FaultKind {
+        let repeats_work = self.kind == FaultKind::Crash || self.timing == Timing::After;
         if self.step.owner == CALLER && repeats_work {
-            Kind::Repeat
+            FaultKind::Repeat
         } else if self.late_until.is_some() {
-            Kind::Retry
+            FaultKind::Retry
         } else {
             self.kind
         }
     }
 
-    /// Reverses the `Display` form, such as `on_email:crash-after-ack-1`.
+    /// Parses the `Display` form of a case, such as `on_email:crash-after-ack-1`.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (owner, rest) = text.rsplit_once(':')?;
         let (rest, late_until) = match rest.split_once("-until-") {
@@ -174,14 +176,14 @@ impl Case {
             None => (rest, None),
         };
         let [kind, timing, action, number] = Vec::from_iter(rest.split('-'))[..] else { return None };
-        let step = Step {
+        let step = StepId {
             owner: owner.to_owned(),
-            action: Action::WRITES.into_iter().chain(Action::POINTS).find(|it| it.name() == action)?,
+            action: StepKind::WRITES.into_iter().chain(StepKind::POINTS).find(|it| it.name() == action)?,
             number: number.parse().ok()?,
         };
         Some(Self {
             step,
-            kind: Kind::named(kind)?,
+            kind: FaultKind::named(kind)?,
             timing: Timing::ALL.into_iter().find(|it| it.name() == timing)?,
             late_until,
         })
@@ -190,7 +192,7 @@ impl Case {
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Step { owner, action, number } = &self.step;
+        let StepId { owner, action, number } = &self.step;
         write!(f, "{owner}:{}-{}-{}-{number}", self.kind.name(), self.timing.name(), action.name())?;
         match self.late_until {
             Some(stage) => write!(f, "-until-{stage}"),

@@ -11,14 +11,18 @@ use std::task::{Context, Poll, Wake, Waker};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::case::{Action, Kind, Timing};
-use super::run::{CallId, Run};
+use super::case::{FaultKind, StepKind, Timing};
+use super::run::{CallId, TestRun};
 
-/// A call can also time out before its effect, so a timeout does not prove that the effect has happened.
-const FAULTS_BEFORE_EFFECT: [(Kind, Timing); 3] =
-    [(Kind::Crash, Timing::Before), (Kind::Error, Timing::Before), (Kind::Timeout, Timing::Before)];
-const FAULTS_AFTER_EFFECT: [(Kind, Timing); 2] =
-    [(Kind::Crash, Timing::After), (Kind::Timeout, Timing::After)];
+/// The faults of an outside call before its effect. They include a timeout, so a timeout does not prove that the effect has
+/// happened.
+const FAULTS_BEFORE_EFFECT: [(FaultKind, Timing); 3] = [
+    (FaultKind::Crash, Timing::Before),
+    (FaultKind::Error, Timing::Before),
+    (FaultKind::Timeout, Timing::Before),
+];
+const FAULTS_AFTER_EFFECT: [(FaultKind, Timing); 2] =
+    [(FaultKind::Crash, Timing::After), (FaultKind::Timeout, Timing::After)];
 
 /// Marks what a mock does in place of another service, and returns the result of `effect`.
 ///
@@ -63,26 +67,26 @@ const FAULTS_AFTER_EFFECT: [(Kind, Timing); 2] =
 /// }
 /// ```
 pub fn outside_call<T>(name: &str, effect: impl FnOnce() -> T) -> io::Result<T> {
-    let Some((run, side)) = Run::current() else { return Ok(effect()) };
-    let Some(call) = run.begin_outside_call(side, name) else { return Ok(effect()) };
-    let pass = |action, faults: &[(Kind, Timing)]| {
+    let Some((run, role)) = TestRun::current() else { return Ok(effect()) };
+    let Some(call) = run.begin_outside_call(role, name) else { return Ok(effect()) };
+    let pass = |action, faults: &[(FaultKind, Timing)]| {
         let fault = run.pass_point(call, action, faults);
         if run.stops(call) {
-            // Unlike `panic!`, this prints nothing.
+            // Unlike `panic!`, `resume_unwind` prints nothing.
             resume_unwind(Box::new("the process has crashed"));
         }
         let error = match fault {
-            Some((Kind::Error, _)) => io::Error::new(ConnectionRefused, format!("`{name}` was refused")),
-            Some((Kind::Timeout, _)) => io::Error::new(TimedOut, format!("`{name}` timed out")),
+            Some((FaultKind::Error, _)) => io::Error::new(ConnectionRefused, format!("`{name}` was refused")),
+            Some((FaultKind::Timeout, _)) => io::Error::new(TimedOut, format!("`{name}` timed out")),
             _ => return Ok(()),
         };
         run.add_event(call, format!("was told that {error}"));
         Err(error)
     };
-    pass(Action::OutsideCall, &FAULTS_BEFORE_EFFECT)?;
+    pass(StepKind::OutsideCall, &FAULTS_BEFORE_EFFECT)?;
     let output = effect();
     run.on_outside_effect(call, name);
-    pass(Action::OutsideAnswer, &FAULTS_AFTER_EFFECT)?;
+    pass(StepKind::OutsideAnswer, &FAULTS_AFTER_EFFECT)?;
     Ok(output)
 }
 
@@ -91,7 +95,7 @@ pub fn outside_call<T>(name: &str, effect: impl FnOnce() -> T) -> io::Result<T> 
 /// Each suspension is a crash point while `is_in_scope` holds. The crash comes when the code would resume, so what it has
 /// waited for has taken effect.
 pub(super) async fn run_until_crash<F: Future>(
-    run: &Run,
+    run: &TestRun,
     call: CallId,
     is_in_scope: impl Fn() -> bool,
     mut code: Pin<&mut F>,
@@ -120,19 +124,20 @@ pub(super) async fn run_until_crash<F: Future>(
     .await
 }
 
-/// Tells the wakeups of a handler from those of the worker whose task it shares.
+/// A waker that records what has woken a handler. It separates the handler's wakeups from those of the worker whose task
+/// the handler shares.
 struct Wakeup {
     task: Mutex<Waker>,
-    cause: Mutex<Option<Action>>,
+    cause: Mutex<Option<StepKind>>,
 }
 
 impl Wake for Wakeup {
     fn wake(self: Arc<Self>) {
         if Handle::try_current().is_ok() {
-            *self.cause.lock() = Some(Action::Await);
+            *self.cause.lock() = Some(StepKind::Await);
         } else {
             // A thread's late wakeup must not hide a suspension that every run has.
-            self.cause.lock().get_or_insert(Action::ThreadAwait);
+            self.cause.lock().get_or_insert(StepKind::ThreadAwait);
         }
         let task = self.task.lock().clone();
         task.wake();

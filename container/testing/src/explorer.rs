@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 
 use corriere_core::panic::catch_panic_sync;
 
-use super::case::{Action, Case, Kind, Step};
+use super::case::{Case, FaultKind, StepId, StepKind};
 use super::report::{self, CASE_VARIABLE};
-use super::run::{Baseline, Record, Run, WAIT_TIMEOUT};
+use super::run::{Baseline, RunRecord, TestRun, WAIT_TIMEOUT};
 use super::{TestApp, init_logging, new_runtime};
 
-/// The number of runs with each kind of fault, and with a late retry, unless [`CASE_VARIABLE`] asks for all.
+/// The maximum number of runs with each kind of fault, and of runs with a late retry, unless [`CASE_VARIABLE`] asks for all.
 const MAX_CASES: usize = 100;
 /// With a fault, a wait may last this long, plus [`SLOWDOWN`] times as long as the whole test without one.
-const MIN_PATIENCE: Duration = Duration::from_secs(10);
+const MIN_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const SLOWDOWN: u32 = 5;
 /// How long a run's remaining tasks get to end, so that they do not change the state of the next run.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -63,41 +63,43 @@ struct Explorer<'a> {
     body: Body<'a>,
     baseline: Baseline,
     /// The effects that the call of each step has without a fault.
-    effects: HashMap<Step, Vec<String>>,
-    /// The number of runs so far.
+    effects: HashMap<StepId, Vec<String>>,
+    /// The number of runs that have passed so far.
     passed: usize,
 }
 
-/// Each method that can fail returns the report.
+/// A method of the explorer that fails returns the test's report as its error.
 impl Explorer<'_> {
     fn run_up_to(&mut self, limit: usize) -> Result<(), String> {
         let start = Instant::now();
         // The second run shows whether the test can be repeated at all, so that no fault is blamed if it cannot.
         let first = self.run(None, None)?;
         let second = self.run(None, None)?;
-        let patience = MIN_PATIENCE + start.elapsed() / 2 * SLOWDOWN;
+        let wait_timeout = MIN_WAIT_TIMEOUT + start.elapsed() / 2 * SLOWDOWN;
 
         let mut known = HashSet::new();
         let mut cases =
             Vec::from_iter(first.cases.iter().chain(&second.cases).filter(|case| known.insert(*case)));
-        // If some must be left out, each listener's first messages are the most telling.
+        // If some cases must be left out, the cases at each listener's first messages are the most useful.
         cases.sort_by_key(|case| case.step.number);
         // A further failed attempt would upset a test that counts the attempts.
         let (skipped_retries, cases): (Vec<_>, Vec<_>) = cases
             .into_iter()
-            .partition(|case| case.kind == Kind::Retry && self.baseline.has_retries(&case.step.owner));
+            .partition(|case| case.kind == FaultKind::Retry && self.baseline.has_retries(&case.step.owner));
 
-        let (mut struck, mut unreached, mut left_out) = (Vec::new(), 0, 0);
+        let mut struck = Vec::new();
+        let mut unreached = 0;
+        let mut left_out = 0;
         let mut late_cases = VecDeque::new();
-        for kind in Kind::ALL {
+        for kind in FaultKind::ALL {
             let of_kind = Vec::from_iter(cases.iter().copied().filter(|case| case.kind == kind));
             left_out += of_kind.len().saturating_sub(limit);
             for case in of_kind.into_iter().take(limit) {
-                let record = self.run(Some(case.clone()), Some(patience))?;
+                let record = self.run(Some(case.clone()), Some(wait_timeout))?;
                 late_cases.extend(next_late_case(&record));
                 if record.fault.is_some() {
                     struck.push(case);
-                } else if !matches!(case.step.action, Action::Await | Action::ThreadAwait) {
+                } else if !matches!(case.step.action, StepKind::Await | StepKind::ThreadAwait) {
                     // A missing suspension is normal, because code does not suspend for an answer that is already there.
                     unreached += 1;
                 }
@@ -110,11 +112,13 @@ impl Explorer<'_> {
         while late_runs < limit
             && let Some(case) = late_cases.pop_front()
         {
-            late_cases.extend(next_late_case(&self.run(Some(case), Some(patience))?));
+            late_cases.extend(next_late_case(&self.run(Some(case), Some(wait_timeout))?));
             late_runs += 1;
         }
 
-        let (name, steps, elapsed) = (self.name, count_steps(&struck), start.elapsed().as_millis());
+        let name = self.name;
+        let steps = count_steps(&struck);
+        let elapsed = start.elapsed().as_millis();
         println!("`{name}` passed with {} faults at {steps} steps in {elapsed} ms", struck.len() + late_runs);
         println!("{}", report::NOT_EXPLORED);
         if unreached > 0 {
@@ -159,12 +163,12 @@ impl Explorer<'_> {
         Ok(())
     }
 
-    /// Runs the test once. With `patience`, a test that hangs fails.
-    fn run(&mut self, case: Option<Case>, patience: Option<Duration>) -> Result<Record, String> {
-        let run = Run::recording(case, self.baseline.clone(), patience.unwrap_or(WAIT_TIMEOUT));
+    /// Runs the test once. If a `wait_timeout` is given, a test that hangs fails.
+    fn run(&mut self, case: Option<Case>, wait_timeout: Option<Duration>) -> Result<RunRecord, String> {
+        let run = TestRun::recording(case, self.baseline.clone(), wait_timeout.unwrap_or(WAIT_TIMEOUT));
         run.enter_test();
-        // The harness's own waits come first, because they can say what they were waiting for.
-        let limit = patience.map_or(Duration::MAX, |patience| patience * 2);
+        // The harness's own waits must time out before the whole test does, because they can say what they were waiting for.
+        let limit = wait_timeout.map_or(Duration::MAX, |wait_timeout| wait_timeout * 2);
         let runtime = new_runtime();
         let test = async {
             let test = (self.body)(TestApp::for_run(Arc::clone(&run)));
@@ -190,8 +194,8 @@ impl Explorer<'_> {
         Ok(record)
     }
 
-    /// Checks a run in which the test itself has reported `failure`, or none.
-    fn judge(&self, record: &Record, failure: Option<&str>) -> Result<(), String> {
+    /// Decides whether a run has passed. `failure` is the error or the panic of the test itself, if it had one.
+    fn judge(&self, record: &RunRecord, failure: Option<&str>) -> Result<(), String> {
         let left_behind = self.baseline.excess(&record.failed);
         match (&record.fault, failure) {
             (Some(case), _) if case.late_until.is_some() && !record.was_overtaken => {
@@ -220,16 +224,16 @@ impl Explorer<'_> {
     }
 }
 
-/// Returns the fault of `record` with the next late retry to try. The latest comes first, because its run shows which stages
-/// of the test can overtake the message at all.
-fn next_late_case(record: &Record) -> Option<Case> {
+/// Returns the fault of `record` with the next late retry to try. The retry that waits longest is tried first, because its
+/// run shows which stages of the test can overtake the message at all.
+fn next_late_case(record: &RunRecord) -> Option<Case> {
     let case = record.fault.as_ref()?;
     let stage = record.later_stages.range(..case.late_until.unwrap_or(u32::MAX)).next_back()?;
     Some(Case { late_until: Some(*stage), ..case.clone() })
 }
 
-/// Counts the sends, acknowledgements and commits.
+/// Counts the distinct sends, acknowledgements and commits at which `cases` have their faults.
 fn count_steps(cases: &[&Case]) -> usize {
-    let steps = cases.iter().map(|case| &case.step).filter(|step| Action::WRITES.contains(&step.action));
+    let steps = cases.iter().map(|case| &case.step).filter(|step| StepKind::WRITES.contains(&step.action));
     HashSet::<_>::from_iter(steps).len()
 }

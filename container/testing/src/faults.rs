@@ -11,14 +11,14 @@ use corriere_core::{Clock, Destination, Message, RedeliveryPolicy};
 use parking_lot::Mutex;
 
 use super::interceptor::Interceptor;
-use super::run::Run;
+use super::run::TestRun;
 use super::transport::Endpoint;
 
 #[derive(Debug)]
 pub(super) struct FaultProvider {
     endpoint: Arc<Endpoint>,
     clock: Clock,
-    run: Arc<Run>,
+    run: Arc<TestRun>,
     /// The pending injected send failures. Each entry makes one send to that destination fail.
     failing_sends: Arc<Mutex<Vec<Destination>>>,
     connections: Mutex<Vec<Weak<FaultConnection>>>,
@@ -26,16 +26,22 @@ pub(super) struct FaultProvider {
 }
 
 impl FaultProvider {
-    pub(super) fn new(endpoint: Endpoint, clock: Clock, run: Arc<Run>) -> Arc<Self> {
-        let (failing_sends, connections, interceptors) = Default::default();
-        Arc::new(Self { endpoint: Arc::new(endpoint), clock, run, failing_sends, connections, interceptors })
+    pub(super) fn new(endpoint: Endpoint, clock: Clock, run: Arc<TestRun>) -> Arc<Self> {
+        Arc::new(Self {
+            endpoint: Arc::new(endpoint),
+            clock,
+            run,
+            failing_sends: Default::default(),
+            connections: Default::default(),
+            interceptors: Default::default(),
+        })
     }
 
     pub(super) fn fail_next_send(&self, destination: Destination) {
         self.failing_sends.lock().push(destination);
     }
 
-    /// Returns the open connections of a test with `faults` that it has not returned before.
+    /// Returns the open connections of a test with `faults`, except for those that an earlier call has returned.
     pub(super) fn take_interceptors(&self) -> Vec<Arc<Interceptor>> {
         std::mem::take(&mut *self.interceptors.lock()).iter().filter_map(Weak::upgrade).collect()
     }

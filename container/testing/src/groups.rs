@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use corriere_core::internal::{DestinationRoutingInternals, MessageInternals, PropertiesInternals};
 use corriere_core::provider::Subscribe;
 use corriere_core::{Destination, Message, dead_letter};
 use parking_lot::Mutex;
@@ -26,7 +27,8 @@ struct Group {
 impl Groups {
     /// Makes a listener consume its group's copy of the queue, if it needs one.
     pub(super) fn join(&self, subscribe: &mut Subscribe) {
-        let (queue, name) = (subscribe.destination.clone(), subscribe.cursor.group.clone());
+        let queue = subscribe.destination.clone();
+        let name = subscribe.cursor.group.clone();
         let Some(redelivery) = subscribe.redelivery.as_mut().filter(|it| it.listener.is_some()) else {
             return;
         };

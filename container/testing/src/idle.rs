@@ -5,12 +5,19 @@ use std::time::{Duration, Instant};
 use corriere_broker::DestinationStats;
 use corriere_core::{Destination, Selector};
 
-use super::run::Life;
+use super::run::ProcessState;
 use super::running_app::RunningTestApp;
 use super::stats::ListenerStats;
+use corriere_broker::internal::BrokerInternals;
 use corriere_container::harness;
+#[cfg(feature = "sql")]
+use corriere_container::internal::BeansInternals;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener::ListenerDef;
 use corriere_container::listener_container::{ContainerSettings, ListenerContainer};
+use corriere_core::internal::SelectorInternals;
+#[cfg(feature = "sql")]
+use corriere_sql::internal::OutboxInternals;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -52,13 +59,13 @@ impl RunningTestApp {
                 }
             }
         };
-        let patience = self.run().patience;
-        tokio::time::timeout(patience, self.outlast_fault(wait)).await.unwrap_or_else(|_| {
+        let wait_timeout = self.run().wait_timeout;
+        tokio::time::timeout(wait_timeout, self.outlast_fault(wait)).await.unwrap_or_else(|_| {
             let containers = self.application().listener_registry().all();
             let statuses: Vec<_> =
                 containers.iter().map(|container| (container.listener().id, container.status())).collect();
             let waits: String = containers.iter().map(describe_waits).collect();
-            panic!("the listeners did not become idle within {patience:.0?}{waits}: {statuses:#?}")
+            panic!("the listeners did not become idle within {wait_timeout:.0?}{waits}: {statuses:#?}")
         })
     }
 
@@ -77,12 +84,12 @@ impl RunningTestApp {
     /// Panics if the listener was not started or is not idle within 30 s.
     pub async fn settled(&self, listener: ListenerDef) -> ListenerStats {
         let wait = self.outlast_fault(|| async { self.wait_until_idle(&self.container(&listener)).await });
-        let patience = self.run().patience;
-        let Ok((counts, delayed)) = tokio::time::timeout(patience, wait).await else {
+        let wait_timeout = self.run().wait_timeout;
+        let Ok((counts, delayed)) = tokio::time::timeout(wait_timeout, wait).await else {
             let container = self.container(&listener);
             let destination = self.source_of(&container);
             panic!(
-                "listener `{}` did not become idle within {patience:.0?}{}: {destination}: {:?}, \
+                "listener `{}` did not become idle within {wait_timeout:.0?}{}: {destination}: {:?}, \
                  container: {:?}",
                 listener.id,
                 describe_waits(&container),
@@ -108,13 +115,13 @@ impl RunningTestApp {
         let run = self.run();
         let _delays = run.keep_delays();
         loop {
-            let mut life = run.reach(Life::Up).await;
+            let mut process_state = run.reach(ProcessState::Up).await;
             let output = tokio::select! {
                 biased;
-                _ = life.changed() => continue,
+                _ = process_state.changed() => continue,
                 output = wait() => output,
             };
-            if !life.has_changed().unwrap_or(false) && run.end_stage() {
+            if !process_state.has_changed().unwrap_or(false) && run.end_stage() {
                 return output;
             }
         }
@@ -123,7 +130,8 @@ impl RunningTestApp {
     /// Waits until the listener is idle. Returns the statistics of the listener's destination and the number
     /// of delayed messages in that destination.
     async fn wait_until_idle(&self, container: &ListenerContainer) -> (DestinationStats, u64) {
-        let (destination, selector) = (&self.source_of(container), &container.settings().selector);
+        let destination = &self.source_of(container);
+        let selector = &container.settings().selector;
         let broker = self.broker();
         let start = Instant::now();
         let mut stable_polls = 0;
@@ -196,7 +204,10 @@ impl RunningTestApp {
     /// Returns `true` if no message in `queue` matches `selector`. Always `false` for a topic, or if there is
     /// no selector.
     async fn has_no_match(&self, selector: Option<&Selector>, queue: &Destination) -> bool {
-        let Some(selector) = selector.filter(|_| !queue.is_topic()) else { return false };
+        let Some(selector) = selector else { return false };
+        if queue.is_topic() {
+            return false;
+        }
         for member in self.broker().destinations().into_iter().filter(|it| queue.includes(it)) {
             let mut cursor = self.instance.broker.browse(&member);
             while let Some(message) = cursor.next().await {
@@ -221,8 +232,8 @@ impl RunningTestApp {
     }
 }
 
-/// Returns the pause before the next look at work that was first seen at `start`. It grows, because each look takes
-/// processor time from that work.
+/// Returns the pause before the next check of work that was first seen at `start`. The pause grows, because each check
+/// takes processor time from that work.
 fn busy_interval(start: Instant) -> Duration {
     (start.elapsed() / 4).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL)
 }

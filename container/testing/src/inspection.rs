@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use corriere_broker::Broker;
+use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::{Confirmation, Dispatch, ProviderError, Receipt};
 use corriere_core::{Destination, Message, MessageId, NativeRecord, SubscriptionId};
 use parking_lot::Mutex;
@@ -32,7 +33,8 @@ impl Positions {
         if !self.browsers.lock().contains(&dispatch.subscription) {
             return;
         }
-        let (headers, mut messages) = (dispatch.message.headers(), self.messages.lock());
+        let headers = dispatch.message.headers();
+        let mut messages = self.messages.lock();
         let queue = headers.destination.as_ref().map(Destination::shared_name).unwrap_or_default();
         let record = NativeRecord::new(queue, None, messages.len() as u64, None, None);
         messages.push(headers.message_id.clone());
@@ -41,7 +43,8 @@ impl Positions {
 
     pub(super) fn remove(&self, broker: &Broker, queue: &Destination, position: u64) -> Receipt {
         let id = self.messages.lock().get(position as usize).cloned().flatten();
-        let (queue, (confirmer, receipt)) = (broker.queue(queue.name()), Receipt::pending());
+        let queue = broker.queue(queue.name());
+        let (confirmer, receipt) = Receipt::pending();
         tokio::spawn(async move {
             let is_browsed = |message: &Message| message.headers().message_id == id;
             let result = async { queue?.with_limit(1).purge(is_browsed).await }.await;

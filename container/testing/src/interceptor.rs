@@ -1,9 +1,9 @@
 //! The connection of a test with `faults`. It shows each command to the run, and carries out the run's fault.
 //!
-//! A real outage also hits whatever else is under way, differently each time. This one hits only the step that it names,
-//! so that a run can be repeated, and the rest of the test goes as it has planned:
+//! A real outage also affects whatever else is under way, differently each time. An injected outage affects only the step
+//! that its case names, so that a run can be repeated, and the rest of the test goes as planned:
 //!
-//! 1. The struck worker's commands get no answer. No further handler starts on the connection.
+//! 1. The affected worker's commands get no answer. No further handler starts on the connection.
 //! 2. The other workers finish their messages.
 //! 3. The broker takes back the unsettled messages, flagged as redelivered, without a delay or an attempt. Only a late
 //!    retry has both.
@@ -26,12 +26,14 @@ use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::case::{Action, Kind, Timing};
-use super::run::{CallId, Operation, RECOVERY_POLL_INTERVAL, RETRY_DELAY, Run, Side, Strike, sent_to};
+use super::case::{FaultKind, StepKind, Timing};
+use super::run::{
+    CallId, InjectedFault, Operation, RECOVERY_POLL_INTERVAL, RETRY_DELAY, TestRun, ThreadRole, sent_to,
+};
 
-/// How long the loss waits for the other workers, which may be waiting for the struck one.
-const MAX_BYSTANDER_WAIT: Duration = Duration::from_secs(1);
-/// How long the loss waits for an answer of the broker, which may be full.
+/// How long the loss of a connection is put off for the other workers, which may be waiting for the affected worker.
+const MAX_OTHER_WORKERS_WAIT: Duration = Duration::from_secs(1);
+/// How long the loss of a connection is put off for an answer of the broker, which may be full.
 const MAX_BROKER_WAIT: Duration = Duration::from_secs(5);
 const CONNECTION_LOST: &str = "the connection was lost";
 
@@ -41,13 +43,14 @@ pub(super) struct Interceptor(Arc<Link>);
 #[derive(Debug)]
 struct Link {
     id: ConnectionId,
-    run: Arc<Run>,
+    run: Arc<TestRun>,
     broker: Arc<dyn ProviderConnection>,
     inbound: Arc<Inbound>,
     runtime: Handle,
-    /// Whether a task of the application has connected. If not, the test has, through the application's template.
+    /// Whether a task of the application has opened the connection. Otherwise the test has opened it, through the
+    /// application's template.
     ends_with_process: bool,
-    /// Shared by the steps that are being submitted.
+    /// A lock that each step holds for reading while it is submitted, so that closing the connection can wait for those steps.
     submitting: RwLock<()>,
     /// The broker may deliver while it takes a command, so never submit one under this lock.
     state: Mutex<State>,
@@ -55,35 +58,36 @@ struct Link {
 
 #[derive(Debug, Default)]
 struct State {
-    phase: Phase,
+    phase: ConnectionPhase,
     /// The commands that fail when the application learns of the loss.
     unanswered: Vec<Confirmer>,
-    /// The only call that has lost this connection, if it belongs to a template, until the call learns of that.
+    /// The call that has lost this connection, until the call learns of the loss. A template's connection is lost only for
+    /// that call.
     lost_by: Option<CallId>,
-    transactions: HashMap<TransactionId, Transaction>,
+    transactions: HashMap<TransactionId, PendingTransaction>,
     /// The latest delivery of each subscription that the client has said it has taken.
     taken: HashMap<SubscriptionId, u64>,
-    /// The struck command, if it reaches the broker before the connection ends.
+    /// The receipt of the command that has the fault, if the command reaches the broker before the connection ends.
     last_command: Option<Receipt>,
-    /// The client, from the end of the connection until it learns of that.
+    /// The client, which is kept here from the end of the connection until it is told of the loss.
     uninformed: Option<Arc<dyn DeliverySink>>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-enum Phase {
+enum ConnectionPhase {
     #[default]
     Open,
-    /// Only the struck worker has lost the connection.
+    /// Only the worker whose step has the fault has lost the connection.
     Failing,
     Closing,
     Lost,
 }
 
 #[derive(Debug, Default)]
-struct Transaction {
+struct PendingTransaction {
     /// The destination of the latest send.
     destination: Option<Destination>,
-    /// Kept until the commit, which can then go without them.
+    /// The transaction's acknowledgements. They are held back until the commit, so that a fault can commit without them.
     acks: Vec<Ack>,
 }
 
@@ -92,7 +96,7 @@ impl Interceptor {
         broker: &dyn Provider,
         options: ConnectOptions,
         client: Arc<dyn DeliverySink>,
-        run: Arc<Run>,
+        run: Arc<TestRun>,
     ) -> Result<Self, ProviderError> {
         let id = options.connection.clone();
         let inbound = Arc::new(Inbound { client: Mutex::new(Some(client)), deliveries: Mutex::default() });
@@ -103,16 +107,16 @@ impl Interceptor {
             broker,
             inbound,
             runtime: Handle::current(),
-            ends_with_process: matches!(Run::current(), Some((_, Side::Application))),
+            ends_with_process: matches!(TestRun::current(), Some((_, ThreadRole::Application))),
             submitting: RwLock::default(),
             state: Mutex::default(),
         })))
     }
 
-    /// Keeps the cleanup of aborted listeners from the broker.
+    /// Keeps the commands with which aborted listeners clean up from reaching the broker.
     pub(super) fn cut_off_listeners(&self) {
         if self.0.run.has_listeners(&self.0.id) {
-            self.0.state.lock().phase = Phase::Closing;
+            self.0.state.lock().phase = ConnectionPhase::Closing;
         }
     }
 
@@ -123,7 +127,8 @@ impl Interceptor {
         }
     }
 
-    /// Lets a template work again that the test has taken from the crashed application.
+    /// Reports the crash to the connection's client, so that a template that the test has taken from the crashed
+    /// application works again.
     pub(super) fn announce_crash(&self) {
         if self.0.ends_with_process {
             self.0.announce_loss();
@@ -150,11 +155,11 @@ impl ProviderConnection for Interceptor {
             Command::Send(send) => link.send(call, send),
             Command::Acknowledge(ack) => link.acknowledge(call, ack, &messages),
             Command::Commit { transaction: transaction @ TransactionId::Local(_), one_phase } => {
-                let Transaction { destination, acks } =
+                let PendingTransaction { destination, acks } =
                     link.state.lock().transactions.remove(&transaction).unwrap_or_default();
                 let call = if messages.is_empty() { call.or_else(|| link.run.find_caller()) } else { call };
                 let commit = Command::Commit { transaction, one_phase };
-                link.take_step(call, Action::Commit, destination.as_ref(), &messages, acks, commit)
+                link.take_step(call, StepKind::Commit, destination.as_ref(), &messages, acks, commit)
             }
             other => {
                 link.observe(&other);
@@ -184,11 +189,11 @@ impl Link {
         let has_crashed = call.is_some_and(|call| self.run.has_crashed(call));
         let mut state = self.state.lock();
         match state.phase {
-            Phase::Open if has_crashed => Some(state.leave_unanswered()),
-            Phase::Open => None,
-            Phase::Failing if !is_cut_off => None,
-            Phase::Failing | Phase::Closing => Some(state.leave_unanswered()),
-            Phase::Lost => Some(lost()),
+            ConnectionPhase::Open if has_crashed => Some(state.leave_unanswered()),
+            ConnectionPhase::Open => None,
+            ConnectionPhase::Failing if !is_cut_off => None,
+            ConnectionPhase::Failing | ConnectionPhase::Closing => Some(state.leave_unanswered()),
+            ConnectionPhase::Lost => Some(lost()),
         }
     }
 
@@ -220,7 +225,7 @@ impl Link {
         let Some(transaction) = &send.transaction else {
             return self.take_step(
                 call,
-                Action::Send,
+                StepKind::Send,
                 Some(&destination),
                 &[],
                 Vec::new(),
@@ -255,7 +260,7 @@ impl Link {
             (AckKind::Standard | AckKind::Individual | AckKind::Durable, None) => {
                 return self.take_step(
                     call,
-                    Action::Acknowledge,
+                    StepKind::Acknowledge,
                     None,
                     messages,
                     Vec::new(),
@@ -280,7 +285,7 @@ impl Link {
     fn take_step(
         self: &Arc<Self>,
         call: Option<CallId>,
-        action: Action,
+        action: StepKind,
         destination: Option<&Destination>,
         messages: &[MessageId],
         acks: Vec<Ack>,
@@ -290,15 +295,17 @@ impl Link {
         if call.is_some() && call == self.state.lock().lost_by {
             return lost();
         }
-        // The test's call is known only now.
+        // The check in `submit` is repeated, because a command is attributed to the test's own call only after that check.
         if let Some(receipt) = self.intercept_if_lost(call) {
             return receipt;
         }
         let operation = Operation { action, connection: &self.id, messages, destination };
-        // The supervisor wakes at the strike, and must not close the connection before the command is on its way.
+        // The supervisor wakes when the fault is injected, and must not close the connection before the command is on its way.
         let _submitting = self.submitting.read();
-        let Some(strike) = self.run.on_operation(call, &operation) else { return self.apply(acks, command) };
-        let Strike { call, kind, timing, ends_connection, is_late } = strike;
+        let Some(injected) = self.run.on_operation(call, &operation) else {
+            return self.apply(acks, command);
+        };
+        let InjectedFault { call, kind, timing, ends_connection, is_late } = injected;
         let receipt = match timing {
             Timing::Before if is_late => self.delay(acks, command),
             Timing::Before => None,
@@ -306,12 +313,12 @@ impl Link {
             Timing::After => Some(self.apply(acks, command)),
         };
         let (confirmer, answer) = Receipt::pending();
-        if kind == Kind::Crash || ends_connection {
+        if kind == FaultKind::Crash || ends_connection {
             let mut state = self.state.lock();
             state.last_command = receipt;
             state.unanswered.push(confirmer);
-            if kind == Kind::Disconnect {
-                state.phase = Phase::Failing;
+            if kind == FaultKind::Disconnect {
+                state.phase = ConnectionPhase::Failing;
                 self.runtime.spawn(Arc::clone(self).lose());
             }
         } else {
@@ -328,7 +335,7 @@ impl Link {
 
     fn apply(&self, acks: Vec<Ack>, command: Command) -> Receipt {
         for ack in acks {
-            // The commit reports a failure.
+            // If an acknowledgement fails, the commit reports the failure.
             drop(self.broker.submit(Command::Acknowledge(ack)));
         }
         self.broker.submit(command)
@@ -342,7 +349,7 @@ impl Link {
         }
         let mut receipt = None;
         for ack in acks {
-            // Like any failure, this one holds back the messages that were promised to follow.
+            // Like any failure, this redelivery holds back the messages that must be delivered after it.
             let kind =
                 AckKind::Redelivered { delay: Some(RETRY_DELAY), cause: Cause::failure(CONNECTION_LOST) };
             receipt = Some(self.broker.submit(Command::Acknowledge(Ack { kind, transaction: None, ..ack })));
@@ -358,8 +365,8 @@ impl Link {
 
     async fn lose(self: Arc<Self>) {
         self.finish_last_command().await;
-        let deadline = Instant::now() + MAX_BYSTANDER_WAIT;
-        while self.run.has_bystanders() && Instant::now() < deadline {
+        let deadline = Instant::now() + MAX_OTHER_WORKERS_WAIT;
+        while self.run.has_other_busy_workers() && Instant::now() < deadline {
             sleep(RECOVERY_POLL_INTERVAL).await;
         }
         self.close().await;
@@ -372,7 +379,7 @@ impl Link {
         let client = self.inbound.client.lock().take();
         let taken = {
             let mut state = self.state.lock();
-            state.phase = Phase::Closing;
+            state.phase = ConnectionPhase::Closing;
             state.uninformed = client;
             take(&mut state.taken)
         };
@@ -391,7 +398,7 @@ impl Link {
         }
         let unanswered = {
             let mut state = self.state.lock();
-            state.phase = Phase::Lost;
+            state.phase = ConnectionPhase::Lost;
             take(&mut state.unanswered)
         };
         drop(unanswered);
@@ -426,7 +433,7 @@ fn redeliver_at_once() -> AckKind {
 #[derive(Debug)]
 struct Inbound {
     client: Mutex<Option<Arc<dyn DeliverySink>>>,
-    /// By subscription and delivery number.
+    /// The id of each delivered message, by subscription and delivery number.
     deliveries: Mutex<BTreeMap<(SubscriptionId, u64), MessageId>>,
 }
 

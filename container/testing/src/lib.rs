@@ -23,6 +23,8 @@ mod groups;
 mod idle;
 mod inspection;
 mod interceptor;
+#[doc(hidden)]
+pub mod internal;
 mod observer;
 mod probe;
 mod registry;
@@ -53,7 +55,8 @@ use tokio::runtime::Runtime;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt;
 
-use case::Kind;
+use case::FaultKind;
+use corriere_config::internal::DocumentInternals;
 use corriere_container::application::ApplicationBuilder;
 use corriere_container::beans::Bean;
 use corriere_container::harness;
@@ -62,7 +65,7 @@ use corriere_container::observability::log_filter;
 pub use crash_points::outside_call;
 #[doc(hidden)]
 pub use explorer::run_test_with_faults;
-use run::Run;
+use run::TestRun;
 pub use running_app::RunningTestApp;
 use setup::{Customizer, Setup};
 use stand_in::Production;
@@ -74,6 +77,20 @@ const START_TIME: Timestamp = Timestamp(1_767_225_600_000);
 
 /// Builder for a test application with an isolated broker and a manual clock. Only explicitly added listeners
 /// are started.
+///
+/// A function with `#[corriere::test]` receives one as its argument. [`TestApp::new`] creates one in any other test.
+///
+/// ```
+/// // Needs Corriere's `testing` feature.
+/// use corriere::prelude::*;
+///
+/// async fn number_is_doubled(app: TestApp) {
+///     let double = ListenerDef::new("double", async |number: u64| number * 2).queue("in").set("send_to", "out");
+///     let app = app.listeners([double]).start().await;
+///     app.send("in", &21).await;
+///     assert_eq!(app.take_one::<u64>("out").await, 42);
+/// }
+/// ```
 #[must_use = "a test application does nothing until `start` is called"]
 pub struct TestApp {
     document: Document,
@@ -84,7 +101,7 @@ pub struct TestApp {
     listeners: Vec<ListenerDef>,
     transport: Transport,
     production: Production,
-    run: Arc<Run>,
+    run: Arc<TestRun>,
 }
 
 impl std::fmt::Debug for TestApp {
@@ -104,10 +121,10 @@ impl TestApp {
     /// Creates a test application with no configuration, listeners or beans.
     #[expect(clippy::new_without_default, reason = "test applications should be created explicitly")]
     pub fn new() -> Self {
-        Self::for_run(Run::plain())
+        Self::for_run(TestRun::plain())
     }
 
-    fn for_run(run: Arc<Run>) -> Self {
+    fn for_run(run: Arc<TestRun>) -> Self {
         Self {
             document: Document::new(),
             overrides: Vec::new(),
@@ -179,8 +196,11 @@ impl TestApp {
     /// Panics if the name is unknown.
     #[track_caller]
     pub fn without_fault(self, name: &str) -> Self {
-        let Some(kind) = Kind::named(name) else {
-            panic!("unknown fault `{name}`; expected one of `{}`", Kind::ALL.map(Kind::name).join("`, `"));
+        let Some(kind) = FaultKind::named(name) else {
+            panic!(
+                "unknown fault `{name}`; expected one of `{}`",
+                FaultKind::ALL.map(FaultKind::name).join("`, `")
+            );
         };
         self.run.exclude(kind);
         self
@@ -205,7 +225,8 @@ impl TestApp {
 
     /// Like [`TestApp::bean`], but with an explicit name. Replaces only the configured bean with that name.
     pub fn named_bean<T: Send + Sync + 'static>(mut self, name: &str, value: T) -> Self {
-        let (name, bean) = (name.to_owned(), Bean::new(value));
+        let name = name.to_owned();
+        let bean = Bean::new(value);
         self.customizers
             .push(Box::new(move |builder| harness::share_bean(builder, Some(&name), bean.clone())));
         self
@@ -235,7 +256,7 @@ impl TestApp {
     /// # Panics
     /// Panics if startup fails.
     pub async fn start(mut self) -> RunningTestApp {
-        // Each look at the document parses it, which a test with `faults` pays for in every run.
+        // Each query of the document parses it again, and a test with `faults` pays for that in every run.
         let sources = self.document.key_in_each("data_sources", "url");
         let sets_source = self.overrides.iter().any(|(key, _)| key.starts_with("data_sources"));
         let configured_queues = if sources.is_empty() { None } else { default_queues(&self.document) };
@@ -278,7 +299,8 @@ impl TestApp {
         RunningTestApp::new(Arc::new(setup).start(SimFileSystem::new(), "").await)
     }
 
-    /// Returns whether queues in PostgreSQL would be in the only one of the configured data `sources`.
+    /// Returns whether queues in PostgreSQL would be in the application's own database. That requires at most one of the
+    /// data `sources`.
     fn shares_database(&self, sources: &[String]) -> bool {
         match (sources.len(), &self.production) {
             (0, _) | (1, Production::Named(_)) => true,
@@ -313,7 +335,7 @@ fn replace_unresolved_urls(document: &mut Document) {
     }
 }
 
-/// Spares the listeners that share a lost connection their wait.
+/// Shortens the recovery interval, so that the listeners that share a lost connection reconnect at once.
 fn reconnect_at_once(document: &mut Document) {
     let mut keys = document.key_in_each("listener_containers", "recovery_interval");
     keys.push("listener_containers.default.recovery_interval".to_owned());
@@ -348,7 +370,8 @@ where
     T: Future,
 {
     init_logging();
-    let (runtime, run) = (new_runtime(), Run::plain());
+    let runtime = new_runtime();
+    let run = TestRun::plain();
     let output =
         catch_unwind(AssertUnwindSafe(|| runtime.block_on(test(TestApp::for_run(Arc::clone(&run))))));
     // Do not wait for stuck blocking handlers, even if the test failed.
@@ -356,7 +379,7 @@ where
     let notes = report::notes(&run.record());
     match output {
         Ok(output) => {
-            // The test harness shows this if the test has returned an error.
+            // Rust's test harness shows this output if the test has returned an error.
             if !notes.is_empty() {
                 eprintln!("{}", notes.trim_start());
             }

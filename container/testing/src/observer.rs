@@ -7,11 +7,11 @@ use parking_lot::Mutex;
 
 use corriere_container::listener_container::{DeliveryObserver, DeliveryOutcome, DeliveryReport};
 
-use super::run::{Run, Verdict};
+use super::run::{TestRun, Verdict};
 
 #[derive(Debug)]
 pub(super) struct OutcomeRecorder {
-    run: Arc<Run>,
+    run: Arc<TestRun>,
     /// By listener id.
     tallies: Mutex<HashMap<&'static str, Tally>>,
 }
@@ -26,7 +26,7 @@ pub(super) struct Tally {
 }
 
 impl OutcomeRecorder {
-    pub(super) fn new(run: &Arc<Run>) -> Arc<Self> {
+    pub(super) fn new(run: &Arc<TestRun>) -> Arc<Self> {
         Arc::new(Self { run: Arc::clone(run), tallies: Mutex::default() })
     }
 
@@ -45,7 +45,7 @@ impl DeliveryObserver for OutcomeRecorder {
         let mut tallies = self.tallies.lock();
         let tally = tallies.entry(report.listener).or_default();
         match (verdict, &report.failure) {
-            (Verdict::Excused, _) => {}
+            (Verdict::CausedByFault, _) => {}
             (Verdict::Acknowledged, _) => tally.acked += 1,
             (Verdict::AsReported, Some(failure)) => {
                 tally.failed += 1;

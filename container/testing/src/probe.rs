@@ -7,26 +7,30 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use corriere_container::harness;
+use corriere_container::internal::InvocationParticipantInternals;
 use corriere_container::listener::{
     Disposition, Invocation, ListenerDef, ListenerError, Outcome, Participant,
 };
 use corriere_container::middleware::{Middleware, Next};
+use corriere_core::internal::{DeliveryInternals, SessionCaptureInternals};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Delivery, JmsError};
 #[cfg(feature = "sql")]
 use corriere_sql::harness::{begins_transaction, has_transaction, leave_to_broker};
 
-use super::case::{Action, Kind, Timing};
+use super::case::{FaultKind, StepKind, Timing};
 use super::crash_points::run_until_crash;
-use super::run::{Begun, CallId, RETRY_DELAY, Run};
+use super::run::{BegunCall, CallId, RETRY_DELAY, TestRun};
 
-/// The fault must cost a message neither time nor an attempt, or it would change what the test expects of later retries.
+/// The disposition of a message that the fault has interrupted. The fault must cost the message neither time nor an
+/// attempt, or it would change what the test expects of later retries.
 const RETRY_AT_ONCE: Disposition = Disposition::Postpone { delay: Duration::ZERO };
 const DATABASE_LOST: &str = "connection to the database lost";
 const TEMPORARY_FAILURE: &str = "a temporary error";
-/// The crashes around the commit are those at [`Action::Return`] and [`Action::Committed`].
-const TRANSACTION_FAULTS: [(Kind, Timing); 2] =
-    [(Kind::Disconnect, Timing::Before), (Kind::Disconnect, Timing::After)];
+/// The faults of a database commit. The crashes around the commit are injected at [`StepKind::Return`] and
+/// [`StepKind::Committed`] instead.
+const TRANSACTION_FAULTS: [(FaultKind, Timing); 2] =
+    [(FaultKind::Disconnect, Timing::Before), (FaultKind::Disconnect, Timing::After)];
 
 #[cfg(not(feature = "sql"))]
 fn begins_transaction(_: &ListenerDef) -> bool {
@@ -41,13 +45,13 @@ fn has_transaction(_: &mut Invocation) -> bool {
 #[cfg(not(feature = "sql"))]
 fn leave_to_broker(_: &mut Invocation) {}
 
-pub(super) struct Probe {
-    pub(super) run: Arc<Run>,
+pub(super) struct CallProbe {
+    pub(super) run: Arc<TestRun>,
     pub(super) listeners: Vec<ListenerDef>,
 }
 
 /// Tells the run when the handler ends, even if it is aborted.
-struct Running<'a>(&'a Run, CallId);
+struct Running<'a>(&'a TestRun, CallId);
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
@@ -56,28 +60,28 @@ impl Drop for Running<'_> {
 }
 
 #[async_trait]
-impl Middleware for Probe {
+impl Middleware for CallProbe {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
         let run = &*self.run;
         let is_retriable = self.is_retriable(invocation);
-        let Begun { id, is_too_late } = run.begin_call(invocation, is_retriable);
+        let BegunCall { id, is_too_late } = run.begin_call(invocation, is_retriable);
         let _running = Running(run, id);
         if is_too_late {
-            // In a crash, the supervisor aborts this wait, like those for `pending` below.
+            // In a crash, the supervisor aborts this wait, as it aborts the waits for `pending` below.
             run.loss_completed().await;
             return self.retry(invocation, JmsError::Provider(ProviderError::ConnectionLost).into());
         }
         // The messages of a failed batch return at once, so nothing would overtake them.
         if is_retriable
             && invocation.deliveries().len() == 1
-            && run.take_step(id, Action::Attempt, &[(Kind::Retry, Timing::Before)]).is_some()
+            && run.take_step(id, StepKind::Attempt, &[(FaultKind::Retry, Timing::Before)]).is_some()
         {
             run.fail_call(id, format!("failed: {TEMPORARY_FAILURE}"));
             return Outcome::Failed(ListenerError::retry_after(RETRY_DELAY, TEMPORARY_FAILURE));
         }
-        // Until an inbox or a saga has begun its transaction, only the framework has suspended.
-        let (session, has_preamble) =
-            (invocation.session().clone(), self.listener(invocation).is_some_and(begins_transaction));
+        // Until an inbox or a saga has begun its transaction, a suspension is in the framework's code and not in the handler's.
+        let session = invocation.session().clone();
+        let has_preamble = self.listener(invocation).is_some_and(begins_transaction);
         let is_in_handler = || !has_preamble || session.is_capturing();
         let outcome = {
             let mut handler = pin!(next.run(invocation));
@@ -90,14 +94,14 @@ impl Middleware for Probe {
             return self.on_failure(id, invocation, error);
         }
         record_return(run, id, invocation, &outcome);
-        if run.crashes_at(id, Action::Return, Timing::After) {
+        if run.crashes_at(id, StepKind::Return, Timing::After) {
             return pending().await;
         }
         self.on_success(id, invocation, outcome)
     }
 }
 
-fn record_return(run: &Run, call: CallId, invocation: &mut Invocation, outcome: &Outcome) {
+fn record_return(run: &TestRun, call: CallId, invocation: &mut Invocation, outcome: &Outcome) {
     let has_commit = has_transaction(invocation) || invocation.session().is_transacted();
     if harness::was_duplicate(invocation) {
         run.add_event(call, "skipped it as a duplicate");
@@ -106,13 +110,13 @@ fn record_return(run: &Run, call: CallId, invocation: &mut Invocation, outcome: 
     }
 }
 
-impl Probe {
+impl CallProbe {
     fn listener(&self, invocation: &Invocation) -> Option<&ListenerDef> {
         self.listeners.iter().find(|listener| listener.id == invocation.listener())
     }
 
-    /// Returns whether the messages can spare an attempt, and would wait for their retry in the broker. A saga stores them,
-    /// and keeps the order by itself.
+    /// Returns whether the messages can spare an attempt, and would wait for their retry in the broker. A saga's messages
+    /// would not, because the saga stores them and keeps their order by itself.
     fn is_retriable(&self, invocation: &Invocation) -> bool {
         let is_saga = self.listener(invocation).is_some_and(|listener| listener.saga.is_some());
         let has_spare_attempt =
@@ -135,7 +139,7 @@ impl Probe {
             Disposition::Postpone { .. } | Disposition::RateLimited { .. } => {
                 Disposition::Postpone { delay: RETRY_DELAY }
             }
-            // A handler that drops or dead-letters a message because of the fault has a bug to show.
+            // A handler that drops or dead-letters a message because of the fault has a bug, which the test must see.
             _ => return Outcome::Failed(error),
         };
         if self.run.delays_retry(call) {
@@ -150,8 +154,8 @@ impl Probe {
             return outcome;
         }
         let run = &self.run;
-        let fault = run.take_step(call, Action::Transaction, &TRANSACTION_FAULTS);
-        if fault == Some((Kind::Disconnect, Timing::Before)) {
+        let fault = run.take_step(call, StepKind::Transaction, &TRANSACTION_FAULTS);
+        if fault == Some((FaultKind::Disconnect, Timing::Before)) {
             run.fail_call(call, "could not commit to the database".to_owned());
             return self.retry(invocation, DATABASE_LOST.into());
         }
@@ -170,10 +174,10 @@ impl Probe {
     }
 }
 
-/// Follows the commit of a database transaction.
+/// A participant that runs after the commit of a database transaction, and injects the faults that follow the commit.
 #[derive(Debug)]
 struct AfterCommit {
-    run: Arc<Run>,
+    run: Arc<TestRun>,
     call: CallId,
     is_answer_lost: bool,
 }
@@ -183,7 +187,7 @@ impl Participant for AfterCommit {
     async fn commit(&mut self, invocation: &Invocation) -> Result<(), ListenerError> {
         if !self.is_answer_lost {
             self.run.add_event(self.call, "committed to the database");
-            if self.run.crashes_at(self.call, Action::Committed, Timing::After) {
+            if self.run.crashes_at(self.call, StepKind::Committed, Timing::After) {
                 return pending().await;
             }
             return Ok(());

@@ -1,8 +1,8 @@
 //! Explains a failed run to the author of the test.
 
 use super::advice::advice;
-use super::case::{Action, BACKGROUND, CALLER, Case, Kind, Step, Timing};
-use super::run::{FailedMessage, Fate, Line, Position, Record};
+use super::case::{BACKGROUND, CALLER, Case, FaultKind, StepId, StepKind, Timing};
+use super::run::{FailedMessage, FailureStatus, Line, Position, RunRecord};
 
 /// The environment variable that selects one case, or all of them.
 pub(super) const CASE_VARIABLE: &str = "CORRIERE_FAULT";
@@ -11,12 +11,12 @@ const LINES_BEFORE_FAULT: usize = 10;
 const MAX_LINES: usize = 30;
 pub(super) const NOT_EXPLORED: &str = "not explored: races between workers or processes, two faults in one run, errors of your own queries and of mocks without `outside_call`";
 
-/// Describes the failure of the test `name`, which has its own message, a message that it has `left_behind`, or both.
-/// Without the fault, the struck call has the `expected` effects.
+/// Describes how the test `name` has failed with a fault. The test has reported a `failure`, or has `left_behind` a failing
+/// message, or both. `expected` has the affected call's effects in a run without the fault.
 pub(super) fn with_fault(
     name: &str,
     case: &Case,
-    record: &Record,
+    record: &RunRecord,
     expected: &[String],
     failure: Option<&str>,
     left_behind: Option<&FailedMessage>,
@@ -26,19 +26,19 @@ pub(super) fn with_fault(
     if let Some(failure) = failure {
         text += &format!("{failure}\n");
     }
-    if let Some(FailedMessage { listener, fate, .. }) = left_behind {
-        let fate = if *fate == Fate::Dead { "is dead-lettered" } else { "is still failing" };
+    if let Some(FailedMessage { listener, status, .. }) = left_behind {
+        let status = if *status == FailureStatus::Dead { "is dead-lettered" } else { "is still failing" };
         text += &format!(
-            "a message of `{listener}` {fate}, which it is not without the fault\n\n\
+            "a message of `{listener}` {status}, which it is not without the fault\n\n\
              A handler must succeed if it finds its work done, and must let a temporary error be retried."
         );
     }
     // A message that is left behind has its own advice, unless it has failed because it has overtaken another.
-    if left_behind.is_none() || case.accepted_as() == Kind::Retry {
+    if left_behind.is_none() || case.accepted_as() == FaultKind::Retry {
         text += &format!("\n{}", advice(case, record, expected));
     }
     text += &refusals(record);
-    if case.kind == Kind::Crash {
+    if case.kind == FaultKind::Crash {
         for listener in &record.volatile_listeners {
             text += &format!(
                 "\nnote: `{listener}` misses messages in a crash, unless its subscription is `durable`"
@@ -52,7 +52,7 @@ pub(super) fn with_fault(
     )
 }
 
-pub(super) fn no_fault(name: &str, record: &Record) -> String {
+pub(super) fn no_fault(name: &str, record: &RunRecord) -> String {
     format!(
         "`{name}` got no fault, so it shows nothing about them\n{}\n\
          Start the `TestApp` that the test is given, send a message to one of its listeners, and wait until it is `idle`.\n\
@@ -61,12 +61,12 @@ pub(super) fn no_fault(name: &str, record: &Record) -> String {
     )
 }
 
-pub(super) fn without_fault(name: &str, record: &Record, failure: &str) -> String {
+pub(super) fn without_fault(name: &str, record: &RunRecord, failure: &str) -> String {
     format!("`{name}` fails without a fault\n{}{failure}{}", trace(&record.lines), rules(record))
 }
 
 /// Describes a run without a fault that has failed after `passed` others.
-pub(super) fn not_repeatable(name: &str, passed: usize, record: &Record, failure: &str) -> String {
+pub(super) fn not_repeatable(name: &str, passed: usize, record: &RunRecord, failure: &str) -> String {
     format!(
         "`{name}` passes at first, but fails without a fault in its {} run\n{}{failure}\n\n\
          With `faults`, a test runs many times in one process. Either it depends on timing, or it keeps state from one \
@@ -78,7 +78,7 @@ pub(super) fn not_repeatable(name: &str, passed: usize, record: &Record, failure
 }
 
 /// Returns the notes for a failed test whose broker has the rules of another, each after a line break.
-pub(super) fn notes(record: &Record) -> String {
+pub(super) fn notes(record: &RunRecord) -> String {
     if record.brokers.is_empty() {
         return String::new();
     }
@@ -89,7 +89,7 @@ pub(super) fn notes(record: &Record) -> String {
     text
 }
 
-fn rules(record: &Record) -> String {
+fn rules(record: &RunRecord) -> String {
     let mut text = String::new();
     for broker in &record.brokers {
         text += &format!("\nnote: the test broker has the rules of {broker}");
@@ -100,7 +100,7 @@ fn rules(record: &Record) -> String {
     text + &refusals(record)
 }
 
-fn refusals(record: &Record) -> String {
+fn refusals(record: &RunRecord) -> String {
     Vec::from_iter(record.refusals.iter().map(|refusal| format!("\nnote: {refusal}"))).concat()
 }
 
@@ -108,7 +108,7 @@ fn condition(case: &Case, position: &Position) -> String {
     let fault = describe_fault(case, position);
     if case.late_until.is_some() {
         format!("{fault}, and that message comes again only after the test's later steps")
-    } else if case.kind == Kind::Retry {
+    } else if case.kind == FaultKind::Retry {
         format!("{fault}, which then waits for its retry")
     } else {
         fault
@@ -116,7 +116,7 @@ fn condition(case: &Case, position: &Position) -> String {
 }
 
 fn describe_fault(case: &Case, position: &Position) -> String {
-    let Step { owner, action, number } = &case.step;
+    let StepId { owner, action, number } = &case.step;
     let who = match owner.as_str() {
         CALLER => "the test's call".to_owned(),
         BACKGROUND => "a background task".to_owned(),
@@ -126,28 +126,28 @@ fn describe_fault(case: &Case, position: &Position) -> String {
     let outside_call = format!("{who} makes its {nth} outside call, `{}`", position.outside_call);
     let when = if case.timing == Timing::During { "while" } else { case.timing.name() };
     let fault = match case.kind {
-        Kind::Disconnect if *action == Action::Transaction => "the connection to the database is lost",
-        Kind::Disconnect => "the connection is lost",
-        Kind::Crash => "the process crashes",
-        Kind::Retry => return format!("{who} fails once on its {nth} message"),
-        Kind::Repeat => {
+        FaultKind::Disconnect if *action == StepKind::Transaction => "the connection to the database is lost",
+        FaultKind::Disconnect => "the connection is lost",
+        FaultKind::Crash => "the process crashes",
+        FaultKind::Retry => return format!("{who} fails once on its {nth} message"),
+        FaultKind::Repeat => {
             return format!("the answer to the test's {nth} call is lost, and the caller repeats it");
         }
-        Kind::Error => return format!("{outside_call}, which is refused"),
-        Kind::Timeout => return format!("{outside_call}, which times out {when} its effect"),
+        FaultKind::Error => return format!("{outside_call}, which is refused"),
+        FaultKind::Timeout => return format!("{outside_call}, which times out {when} its effect"),
     };
     let step = match action {
-        Action::Attempt => format!("{who} handles its {nth} message"),
-        Action::Acknowledge => format!("{who} acknowledges its {nth} message"),
-        Action::Send => format!("{who} sends its {nth} message"),
-        Action::Commit | Action::Transaction => format!("{who} commits its {nth} message"),
-        Action::Committed => format!("{who} commits to the database for the {nth} time"),
-        Action::Publish => format!("the outbox sends its {nth} message to a listener"),
-        Action::Return => format!("{who} returns for the {nth} time"),
-        Action::OutsideCall | Action::OutsideAnswer => outside_call,
-        Action::Await | Action::ThreadAwait => {
+        StepKind::Attempt => format!("{who} handles its {nth} message"),
+        StepKind::Acknowledge => format!("{who} acknowledges its {nth} message"),
+        StepKind::Send => format!("{who} sends its {nth} message"),
+        StepKind::Commit | StepKind::Transaction => format!("{who} commits its {nth} message"),
+        StepKind::Committed => format!("{who} commits to the database for the {nth} time"),
+        StepKind::Publish => format!("the outbox sends its {nth} message to a listener"),
+        StepKind::Return => format!("{who} returns for the {nth} time"),
+        StepKind::OutsideCall | StepKind::OutsideAnswer => outside_call,
+        StepKind::Await | StepKind::ThreadAwait => {
             // A future does not reveal where it has suspended, so the latest event is the nearest place that has a name.
-            let cause = if *action == Action::Await { "" } else { " on SQLite or another thread" };
+            let cause = if *action == StepKind::Await { "" } else { " on SQLite or another thread" };
             return format!(
                 "{fault} while {who} waits at an `.await`{cause}, for the {} time since it {}",
                 ordinal(position.suspensions as u64),

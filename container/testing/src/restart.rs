@@ -5,7 +5,7 @@ use corriere_simulation::CrashMode;
 
 use super::observer::OutcomeRecorder;
 use super::running_app::RunningTestApp;
-use super::setup::Instance;
+use super::setup::TestInstance;
 use corriere_container::harness;
 
 impl RunningTestApp {
@@ -42,7 +42,7 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the restart fails.
     pub async fn restart(self) -> Self {
-        let Instance { setup, files, broker, .. } = self.stop().await.instance;
+        let TestInstance { setup, files, broker, .. } = self.stop().await.instance;
         stop(broker).await;
         // Invalidate any file handles that are still open.
         Self::new(setup.start(files.crash(CrashMode::Process), " after the restart").await)
@@ -66,7 +66,7 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the application is running, or if startup fails.
     pub async fn start(mut self) -> Self {
-        let Instance { setup, application, outcomes, .. } = &mut self.instance;
+        let TestInstance { setup, application, outcomes, .. } = &mut self.instance;
         assert!(application.is_none(), "the application is already running; call `stop` first");
         *outcomes = OutcomeRecorder::new(&setup.run);
         self.instance.start_application(" after the stop").await;
@@ -75,7 +75,7 @@ impl RunningTestApp {
 
     async fn crash_and_restart(mut self, mode: CrashMode, context: &str) -> Self {
         let application = self.instance.take_application().await;
-        let Self { instance: Instance { setup, files, broker, .. }, template, .. } = self;
+        let Self { instance: TestInstance { setup, files, broker, .. }, template, .. } = self;
         // Crash the file system first, so that the old instance's cleanup cannot affect the recovered state.
         let surviving_files = files.crash(mode);
         let containers = application.as_ref().map(|app| app.listener_registry().all()).unwrap_or_default();

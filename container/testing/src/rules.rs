@@ -6,6 +6,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_broker::Broker;
+use corriere_core::internal::{
+    CapabilitiesInternals, ConnectionFactoryInternals, MessageInternals, PropertiesInternals,
+};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{
     Capabilities, Capability, Command, ConnectOptions, Cursor, DeliverySink, Dispatch, Event, Profile,
@@ -14,9 +17,10 @@ use corriere_core::provider::{
 use corriere_core::{Clock, ConnectionFactory, Destination, Message, RedeliveryPolicy, Selector};
 
 use super::inspection::{self, Positions};
-use super::run::Run;
+use super::run::TestRun;
 
-/// Holds the duplicate id of a forwarded message while it is in the test broker, if that must not act on it.
+/// The property that holds the duplicate id of a forwarded message while the message is in the test broker, if the broker
+/// must not act on the id.
 const HIDDEN_DUPLICATE_ID: &str = "corriereHiddenDuplicateId";
 
 #[derive(Clone, Debug)]
@@ -69,7 +73,7 @@ pub(super) struct RuledProvider {
     /// The way to the test broker.
     pub(super) route: Arc<dyn Provider>,
     pub(super) broker: Broker,
-    pub(super) run: Arc<Run>,
+    pub(super) run: Arc<TestRun>,
 }
 
 impl RuledProvider {
@@ -217,7 +221,7 @@ impl ProviderConnection for RuledConnection {
 struct RuledSink {
     client: Arc<dyn DeliverySink>,
     positions: Arc<Positions>,
-    run: Arc<Run>,
+    run: Arc<TestRun>,
 }
 
 impl DeliverySink for RuledSink {

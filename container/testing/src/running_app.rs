@@ -14,25 +14,28 @@ use corriere_templates::{Carries, DestinationRef, JmsTemplate, ReceiveTimeout};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::case::{Action, CALLER, Kind, Timing};
+use super::case::{CALLER, FaultKind, StepKind, Timing};
 use super::crash_points::run_until_crash;
-use super::run::{Life, Run};
-use super::setup::{Instance, STOPPED};
+use super::run::{ProcessState, TestRun};
+use super::setup::{STOPPED, TestInstance};
 use corriere_container::application::Application;
 use corriere_container::config::Destinations;
+use corriere_container::internal::ListenerContainerInternals;
+use corriere_templates::internal::DestinationRefInternals;
+use easy_ext::ext;
 
 /// A running test application. Its methods panic instead of returning errors.
 ///
 /// Destination names are resolved in the same way as in the application.
 #[derive(Debug)]
 pub struct RunningTestApp {
-    pub(super) instance: Instance,
+    pub(super) instance: TestInstance,
     pub(super) template: JmsTemplate,
     destinations: Destinations,
 }
 
 impl RunningTestApp {
-    pub(super) fn new(instance: Instance) -> Self {
+    pub(super) fn new(instance: TestInstance) -> Self {
         let factory = instance.stand_ins.factory_for_test().clone();
         let destinations = instance.application().destinations().clone();
         let template = JmsTemplate::builder(factory)
@@ -122,25 +125,26 @@ impl RunningTestApp {
             return code().await.unwrap_or_else(|error| panic!("the call failed: {error:?}"));
         }
         loop {
-            let mut life = run.reach(Life::Up).await;
-            let (was_struck, call) = (run.has_struck_at(CALLER), run.begin_caller());
+            let mut process_state = run.reach(ProcessState::Up).await;
+            let was_struck = run.has_struck_at(CALLER);
+            let call = run.begin_caller();
             let result = {
                 let request = pin!(code());
                 let request = pin!(catch_panic(|| request));
                 tokio::select! {
                     biased;
-                    _ = life.changed(), if !run.spares_caller() => None,
+                    _ = process_state.changed(), if !run.spares_caller() => None,
                     result = run_until_crash(run, call, || true, request) => result,
                 }
             };
             run.end_caller(call);
-            let has_crashed = life.has_changed().unwrap_or(false);
+            let has_crashed = process_state.has_changed().unwrap_or(false);
             let is_struck = has_crashed || (run.has_struck_at(CALLER) && !was_struck);
             match result {
                 Some(Ok(Ok(value))) => {
                     run.add_event(call, "returned Ok");
-                    let faults = [(Kind::Repeat, Timing::After), (Kind::Crash, Timing::After)];
-                    if run.take_step(call, Action::Return, &faults).is_none() {
+                    let faults = [(FaultKind::Repeat, Timing::After), (FaultKind::Crash, Timing::After)];
+                    if run.take_step(call, StepKind::Return, &faults).is_none() {
                         return value;
                     }
                 }
@@ -298,13 +302,6 @@ impl RunningTestApp {
         &self.instance.broker
     }
 
-    /// Returns the broker's simulated file system, for injecting faults or corruption.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn files(&self) -> &SimFileSystem {
-        &self.instance.files
-    }
-
     /// Consumes the harness and returns the application, so that the test can stop it. The test broker keeps
     /// running until its last handle is dropped.
     ///
@@ -316,14 +313,14 @@ impl RunningTestApp {
         self.instance.application.expect(STOPPED).into_inner()
     }
 
-    pub(super) fn run(&self) -> &Run {
+    pub(super) fn run(&self) -> &TestRun {
         &self.instance.setup.run
     }
 
     async fn with_timeout<F: Future>(&self, description: &str, future: F) -> F::Output {
-        let patience = self.run().patience;
-        let result = tokio::time::timeout(patience, future).await;
-        result.unwrap_or_else(|_| panic!("timed out after {patience:.0?} waiting for {description}"))
+        let wait_timeout = self.run().wait_timeout;
+        let result = tokio::time::timeout(wait_timeout, future).await;
+        result.unwrap_or_else(|_| panic!("timed out after {wait_timeout:.0?} waiting for {description}"))
     }
 
     fn resolve(&self, destination: &DestinationRef) -> Destination {
@@ -331,7 +328,16 @@ impl RunningTestApp {
     }
 }
 
-impl fmt::Debug for Instance {
+/// The methods of [`RunningTestApp`] that only Corriere's own crates call.
+#[ext(RunningTestAppInternals)]
+pub impl RunningTestApp {
+    /// Returns the broker's simulated file system, for injecting faults or corruption.
+    fn files(&self) -> &SimFileSystem {
+        &self.instance.files
+    }
+}
+
+impl fmt::Debug for TestInstance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Instance")
             .field("application", &self.application)

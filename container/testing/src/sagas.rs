@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use corriere_container::internal::BeansInternals;
 use corriere_sql::harness;
 use corriere_sql::saga::{SagaSnapshot, SagaState, SagaStore, Sagas};
 

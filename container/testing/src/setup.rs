@@ -17,15 +17,18 @@ use tokio::time::{Instant, sleep};
 
 use super::faults::FaultProvider;
 use super::observer::OutcomeRecorder;
-use super::probe::Probe;
-use super::run::Run;
+use super::probe::CallProbe;
+use super::run::TestRun;
 use super::stand_in::{Production, StandIns};
 use super::supervisor::Supervised;
 use super::transport::Transport;
+use corriere_broker::internal::BrokerInternals;
+use corriere_config::internal::DocumentInternals;
 use corriere_container::application::{Application, ApplicationBuilder};
 use corriere_container::config::Document;
 use corriere_container::extension::vm_name;
 use corriere_container::harness::Harness;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener::ListenerDef;
 use corriere_container::listener_container::ListenerContainer;
 
@@ -51,7 +54,7 @@ pub(super) struct Setup {
     pub(super) production: Production,
     /// The queues that the configuration would keep in PostgreSQL.
     pub(super) default_queues: Option<ConnectionFactory>,
-    pub(super) run: Arc<Run>,
+    pub(super) run: Arc<TestRun>,
     /// The directory of the databases that replace the configured ones.
     pub(super) databases: OnceLock<TempDir>,
     #[cfg(feature = "sql")]
@@ -60,7 +63,7 @@ pub(super) struct Setup {
 }
 
 /// The state of a test application during one run of its broker.
-pub(super) struct Instance {
+pub(super) struct TestInstance {
     pub(super) files: SimFileSystem,
     /// The application, or `None` while the test has stopped it.
     pub(super) application: Option<Supervised>,
@@ -73,7 +76,7 @@ pub(super) struct Instance {
     pub(super) setup: Arc<Setup>,
 }
 
-impl Instance {
+impl TestInstance {
     #[track_caller]
     pub(super) fn application(&self) -> &Application {
         self.application.as_ref().expect(STOPPED).get()
@@ -81,15 +84,16 @@ impl Instance {
 
     /// Starts the application on the running broker.
     pub(super) async fn start_application(&mut self, context: &str) {
-        let (setup, stand_ins, outcomes) =
-            (Arc::clone(&self.setup), Arc::clone(&self.stand_ins), Arc::clone(&self.outcomes));
+        let setup = Arc::clone(&self.setup);
+        let stand_ins = Arc::clone(&self.stand_ins);
+        let outcomes = Arc::clone(&self.outcomes);
         let application = setup.start_application(&stand_ins, &outcomes, context).await;
         let restart = async move { setup.start_application(&stand_ins, &outcomes, " after the crash").await };
         self.application =
             Some(Supervised::new(application, &self.setup.run, &self.faults, &self.outcomes, restart));
     }
 
-    /// Takes the application, once it has recovered from any fault. Otherwise stopping it would be a second one.
+    /// Takes the application once it has recovered from any fault. Stopping it earlier would amount to a second fault.
     pub(super) async fn take_application(&mut self) -> Option<Application> {
         self.setup.run.prevent_crash();
         self.setup.run.recovered().await;
@@ -100,7 +104,7 @@ impl Instance {
 impl Setup {
     /// Starts a broker on the simulated file system `files`, and then starts the application. If startup
     /// fails, the panic message includes `context`, such as " after the crash".
-    pub(super) async fn start(self: Arc<Self>, files: SimFileSystem, context: &str) -> Instance {
+    pub(super) async fn start(self: Arc<Self>, files: SimFileSystem, context: &str) -> TestInstance {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
         let ids: Vec<&str> = self.listeners.iter().map(|listener| listener.id).collect();
@@ -128,8 +132,16 @@ impl Setup {
             Arc::clone(&self.run),
         ));
         let outcomes = OutcomeRecorder::new(&self.run);
-        let mut instance =
-            Instance { files, application: None, broker, config, outcomes, faults, stand_ins, setup: self };
+        let mut instance = TestInstance {
+            files,
+            application: None,
+            broker,
+            config,
+            outcomes,
+            faults,
+            stand_ins,
+            setup: self,
+        };
         Box::pin(instance.start_application(context)).await;
         instance
     }
@@ -146,8 +158,8 @@ impl Setup {
             .clock(self.clock.clone())
             .listeners(self.listeners.clone());
         if self.run.is_recording {
-            builder =
-                builder.middleware(Probe { run: Arc::clone(&self.run), listeners: self.listeners.clone() });
+            builder = builder
+                .middleware(CallProbe { run: Arc::clone(&self.run), listeners: self.listeners.clone() });
         }
         for customize in &self.customizers {
             builder = customize(builder);
@@ -174,7 +186,7 @@ impl Setup {
         corriere_sql::harness::adopt_factory(&application, stand_ins.factory_for_test());
         self.run.on_started(application.listener_registry(), self.clock.clone());
         for container in application.listener_registry().all() {
-            if let Err(error) = wait_for_remote_listener(&container, self.run.patience).await {
+            if let Err(error) = wait_for_remote_listener(&container, self.run.wait_timeout).await {
                 let listener = container.listener().id;
                 panic!(
                     "the application did not start{context}: listener `{listener}` cannot receive: {error}"
@@ -187,11 +199,14 @@ impl Setup {
 
 /// Waits until a listener has subscribed to what it takes for a remote broker. The application does not, because such a
 /// broker may be down for a long time.
-async fn wait_for_remote_listener(container: &ListenerContainer, patience: Duration) -> Result<(), String> {
+async fn wait_for_remote_listener(
+    container: &ListenerContainer,
+    wait_timeout: Duration,
+) -> Result<(), String> {
     if vm_name(container.settings().factory.url()).is_some() {
         return Ok(());
     }
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + wait_timeout;
     loop {
         let status = container.status();
         if let Some(error) = status.connection_error {
@@ -201,7 +216,7 @@ async fn wait_for_remote_listener(container: &ListenerContainer, patience: Durat
             return Ok(());
         }
         if Instant::now() > deadline {
-            return Err(format!("it has not subscribed within {patience:.0?}"));
+            return Err(format!("it has not subscribed within {wait_timeout:.0?}"));
         }
         sleep(POLL_INTERVAL).await;
     }

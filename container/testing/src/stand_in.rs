@@ -5,13 +5,14 @@ use std::sync::{Arc, OnceLock};
 use corriere_broker::Broker;
 use corriere_container::extension::vm_name;
 use corriere_container::harness::StandIn;
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::Provider;
 use corriere_core::{ConnectionFactory, JmsError};
 use parking_lot::Mutex;
 
 use super::registry;
 use super::rules::{RuledProvider, Rules};
-use super::run::Run;
+use super::run::TestRun;
 
 /// The names that [`TestApp::provider`](crate::TestApp::provider) accepts, each with a URL of its provider.
 const PROVIDERS: [(&str, &str); 5] = [
@@ -60,7 +61,7 @@ pub(super) struct StandIns {
     production: Production,
     /// The queues in the application's database, which it would use instead of an embedded broker.
     default_queues: Option<ConnectionFactory>,
-    run: Arc<Run>,
+    run: Arc<TestRun>,
     /// The rules of each factory that has been replaced.
     replaced: Mutex<Vec<Option<Rules>>>,
     /// Keeps the registered providers alive.
@@ -74,7 +75,7 @@ impl StandIns {
         faults: Arc<dyn Provider>,
         production: Production,
         default_queues: Option<ConnectionFactory>,
-        run: Arc<Run>,
+        run: Arc<TestRun>,
     ) -> Self {
         Self {
             url: registry::register(broker.name(), &faults),
@@ -93,8 +94,8 @@ impl StandIns {
         &self.url
     }
 
-    /// Returns the factory for the test's own sends and receives, which have no faults. The test plays other services on the
-    /// same broker, so it has the same rules, unless the application uses several kinds of broker.
+    /// Returns the factory for the test's own sends and receives, which have no faults. The test plays other services on
+    /// the same broker, so the factory has that broker's rules, unless the application uses several kinds of broker.
     pub(super) fn factory_for_test(&self) -> &ConnectionFactory {
         self.for_test.get_or_init(|| {
             ConnectionFactory::from_url(&self.url_for_test()).unwrap_or_else(|error| panic!("{error}"))

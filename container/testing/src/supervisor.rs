@@ -1,6 +1,6 @@
 //! Carries out the crash of a test with `faults`, and starts the application again while the test goes on.
 //!
-//! 1. No handler starts or resumes. Those that have returned are settled, except for the struck one.
+//! 1. No handler starts or resumes. The messages of handlers that have returned are settled, except in the call with the fault.
 //! 2. The listeners are aborted. Nothing that they do from now on reaches the broker.
 //! 3. The broker takes back the unsettled messages, without a delay or an attempt.
 //! 4. Every other task of the application ends. Its beans are not closed.
@@ -13,37 +13,40 @@ use corriere_container::application::{Application, ListenerRegistry};
 #[cfg(feature = "sql")]
 use corriere_container::beans::Bean;
 use corriere_container::harness;
+#[cfg(feature = "sql")]
+use corriere_container::internal::BeansInternals;
 use corriere_core::panic::catch_panic;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
 
 use super::faults::FaultProvider;
 use super::observer::OutcomeRecorder;
-use super::run::{Life, RECOVERY_POLL_INTERVAL, Run};
+use super::run::{ProcessState, RECOVERY_POLL_INTERVAL, TestRun};
 
-/// How long the crash waits for the other workers to settle, which may need a lock that the struck one holds.
+/// How long the crash waits for the other workers to settle their messages. They may need a lock that the crashed call holds.
 const MAX_SETTLEMENT_WAIT: Duration = Duration::from_secs(1);
 
-/// An application, or the one that has replaced it after the crash.
+/// The application of a test, and its replacement once it has crashed.
 #[derive(Debug)]
 pub(super) struct Supervised {
-    /// Aborts the supervisor when it is dropped.
+    /// The supervisor's task, which is aborted when this field is dropped.
     _task: JoinSet<()>,
-    /// Outlives its crash, because the test may have borrowed it.
+    /// The original application. It is kept after its crash, because the test may have borrowed it.
     first: Application,
     successor: Arc<OnceLock<Application>>,
 }
 
 impl Supervised {
-    /// Awaits `restart` only after a crash.
+    /// Supervises `first` if the test has `faults`. The supervisor awaits `restart` only after a crash.
     pub(super) fn new(
         first: Application,
-        run: &Arc<Run>,
+        run: &Arc<TestRun>,
         faults: &Arc<FaultProvider>,
         outcomes: &Arc<OutcomeRecorder>,
         restart: impl Future<Output = Application> + Send + 'static,
     ) -> Self {
-        let (mut task, successor) = (JoinSet::new(), Arc::default());
+        let mut task = JoinSet::new();
+        let successor = Arc::default();
         if run.is_recording {
             let supervisor = Supervisor {
                 run: Arc::clone(run),
@@ -69,7 +72,7 @@ impl Supervised {
 }
 
 struct Supervisor {
-    run: Arc<Run>,
+    run: Arc<TestRun>,
     faults: Arc<FaultProvider>,
     outcomes: Arc<OutcomeRecorder>,
     listeners: ListenerRegistry,
@@ -80,7 +83,7 @@ struct Supervisor {
 
 impl Supervisor {
     async fn supervise(self, restart: impl Future<Output = Application>) {
-        self.run.reach(Life::Dying).await;
+        self.run.reach(ProcessState::Dying).await;
         let replace = async {
             self.kill().await;
             let application = restart.await;
@@ -116,7 +119,7 @@ impl Supervisor {
             connection.close_for_crash().await;
         }
         let run = Arc::clone(&self.run);
-        // This fails only if the test has ended.
+        // Waiting for the blocking task fails only if the test has ended.
         _ = spawn_blocking(move || run.end_process()).await;
         #[cfg(feature = "sql")]
         for outbox in &self.outboxes {

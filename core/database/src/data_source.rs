@@ -16,6 +16,7 @@ use sqlx::{AnyConnection, ConnectOptions, Connection, Database, Executor, Pool};
 
 use crate::dialect::Dialect;
 use crate::error::SqlError;
+use crate::internal::DialectInternals;
 use crate::namespace::Namespace;
 use crate::rotation::Rotation;
 use crate::url_options::adapt;
@@ -37,7 +38,7 @@ pub struct DataSource {
     /// How the options differ from those of the given URL.
     changes: String,
     rotation: Arc<OnceLock<Weak<Rotation>>>,
-    /// See [`Self::suspending`].
+    /// Whether SQLite pools suspend each caller once. See [`Self::suspending`].
     is_suspending: bool,
 }
 
@@ -56,7 +57,8 @@ impl DataSource {
         }
         let mut options: AnyConnectOptions =
             url.parse().map_err(|error| SqlError::InvalidUrl(format!("{error}; {HINT}")))?;
-        let (parsed, mut changes) = (&mut options.database_url, String::new());
+        let parsed = &mut options.database_url;
+        let mut changes = String::new();
         if dialect == Dialect::Sqlite {
             if url.contains(":memory:") || url.contains("mode=memory") || sqlite_path(url).is_empty() {
                 return Err(SqlError::InvalidUrl("SQLite needs a file, such as `sqlite:shop.db`".to_owned()));
@@ -91,7 +93,6 @@ impl DataSource {
 
     /// Like [`Self::from_url`], for an application's database. On PostgreSQL, our tables then have a schema of their own,
     /// and the URL can have the options `postgres.*`, which the provider checks.
-    #[doc(hidden)]
     pub fn of_application(url: &str) -> Result<Self, SqlError> {
         if Dialect::from_url(url)? != Dialect::Postgres {
             return Self::from_url(url);
@@ -105,35 +106,31 @@ impl DataSource {
         Ok(Self { namespace, ..Self::from_url(&format!("{location}?{}", others.join("&")))? })
     }
 
-    /// Returns where our tables are.
-    #[doc(hidden)]
+    /// Returns the namespace of Corriere's tables.
     #[must_use]
     pub fn namespace(&self) -> &Namespace {
         &self.namespace
     }
 
     /// Returns the URL for the driver, with its password.
-    #[doc(hidden)]
     #[must_use]
     pub fn driver_url(&self) -> &str {
         self.options.database_url.as_str()
     }
 
     /// Logs the options that the driver does not get, once for each database.
-    #[doc(hidden)]
     pub fn warn_about_options(&self) {
         static WARNED: Mutex<Vec<String>> = Mutex::new(Vec::new());
-        let (mut warned, database) =
-            (WARNED.lock().unwrap_or_else(PoisonError::into_inner), self.to_string());
+        let mut warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner);
+        let database = self.to_string();
         if !self.changes.is_empty() && !warned.contains(&database) {
             tracing::warn!(database, "the driver lacks options of the database URL: {}", self.changes);
             warned.push(database);
         }
     }
 
-    /// Returns the means to change the login of the connections and pools that are opened from now on, also by clones.
+    /// Returns a handle that changes the login of the connections and pools that are opened from now on, also by clones.
     /// Call it only once.
-    #[doc(hidden)]
     #[must_use]
     pub fn begin_rotation(&self) -> Arc<Rotation> {
         let rotation = Arc::new(Rotation::new(self.options.clone()));
@@ -152,13 +149,11 @@ impl DataSource {
     }
 
     /// Opens a connection that belongs to no pool. Creates a missing SQLite file and its directory.
-    #[doc(hidden)]
     pub async fn connect(&self) -> Result<AnyConnection, SqlError> {
         self.open().await.map_err(self.error("connect to"))
     }
 
     /// Like [`Self::connect`], but on PostgreSQL each statement gets a new snapshot even if the role's default differs.
-    #[doc(hidden)]
     pub async fn connect_read_committed(&self) -> sqlx::Result<AnyConnection> {
         let mut connection = self.open().await?;
         let is_stricter = "SELECT 1 WHERE current_setting('transaction_isolation') <> 'read committed'";
@@ -211,7 +206,6 @@ impl DataSource {
     }
 
     /// Opens a connection to a server with the driver `DB`, and the login that the pools have at this moment.
-    #[doc(hidden)]
     pub async fn connect_with<DB: Database>(&self) -> sqlx::Result<DB::Connection> {
         DB::Connection::connect(self.current_options().database_url.as_str()).await
     }
@@ -229,7 +223,6 @@ impl DataSource {
     }
 
     /// Returns the path in a SQLite URL, decoded as the driver decodes it.
-    #[doc(hidden)]
     pub fn sqlite_file(&self) -> PathBuf {
         let encoded = sqlite_path(self.options.database_url.as_str());
         percent_decode_str(encoded).decode_utf8_lossy().into_owned().into()
@@ -237,7 +230,6 @@ impl DataSource {
 
     /// Returns the paths of an open SQLite database, its write-ahead log and that log's index. Returns no paths for
     /// a database server.
-    #[doc(hidden)]
     pub fn sqlite_files(&self) -> Vec<PathBuf> {
         if self.dialect != Dialect::Sqlite {
             return Vec::new();
@@ -253,7 +245,6 @@ impl DataSource {
 
     /// Returns a source whose SQLite pools suspend each caller once. The test kit crashes a handler where it suspends, and
     /// SQLite, unlike a server, often answers before its caller has to wait.
-    #[doc(hidden)]
     #[must_use]
     pub fn suspending(&self) -> Self {
         Self { is_suspending: self.dialect == Dialect::Sqlite, ..self.clone() }
@@ -268,7 +259,8 @@ impl DataSource {
         for<'c> &'c mut DB::Connection: Executor<'c>,
     {
         if self.dialect == Dialect::Sqlite {
-            let (source, is_suspending) = (self.clone(), self.is_suspending);
+            let source = self.clone();
+            let is_suspending = self.is_suspending;
             options = options.after_connect(move |connection, _| {
                 source.protect_new_file();
                 let setup = connection.execute(SQLITE_SETUP);
@@ -281,7 +273,7 @@ impl DataSource {
                 })
             });
         }
-        // A pool calls this only for a connection that is not new.
+        // A pool calls this hook only for a connection that is not new.
         if self.is_suspending {
             options = options.test_before_acquire(false).before_acquire(|_, _| {
                 Box::pin(async {
@@ -299,13 +291,13 @@ impl DataSource {
 
     /// Returns a function that wraps a driver error in an `SqlError` that names `operation` and this
     /// database.
-    #[doc(hidden)]
     pub fn error(&self, operation: &'static str) -> impl Fn(sqlx::Error) -> SqlError {
         move |source| SqlError::Database { operation, database: self.to_string(), source }
     }
 }
 
-/// Unlike Tokio's `yield_now`, this wakes the caller before it can be polled again. The test kit counts the wakeups.
+/// Suspends the caller once. Unlike Tokio's `yield_now`, this function wakes the caller before it can be polled again. The
+/// test kit counts the wakeups.
 async fn suspend() {
     let mut has_suspended = false;
     poll_fn(|context| {

@@ -3,6 +3,7 @@
 use std::fmt::Write;
 
 use corriere_core::Timestamp;
+use easy_ext::ext;
 use sqlx::{AssertSqlSafe, SqlSafeStr, SqlStr};
 
 use crate::error::SqlError;
@@ -20,48 +21,6 @@ pub enum Dialect {
 }
 
 impl Dialect {
-    /// Returns the database that the scheme of `url` selects.
-    ///
-    /// # Errors
-    /// Fails if the scheme is unknown, or if the Cargo feature for the database is not enabled.
-    #[doc(hidden)]
-    pub fn from_url(url: &str) -> Result<Self, SqlError> {
-        let (dialect, feature, is_enabled) = match url.split_once(':').unwrap_or_default().0 {
-            "postgres" | "postgresql" => (Self::Postgres, "postgres", cfg!(feature = "postgres")),
-            "mysql" | "mariadb" => (Self::MySql, "mysql", cfg!(feature = "mysql")),
-            "sqlite" => (Self::Sqlite, "sqlite", cfg!(feature = "sqlite")),
-            _ => {
-                let reason = "expected `postgres://`, `mysql://`, `mariadb://` or `sqlite:` at the start";
-                return Err(SqlError::InvalidUrl(reason.to_owned()));
-            }
-        };
-        if is_enabled { Ok(dialect) } else { Err(SqlError::FeatureDisabled(feature)) }
-    }
-
-    /// Translates a portable statement, which must not contain untrusted text.
-    ///
-    /// | Token | Meaning |
-    /// |---|---|
-    /// | `?` | A bind parameter |
-    /// | `{now}` | The database's time, in milliseconds since the Unix epoch |
-    /// | `{blob}` | The type of a binary column |
-    /// | `{text}` | The type of a long text |
-    /// | `{key}` | The type of a case-sensitive, indexable string of up to 255 bytes |
-    /// | `{serial}` | The type of an increasing primary key whose values are not reused |
-    #[doc(hidden)]
-    pub fn sql(self, statement: &str) -> SqlStr {
-        let mut sql = String::with_capacity(statement.len());
-        for (index, part) in statement.split('?').enumerate() {
-            match (index, self) {
-                (0, _) => {}
-                (_, Self::Postgres) => _ = write!(sql, "${index}"),
-                (_, Self::MySql | Self::Sqlite) => sql.push('?'),
-            }
-            sql.push_str(part);
-        }
-        AssertSqlSafe(self.replace_tokens(sql)).into_sql_str()
-    }
-
     pub(crate) fn replace_tokens(self, mut sql: String) -> String {
         let replacements = match self {
             Self::Postgres => [
@@ -92,6 +51,53 @@ impl Dialect {
             sql = sql.replace(token, replacement);
         }
         sql
+    }
+}
+
+/// The methods of [`Dialect`] that only Corriere's own crates call.
+#[ext(DialectInternals)]
+pub impl Dialect
+where
+    Self: Sized,
+{
+    /// Returns the database that the scheme of `url` selects.
+    ///
+    /// # Errors
+    /// Fails if the scheme is unknown, or if the Cargo feature for the database is not enabled.
+    fn from_url(url: &str) -> Result<Self, SqlError> {
+        let (dialect, feature, is_enabled) = match url.split_once(':').unwrap_or_default().0 {
+            "postgres" | "postgresql" => (Self::Postgres, "postgres", cfg!(feature = "postgres")),
+            "mysql" | "mariadb" => (Self::MySql, "mysql", cfg!(feature = "mysql")),
+            "sqlite" => (Self::Sqlite, "sqlite", cfg!(feature = "sqlite")),
+            _ => {
+                let reason = "expected `postgres://`, `mysql://`, `mariadb://` or `sqlite:` at the start";
+                return Err(SqlError::InvalidUrl(reason.to_owned()));
+            }
+        };
+        if is_enabled { Ok(dialect) } else { Err(SqlError::FeatureDisabled(feature)) }
+    }
+
+    /// Translates a portable statement, which must not contain untrusted text.
+    ///
+    /// | Token | Meaning |
+    /// |---|---|
+    /// | `?` | A bind parameter |
+    /// | `{now}` | The database's time, in milliseconds since the Unix epoch |
+    /// | `{blob}` | The type of a binary column |
+    /// | `{text}` | The type of a long text |
+    /// | `{key}` | The type of a case-sensitive, indexable string of up to 255 bytes |
+    /// | `{serial}` | The type of an increasing primary key whose values are not reused |
+    fn sql(self, statement: &str) -> SqlStr {
+        let mut sql = String::with_capacity(statement.len());
+        for (index, part) in statement.split('?').enumerate() {
+            match (index, self) {
+                (0, _) => {}
+                (_, Self::Postgres) => _ = write!(sql, "${index}"),
+                (_, Self::MySql | Self::Sqlite) => sql.push('?'),
+            }
+            sql.push_str(part);
+        }
+        AssertSqlSafe(self.replace_tokens(sql)).into_sql_str()
     }
 }
 

@@ -58,7 +58,6 @@ pub enum SqlError {
 }
 
 /// Returns the end of a message that names the setting of a PostgreSQL pooler that has caused `error`, or else nothing.
-#[doc(hidden)]
 #[must_use]
 pub fn pooler_advice(error: &sqlx::Error) -> &'static str {
     let Some(error) = error.as_database_error() else { return "" };
@@ -93,7 +92,7 @@ pub fn is_shutdown(error: &sqlx::Error) -> bool {
 /// Returns whether the server is away, has no free connection or is read-only, so that waiting may cure `error`.
 #[must_use]
 pub fn is_unavailable(error: &sqlx::Error) -> bool {
-    /// How MySQL, MariaDB and PgBouncer say that they are full. Their codes are too general.
+    /// The texts with which MySQL, MariaDB and PgBouncer report that they have no free connection. Their codes are too general.
     const FULL: [&str; 3] = ["Too many connections", "max_user_connections", "no more connections allowed"];
     match error {
         // These kinds mean a certificate that is missing, unreadable or rejected.

@@ -6,6 +6,8 @@
 mod data_source;
 mod dialect;
 mod error;
+#[doc(hidden)]
+pub mod internal;
 pub mod lease;
 mod namespace;
 mod pool;
@@ -15,13 +17,10 @@ mod url_options;
 
 pub use data_source::DataSource;
 pub use dialect::Dialect;
-#[doc(hidden)]
 pub use dialect::column;
 pub use error::{SqlError, is_read_only, is_shutdown, is_unavailable, pooler_advice};
 pub use namespace::DEFAULT_SCHEMA;
-#[doc(hidden)]
 pub use namespace::Namespace;
 pub use pool::{ConnectionPool, PooledConnection, Reservation};
 pub use rotation::Rotation;
-#[doc(hidden)]
 pub use schema::{Installed, Schema};

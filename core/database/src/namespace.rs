@@ -1,4 +1,4 @@
-//! Where in a database our tables are.
+//! Says where in a database Corriere's tables are.
 
 use std::sync::Arc;
 
@@ -6,6 +6,7 @@ use sqlx::SqlStr;
 
 use crate::dialect::Dialect;
 use crate::error::SqlError;
+use crate::internal::DialectInternals;
 
 /// The PostgreSQL schema of Corriere's tables, unless a data source's `schema` or the URL option `postgres.schema` names
 /// another.
@@ -87,7 +88,8 @@ impl Namespace {
     }
 
     fn qualify_tables(&self, sql: &str) -> String {
-        let (mut qualified, mut previous) = (String::with_capacity(sql.len()), "");
+        let mut qualified = String::with_capacity(sql.len());
+        let mut previous = "";
         for word in sql.split_inclusive(char::is_whitespace) {
             if word.starts_with("corriere_") && BEFORE_TABLE.contains(&previous) {
                 qualified.push_str(&self.qualified(word));

@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// How long an unused connection stays open, unless it is the last one.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time for a ping or a farewell, neither of which waits for a lock.
+/// The timeout for pinging or closing a connection, neither of which waits for a lock.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a caller that cannot connect waits for a connection that is in use, because the server may only be full.
 const FULL_SERVER_WAIT: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ const FULL_SERVER_WAIT: Duration = Duration::from_secs(2);
 pub struct ConnectionPool<C> {
     /// The runtime that drives the connections, whichever one a caller is on.
     runtime: Handle,
-    /// A connection that has been unused for longer is pinged, because a firewall or the server may have closed it.
+    /// The idle time after which a connection is pinged before use, because a firewall or the server may have closed it.
     max_untested_idle: Duration,
     permits: Semaphore,
     state: Arc<Mutex<State<C>>>,
@@ -183,7 +183,7 @@ impl<C: Connection + 'static> PooledConnection<'_, C> {
         self.opened_at
     }
 
-    /// Returns when a ping was sent that got no answer, if this connection has just replaced the one that was pinged.
+    /// Returns when the unanswered ping was sent, if this connection has just replaced one that did not answer its ping.
     #[must_use]
     pub fn replaces_silent(&self) -> Option<Instant> {
         self.silent_since

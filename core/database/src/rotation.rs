@@ -9,7 +9,6 @@ use sqlx::{ConnectOptions, Database, Pool};
 type Update = Box<dyn Fn(&AnyConnectOptions) -> sqlx::Result<()> + Send>;
 
 /// The current connect options of a data source, and the pools that follow them. It keeps those pools alive.
-#[doc(hidden)]
 pub struct Rotation(Mutex<State>);
 
 struct State {

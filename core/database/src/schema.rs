@@ -101,8 +101,9 @@ impl Schema<'_> {
 
     /// Fails if this program cannot use the tables of `database`.
     pub fn check(&self, (version, oldest): Installed, database: &str) -> Result<(), SqlError> {
-        let (found, supported, database) =
-            (version.unwrap_or(0) as usize, self.versions.len(), database.to_owned());
+        let found = version.unwrap_or(0) as usize;
+        let supported = self.versions.len();
+        let database = database.to_owned();
         if oldest.map_or(found, |oldest| oldest as usize) > supported {
             return Err(SqlError::NewerSchema { component: self.component, database, found, supported });
         }
@@ -139,7 +140,7 @@ impl Schema<'_> {
 
     /// Returns the transaction in which a starting program runs its [script](Self::postgres_script).
     pub fn postgres_upgrade(&self, namespace: &Namespace) -> SqlStr {
-        // The application's limits are meant for its requests. The script bounds each wait that delays one.
+        // The application's limits are meant for its requests. The script itself bounds each wait that could delay a request.
         let transaction = format!(
             "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL client_min_messages = warning; \
              SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0; {} COMMIT",

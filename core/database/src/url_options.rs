@@ -16,36 +16,37 @@ const POSTGRES_TUNING: &str = "connect_timeout, keepalives, keepalives_idle, kee
 #[derive(Debug, Default)]
 pub(crate) struct Adapted {
     pub(crate) options: Vec<(String, String)>,
-    /// How they differ from the given ones.
+    /// How the options differ from the given ones.
     pub(crate) changes: Vec<String>,
 }
 
-enum Treatment {
+enum OptionAction {
     Pass,
     Ignore,
     /// The option protects against an impostor, as checking the server's certificate and name does.
     VerifyServer,
-    /// The text says what to use instead.
+    /// The option is refused, and the text says what to use instead.
     Refuse(&'static str),
     Unknown,
 }
 
 pub(crate) fn adapt(dialect: Dialect, given: &[(String, String)]) -> Result<Adapted, SqlError> {
-    let (mut adapted, mut verifies_server) = (Adapted::default(), false);
+    let mut adapted = Adapted::default();
+    let mut verifies_server = false;
     for (index, (name, value)) in given.iter().enumerate() {
-        match treatment(dialect, name, value) {
-            Treatment::Pass => adapted.options.push((name.clone(), value.clone())),
-            Treatment::Ignore => adapted.changes.push(format!("`{name}` is ignored")),
-            Treatment::VerifyServer => {
+        match action_for(dialect, name, value) {
+            OptionAction::Pass => adapted.options.push((name.clone(), value.clone())),
+            OptionAction::Ignore => adapted.changes.push(format!("`{name}` is ignored")),
+            OptionAction::VerifyServer => {
                 verifies_server = true;
                 adapted.changes.push(format!(
                     "`{name}={value}` is replaced by `sslmode=verify-full`, so a private CA needs `sslrootcert`"
                 ));
             }
-            Treatment::Refuse(remedy) => {
+            OptionAction::Refuse(remedy) => {
                 return Err(SqlError::InvalidUrl(format!("option `{name}` cannot be honoured; {remedy}")));
             }
-            Treatment::Unknown => {
+            OptionAction::Unknown => {
                 // The name could be the rest of a password that contains `&`.
                 let may_be_secret = given[..index].iter().any(|(name, _)| name == "password");
                 let option =
@@ -68,36 +69,36 @@ fn supported(dialect: Dialect) -> &'static str {
     if dialect == Dialect::Postgres { POSTGRES_OPTIONS } else { MYSQL_OPTIONS }
 }
 
-fn treatment(dialect: Dialect, name: &str, value: &str) -> Treatment {
+fn action_for(dialect: Dialect, name: &str, value: &str) -> OptionAction {
     let is_in = |list: &str| list.split(", ").any(|option| option == name);
     if dialect != Dialect::Postgres {
-        return if is_in(MYSQL_OPTIONS) { Treatment::Pass } else { Treatment::Unknown };
+        return if is_in(MYSQL_OPTIONS) { OptionAction::Pass } else { OptionAction::Unknown };
     }
     match (name, value) {
         ("channel_binding", "require") | ("sslrootcert", "system") | ("ssl", "true") => {
-            Treatment::VerifyServer
+            OptionAction::VerifyServer
         }
-        // These ask for what happens anyway.
+        // These values ask for what happens anyway.
         ("channel_binding" | "gssencmode", "prefer" | "disable")
         | ("target_session_attrs", "any" | "read-write" | "primary")
         | ("ssl_min_protocol_version", "TLSv1" | "TLSv1.1" | "TLSv1.2")
-        | ("schema", "public") => Treatment::Ignore,
+        | ("schema", "public") => OptionAction::Ignore,
         (
             "channel_binding" | "gssencmode" | "krbsrvname" | "require_auth" | "requirepeer" | "requiressl"
             | "ssl" | "sslcertmode" | "sslcrl" | "sslcrldir",
             _,
-        ) => Treatment::Refuse("use `sslmode=verify-full`, with `sslrootcert` for a private CA"),
+        ) => OptionAction::Refuse("use `sslmode=verify-full`, with `sslrootcert` for a private CA"),
         ("ssl_min_protocol_version" | "ssl_max_protocol_version", _) => {
-            Treatment::Refuse("set it on the server")
+            OptionAction::Refuse("set it on the server")
         }
-        ("sslpassword", _) => Treatment::Refuse("use an `sslkey` that is not encrypted"),
-        ("passfile", _) => Treatment::Refuse("set the environment variable `PGPASSFILE`"),
-        ("target_session_attrs", _) => Treatment::Refuse("connect to the primary"),
-        ("schema" | "currentSchema", _) => Treatment::Refuse("use `options[search_path]`"),
+        ("sslpassword", _) => OptionAction::Refuse("use an `sslkey` that is not encrypted"),
+        ("passfile", _) => OptionAction::Refuse("set the environment variable `PGPASSFILE`"),
+        ("target_session_attrs", _) => OptionAction::Refuse("connect to the primary"),
+        ("schema" | "currentSchema", _) => OptionAction::Refuse("use `options[search_path]`"),
         _ if is_in(POSTGRES_OPTIONS) || (name.starts_with("options[") && name.ends_with(']')) => {
-            Treatment::Pass
+            OptionAction::Pass
         }
-        _ if is_in(POSTGRES_TUNING) => Treatment::Ignore,
-        _ => Treatment::Unknown,
+        _ if is_in(POSTGRES_TUNING) => OptionAction::Ignore,
+        _ => OptionAction::Unknown,
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{MapBody, ObjectBody, StreamBody, amqp_sections, set_amqp_sections};
 use corriere_core::{Body, DeliveryMode, Message, MessageId, Priority, Timestamp, Value};
 use serde::{Deserialize, Serialize};

@@ -90,7 +90,8 @@ impl Reader {
     /// Records that the caller has taken a complete frame from the buffer, which restarts the timeouts that
     /// apply per frame.
     pub fn end_frame(&mut self) {
-        (self.last_frame, self.has_ended_frame) = (self.last_read, true);
+        self.last_frame = self.last_read;
+        self.has_ended_frame = true;
     }
 
     /// Appends more input to the buffer, without any memory accounting. Use it in a client or during a handshake,
@@ -125,7 +126,8 @@ impl Reader {
 
     /// Drops the buffered input.
     pub fn free_buffer(&mut self) {
-        (self.buffer, self.read_bytes) = (BytesMut::new(), 0);
+        self.buffer = BytesMut::new();
+        self.read_bytes = 0;
     }
 
     /// Reads at most `max_bytes`. Waiting input takes precedence over every timeout.

@@ -139,7 +139,8 @@ impl Writer {
             return false;
         }
         memory.meter.stop_waiting();
-        (memory.claimed, memory.wanted) = (total, 0);
+        memory.claimed = total;
+        memory.wanted = 0;
         true
     }
 
@@ -206,12 +207,16 @@ impl Writer {
     pub async fn drain(&mut self, output: &mut Vec<u8>) -> Infallible {
         self.heartbeat_interval = None;
         if let Some(memory) = &mut self.memory {
-            (memory.wanted, memory.held) = (0, 0);
+            memory.wanted = 0;
+            memory.held = 0;
             memory.meter.stop_waiting();
         }
         while self.next(output).await.is_ok() {}
-        (self.batch, *output, self.memory) = (Vec::new(), Vec::new(), None);
-        (self.written, self.has_failed) = (0, true);
+        self.batch = Vec::new();
+        *output = Vec::new();
+        self.memory = None;
+        self.written = 0;
+        self.has_failed = true;
         pending().await
     }
 
@@ -255,7 +260,9 @@ impl Writer {
         if output.is_empty() {
             mem::swap(&mut self.batch, output);
         }
-        (self.written, self.last_batch, self.has_failed) = (0, Instant::now(), result.is_err());
+        self.written = 0;
+        self.last_batch = Instant::now();
+        self.has_failed = result.is_err();
         Poll::Ready(result.map_err(Error::Write))
     }
 

@@ -107,7 +107,8 @@ impl DeliverySink for Sink {
     fn deliver(&self, batch: Vec<Dispatch>) {
         let buffers = self.buffers.read();
         // Most batches fill one buffer, which needs no allocation.
-        let (mut first_filled, mut other_filled) = (None, Vec::new());
+        let mut first_filled = None;
+        let mut other_filled = Vec::new();
         let mut batch = batch.into_iter();
         while let Some(first) = batch.as_slice().first() {
             let subscription = first.subscription;
@@ -228,7 +229,7 @@ struct BufferState {
     is_full_of_retries: bool,
     /// See [`Event::HealthChanged`].
     problem: Option<ConsumerProblem>,
-    /// See [`Event::Revoked`].
+    /// The delivery numbers of the revoked messages. See [`Event::Revoked`].
     revoked: BTreeSet<u64>,
     close_reason: Option<CloseReason>,
 }
@@ -406,7 +407,9 @@ mod tests {
 
     #[test]
     fn broker_cannot_change_the_prefetch_of_a_pull_consumer() {
-        let (sink, window, pull) = (Sink::default(), Arc::new(Buffer::new(100)), Arc::new(Buffer::new(0)));
+        let sink = Sink::default();
+        let window = Arc::new(Buffer::new(100));
+        let pull = Arc::new(Buffer::new(0));
         sink.add(SubscriptionId(1), Arc::clone(&window));
         sink.add(SubscriptionId(2), Arc::clone(&pull));
         for subscription in [1, 2, 3].map(SubscriptionId) {

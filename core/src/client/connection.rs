@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use easy_ext::ext;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -15,6 +16,7 @@ use super::factory::TrackedConnection;
 use super::{ConnectionFactory, SlowConsumer, validate_name};
 use crate::error::JmsError;
 use crate::id::{ConnectionId, SessionId, TransactionId, Xid};
+use crate::internal::ConnectionFactoryInternals;
 use crate::provider::{
     Capabilities, Capability, Cause, Command, Confirmation, ConnectOptions, Provider, ProviderConnection,
     ProviderError, Receipt, RetryRequest, WaitingRetry,
@@ -219,14 +221,17 @@ impl Connection {
         }
         self.inner.close(sessions).await
     }
+}
 
+/// The methods of [`Connection`] that only Corriere's own crates call.
+#[ext(ConnectionInternals)]
+pub impl Connection {
     /// Deletes a queue or topic with its messages. Once the future has been polled, dropping it does not cancel the
     /// deletion.
     ///
     /// # Errors
     /// Fails if the destination is in use, the user may not delete it, or the provider does not support deletion.
-    #[doc(hidden)]
-    pub async fn delete_destination(&self, destination: &crate::Destination) -> Result<(), JmsError> {
+    async fn delete_destination(&self, destination: &crate::Destination) -> Result<(), JmsError> {
         self.inner.check_open("delete_destination")?;
         self.inner.submit(Command::DeleteDestination { destination: destination.clone() }).await?;
         Ok(())
@@ -236,8 +241,7 @@ impl Connection {
     ///
     /// # Errors
     /// Fails if the user may not ask, or the provider cannot count.
-    #[doc(hidden)]
-    pub async fn count(&self, queue: &crate::Destination, group: Option<Arc<str>>) -> Result<u64, JmsError> {
+    async fn count(&self, queue: &crate::Destination, group: Option<Arc<str>>) -> Result<u64, JmsError> {
         self.inner.check_open("count")?;
         match self.inner.submit(Command::Count { queue: queue.clone(), group }).await? {
             Confirmation::Count(count) => Ok(count),
@@ -246,8 +250,7 @@ impl Connection {
     }
 
     /// Lists or changes the failed messages that wait in this connection. See [`ProviderConnection::waiting_retries`].
-    #[doc(hidden)]
-    pub async fn waiting_retries(&self, request: RetryRequest) -> Vec<WaitingRetry> {
+    async fn waiting_retries(&self, request: RetryRequest) -> Vec<WaitingRetry> {
         self.inner.provider.waiting_retries(request).await
     }
 
@@ -255,8 +258,7 @@ impl Connection {
     ///
     /// # Errors
     /// Fails without [`Capability::RemoveBrowsed`].
-    #[doc(hidden)]
-    pub async fn remove_browsed(&self, message: &crate::Message) -> Result<(), JmsError> {
+    async fn remove_browsed(&self, message: &crate::Message) -> Result<(), JmsError> {
         self.inner.check_open("remove_browsed")?;
         let position = message.native_record().and_then(crate::NativeRecord::sequence);
         let (Some(queue), Some(position)) = (message.headers().destination.clone(), position) else {
@@ -421,7 +423,7 @@ impl ConnectionFactory {
             return self.create_connection_to(&*provider).await.inspect(|it| self.track(&it.inner));
         }
         let factory = self.clone();
-        // Unlike a `JoinHandle`, a set cancels the attempt when the caller gives up.
+        // Unlike a `JoinHandle`, a `JoinSet` cancels the attempt when the caller gives up.
         let mut attempt = JoinSet::new();
         attempt.spawn_on(async move { factory.create_connection_to(&*provider).await }, &runtime);
         match attempt.join_next().await {
@@ -433,10 +435,13 @@ impl ConnectionFactory {
             }),
         }
     }
+}
 
+/// The methods of [`ConnectionFactory`] that only Corriere's own crates call.
+#[ext(ConnectionFactoryConnectionInternals)]
+pub impl ConnectionFactory {
     /// Opens a connection to `provider` instead of the provider that the URL names.
-    #[doc(hidden)]
-    pub async fn create_connection_to(&self, provider: &dyn Provider) -> Result<Connection, JmsError> {
+    async fn create_connection_to(&self, provider: &dyn Provider) -> Result<Connection, JmsError> {
         let clock = self.clock.clone().unwrap_or_else(|| provider.clock());
         Connection::connect(self.clone(), provider, self.connect_options(), clock).await
     }

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use easy_ext::ext;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
@@ -14,6 +15,7 @@ use crate::destination::Destination;
 use crate::error::JmsError;
 use crate::failover::{FailoverProvider, split_scheme};
 use crate::id::ConnectionId;
+use crate::internal::{CapabilitiesInternals, CursorInternals};
 use crate::message::Message;
 use crate::provider::{
     Capabilities, Capability, ConnectOptions, Cursor, Password, PasswordSource, Profile, Provider,
@@ -24,6 +26,10 @@ use crate::schedule::Schedule;
 use crate::time::Clock;
 
 /// Creates connections to the broker at a URL. Cloning is cheap, and clones are treated as the same factory.
+///
+/// An application creates one for each `[connection_factories.NAME]` table, and its listeners and templates connect by
+/// themselves. Use a factory directly to work with sessions and consumers. A new connection delivers no messages
+/// until it is started.
 ///
 /// ```no_run
 /// use corriere::core::{Connection, ConnectionFactory, JmsError};
@@ -56,7 +62,7 @@ pub struct ConnectionFactory {
     connections: Arc<Mutex<Vec<Weak<dyn TrackedConnection>>>>,
 }
 
-/// What a factory asks of the connections that it has opened.
+/// The view that a factory has of a connection that it has opened.
 pub(super) trait TrackedConnection: Send + Sync {
     /// Returns whether the connection is open, and its broker answers.
     fn is_working(&self) -> bool;
@@ -110,33 +116,11 @@ impl ConnectionFactory {
         Self { clock: Some(clock), ..self }
     }
 
-    /// Makes new connections live on `runtime`, whichever runtime opens them. A web server's worker may have a runtime of its
-    /// own, which ends before the application does.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_runtime(self, runtime: Handle) -> Self {
-        Self { runtime: Some(runtime), ..self }
-    }
-
-    /// Returns the runtime for the tasks that live as long as a connection. Must be called in a runtime.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn runtime(&self) -> Handle {
-        self.runtime.clone().unwrap_or_else(Handle::current)
-    }
-
     /// Sets the client id, overriding the URL's `jms.clientID`. Only one connection can use a given client id
     /// at a time. Durable subscriptions are scoped to the client id.
     #[must_use]
     pub fn with_client_id(self, client_id: &str) -> Self {
         Self { client_id: Some(client_id.into()), ..self }
-    }
-
-    /// Returns a factory whose connections have no client id. Use it to open additional connections, because
-    /// only one connection at a time can use a given client id.
-    #[must_use]
-    pub fn without_client_id(self) -> Self {
-        Self { client_id: None, ..self }
     }
 
     /// Returns a factory that connects as `user`, overriding the URL's `jms.userName` and `jms.password`.
@@ -203,14 +187,6 @@ impl ConnectionFactory {
         self.exception_listener.set(Arc::new(listener));
     }
 
-    /// Lets `store` hold the delayed messages of this factory and its clones, if their broker has no scheduler.
-    #[doc(hidden)]
-    pub fn add_delay_store(&self, store: Weak<dyn DelayStore>) {
-        let mut stores = self.delay_stores.lock();
-        stores.retain(|store| store.strong_count() > 0);
-        stores.push(store);
-    }
-
     /// Prefers an open store. A stopped one reports an outage, which is better than advice to configure one.
     pub(super) fn delay_store(&self) -> Option<Arc<dyn DelayStore>> {
         self.delay_stores.lock().iter().filter_map(Weak::upgrade).min_by_key(|store| !store.is_open())
@@ -235,68 +211,10 @@ impl ConnectionFactory {
         self.client_id.as_deref()
     }
 
-    /// Returns `true` if `other` is this factory or a clone of it.
-    #[must_use]
-    pub fn is_same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.url, &other.url)
-    }
-
     /// Returns the URL without its query options, because they may contain a password.
     #[must_use]
     pub fn url(&self) -> &str {
         &self.url.address
-    }
-
-    /// Returns the broker URLs listed in a `failover:` URL. For any other URL, the only element is
-    /// [`url`](Self::url).
-    #[must_use]
-    pub fn broker_urls(&self) -> &[String] {
-        self.url.failover.as_ref().map_or(std::slice::from_ref(&self.url.address), |url| &url.brokers)
-    }
-
-    /// Returns one factory for each of the [`broker_urls`](Self::broker_urls), and for each broker that they have
-    /// listed. The returned factories inherit this factory's options, but do not retry or fail over.
-    #[must_use]
-    pub fn broker_factories(&self) -> Vec<Self> {
-        let Some(failover) = &self.url.failover else { return vec![self.clone()] };
-        let brokers = failover.usable_brokers(&self.connect_options());
-        brokers.iter().map(|broker| self.for_broker(broker)).collect()
-    }
-
-    /// Returns a factory with the same options for the single broker at `address`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn for_broker(&self, address: &str) -> Self {
-        let (scheme, target) = split_scheme(address);
-        let url = FactoryUrl {
-            provider_options: None,
-            address: address.to_owned(),
-            scheme: scheme.to_owned(),
-            target: target.to_owned(),
-            failover: None,
-            ignored: self.url.ignored.clone(),
-            options: self.url.options.clone(),
-        };
-        Self { url: Arc::new(url), connections: Arc::default(), ..self.clone() }
-    }
-
-    /// Returns a factory that behaves as if its URL had `jms.sendAcksAsync=false`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn waiting_for_acks(self) -> Self {
-        let mut url = FactoryUrl::clone(&self.url);
-        url.options.send_acks_async = Some(false);
-        Self { url: Arc::new(url), ..self }
-    }
-
-    /// Returns a factory that never moves to a listed broker, unless its URL has `updateURIsSupported=true`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn ignoring_broker_lists(self) -> Self {
-        let Some(failover) = &self.url.failover else { return self };
-        let failover = Some(failover.ignoring_lists_by_default());
-        let url = Arc::new(FactoryUrl { failover, ..FactoryUrl::clone(&self.url) });
-        Self { url, ..self }
     }
 
     /// Returns the default prefetch for consumers of `destination`. For durable subscriptions, see
@@ -305,18 +223,6 @@ impl ConnectionFactory {
     pub fn prefetch(&self, destination: &Destination) -> u32 {
         let default = if destination.is_topic() { DEFAULT_TOPIC_PREFETCH } else { DEFAULT_QUEUE_PREFETCH };
         self.configured_prefetch(destination, false).unwrap_or(default)
-    }
-
-    /// Returns the default prefetch for consumers of durable subscriptions.
-    #[must_use]
-    pub fn durable_prefetch(&self) -> u32 {
-        self.url.options.durable_prefetch.unwrap_or(DEFAULT_DURABLE_PREFETCH)
-    }
-
-    /// Returns the default prefetch for queue browsers, which is always at least 1.
-    #[must_use]
-    pub fn browser_prefetch(&self) -> u32 {
-        self.url.options.browser_prefetch.filter(|prefetch| *prefetch > 0).unwrap_or(DEFAULT_BROWSER_PREFETCH)
     }
 
     /// Returns the prefetch size that the URL configures for the consumer type (queue, topic or durable
@@ -328,52 +234,6 @@ impl ConnectionFactory {
             (true, false) => options.topic_prefetch,
             (false, _) => options.queue_prefetch,
         }
-    }
-
-    /// Returns the provider for the factory's URL, for code that uses the [provider SPI](crate::provider).
-    ///
-    /// # Errors
-    /// See [`provider_for`].
-    #[doc(hidden)]
-    pub fn provider(&self) -> Result<Arc<dyn Provider>, ProviderError> {
-        if let Some(url) = &self.url.failover {
-            return Ok(Arc::new(FailoverProvider(url.clone())));
-        }
-        let (scheme, address) = self.provider_address();
-        provider_for(scheme, &address)
-    }
-
-    /// Returns the URL's scheme, and the address that its provider opens. The address may contain secrets.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn provider_address(&self) -> (&str, Cow<'_, str>) {
-        let FactoryUrl { scheme, target, provider_options, .. } = &*self.url;
-        match provider_options {
-            Some(options) => (scheme, format!("{target}?{}", options.0).into()),
-            None => (scheme, target.into()),
-        }
-    }
-
-    /// Applies [`Provider::check_send`] to a message that an outbox is about to store.
-    ///
-    /// # Errors
-    /// Fails if the broker would always reject the message.
-    #[doc(hidden)]
-    pub fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
-        // An embedded broker that is not running is an outage, which an outbox exists to outlast.
-        if let Ok(provider) = self.provider() {
-            provider.check_send(message)?;
-        }
-        let Some(capabilities) = *self.capabilities.lock() else { return Ok(()) };
-        if let Some(missing) = capabilities.missing_for(message) {
-            return Err(ProviderError::Unsupported(missing));
-        }
-        if !capabilities.has(Capability::Scheduling)
-            && Schedule::of(message)?.is_some_and(|schedule| schedule.is_recurring())
-        {
-            return Err(ProviderError::Unsupported(Capability::Scheduling));
-        }
-        Ok(())
     }
 
     pub(super) fn on_connected(&self, capabilities: Capabilities) {
@@ -389,78 +249,6 @@ impl ConnectionFactory {
         }
     }
 
-    /// Applies [`Provider::check_cursor`].
-    ///
-    /// # Errors
-    /// Returns the reason if the broker or the kind of subscription cannot have it.
-    #[doc(hidden)]
-    pub fn check_cursor(
-        &self,
-        destination: &Destination,
-        kind: &SubscriptionKind,
-        cursor: &Cursor,
-    ) -> Result<(), String> {
-        match self.provider() {
-            Ok(provider) => provider.check_cursor(destination, cursor)?,
-            // Before it has started, an embedded broker has no provider.
-            Err(_) if self.is_embedded() && !cursor.is_default() => return Err(cursor.refusal()),
-            Err(_) => {}
-        }
-        if cursor.group.is_some() && destination.is_topic() && kind.name().is_none() {
-            return Err(format!(
-                "`consumer_group` needs a queue or a named subscription, because each subscriber of `{destination}` \
-                 gets every message; use `queue`, or set `subscription`"
-            ));
-        }
-        Ok(())
-    }
-
-    /// Returns the constant facts about the broker. They are those of Corriere's own while an embedded broker has not
-    /// started, and for an invalid URL.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn profile(&self) -> &Profile {
-        if let Some(profile) = self.profile.get() {
-            return profile;
-        }
-        let Ok(provider) = self.provider() else { return &Profile::CORRIERE };
-        self.profile.get_or_init(|| provider.profile())
-    }
-
-    /// Returns whether the broker runs in this process.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_embedded(&self) -> bool {
-        self.url.scheme == "vm"
-    }
-
-    /// Returns the factory's options for [`Provider::connect`], with a new connection id.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn connect_options(&self) -> ConnectOptions {
-        ConnectOptions {
-            connection: ConnectionId::unique(),
-            client_id: self.client_id().map(Into::into),
-            user: self.url.options.user.clone(),
-            password: self.url.options.password.clone(),
-            password_source: self.url.options.password_source.clone(),
-            tls: self.url.options.tls.clone(),
-            close_timeout: self.url.options.close_timeout,
-            peer: None,
-            wants_broker_list: false,
-            may_resend: false,
-            wants_subscription_list: false,
-            creation: self.url.options.creation.clone(),
-            declared: self.url.options.declared,
-        }
-    }
-
-    /// Returns `true` if automatic acknowledgements are batched (`jms.optimizeAcknowledge`).
-    #[must_use]
-    pub fn optimizes_acknowledge(&self) -> bool {
-        self.url.options.optimize_acknowledge
-    }
-
     /// Returns the ack batching settings if `jms.optimizeAcknowledge` is enabled.
     pub(super) fn optimize_acknowledge(&self) -> Option<OptimizeAcknowledge> {
         let options = &self.url.options;
@@ -469,13 +257,6 @@ impl ConnectionFactory {
                 .filter(|time| !time.is_zero()),
             interval: options.optimize_interval.filter(|time| !time.is_zero()),
         })
-    }
-
-    /// Returns the redelivery settings of the URL.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn redelivery(&self) -> Option<&RedeliveryOverrides> {
-        self.url.options.redelivery.as_ref()
     }
 
     pub(super) fn exception_listener(&self) -> &ExceptionListener {
@@ -500,6 +281,207 @@ impl ConnectionFactory {
 
     pub(super) fn unstarted_warning(&self) -> Duration {
         self.url.options.unstarted_warning.unwrap_or(DEFAULT_UNSTARTED_WARNING_DELAY)
+    }
+}
+
+/// The methods of [`ConnectionFactory`] that only Corriere's own crates call.
+#[ext(ConnectionFactoryInternals)]
+pub impl ConnectionFactory
+where
+    Self: Sized,
+{
+    /// Makes new connections live on `runtime`, whichever runtime opens them. A web server's worker may have a runtime of its
+    /// own, which ends before the application does.
+    fn with_runtime(self, runtime: Handle) -> Self {
+        Self { runtime: Some(runtime), ..self }
+    }
+
+    /// Returns the runtime for the tasks that live as long as a connection. Must be called in a runtime.
+    fn runtime(&self) -> Handle {
+        self.runtime.clone().unwrap_or_else(Handle::current)
+    }
+
+    /// Returns a factory whose connections have no client id. Use it to open additional connections, because
+    /// only one connection at a time can use a given client id.
+    fn without_client_id(self) -> Self {
+        Self { client_id: None, ..self }
+    }
+
+    /// Lets `store` hold the delayed messages of this factory and its clones, if their broker has no scheduler.
+    fn add_delay_store(&self, store: Weak<dyn DelayStore>) {
+        let mut stores = self.delay_stores.lock();
+        stores.retain(|store| store.strong_count() > 0);
+        stores.push(store);
+    }
+
+    /// Returns `true` if `other` is this factory or a clone of it.
+    fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.url, &other.url)
+    }
+
+    /// Returns the broker URLs listed in a `failover:` URL. For any other URL, the only element is
+    /// [`url`](ConnectionFactory::url).
+    fn broker_urls(&self) -> &[String] {
+        self.url.failover.as_ref().map_or(std::slice::from_ref(&self.url.address), |url| &url.brokers)
+    }
+
+    /// Returns one factory for each of the [`broker_urls`](Self::broker_urls), and for each broker that they have
+    /// listed. The returned factories inherit this factory's options, but do not retry or fail over.
+    fn broker_factories(&self) -> Vec<Self> {
+        let Some(failover) = &self.url.failover else { return vec![self.clone()] };
+        let brokers = failover.usable_brokers(&self.connect_options());
+        brokers.iter().map(|broker| self.for_broker(broker)).collect()
+    }
+
+    /// Returns a factory with the same options for the single broker at `address`.
+    fn for_broker(&self, address: &str) -> Self {
+        let (scheme, target) = split_scheme(address);
+        let url = FactoryUrl {
+            provider_options: None,
+            address: address.to_owned(),
+            scheme: scheme.to_owned(),
+            target: target.to_owned(),
+            failover: None,
+            ignored: self.url.ignored.clone(),
+            options: self.url.options.clone(),
+        };
+        Self { url: Arc::new(url), connections: Arc::default(), ..self.clone() }
+    }
+
+    /// Returns a factory that behaves as if its URL had `jms.sendAcksAsync=false`.
+    fn waiting_for_acks(self) -> Self {
+        let mut url = FactoryUrl::clone(&self.url);
+        url.options.send_acks_async = Some(false);
+        Self { url: Arc::new(url), ..self }
+    }
+
+    /// Returns a factory that never moves to a listed broker, unless its URL has `updateURIsSupported=true`.
+    fn ignoring_broker_lists(self) -> Self {
+        let Some(failover) = &self.url.failover else { return self };
+        let failover = Some(failover.ignoring_lists_by_default());
+        let url = Arc::new(FactoryUrl { failover, ..FactoryUrl::clone(&self.url) });
+        Self { url, ..self }
+    }
+
+    /// Returns the default prefetch for consumers of durable subscriptions.
+    fn durable_prefetch(&self) -> u32 {
+        self.url.options.durable_prefetch.unwrap_or(DEFAULT_DURABLE_PREFETCH)
+    }
+
+    /// Returns the default prefetch for queue browsers, which is always at least 1.
+    fn browser_prefetch(&self) -> u32 {
+        self.url.options.browser_prefetch.filter(|prefetch| *prefetch > 0).unwrap_or(DEFAULT_BROWSER_PREFETCH)
+    }
+
+    /// Returns the provider for the factory's URL, for code that uses the [provider SPI](crate::provider).
+    ///
+    /// # Errors
+    /// See [`provider_for`].
+    fn provider(&self) -> Result<Arc<dyn Provider>, ProviderError> {
+        if let Some(url) = &self.url.failover {
+            return Ok(Arc::new(FailoverProvider(url.clone())));
+        }
+        let (scheme, address) = self.provider_address();
+        provider_for(scheme, &address)
+    }
+
+    /// Returns the URL's scheme, and the address that its provider opens. The address may contain secrets.
+    fn provider_address(&self) -> (&str, Cow<'_, str>) {
+        let FactoryUrl { scheme, target, provider_options, .. } = &*self.url;
+        match provider_options {
+            Some(options) => (scheme, format!("{target}?{}", options.0).into()),
+            None => (scheme, target.into()),
+        }
+    }
+
+    /// Applies [`Provider::check_send`] to a message that an outbox is about to store.
+    ///
+    /// # Errors
+    /// Fails if the broker would always reject the message.
+    fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
+        // An embedded broker that is not running is an outage, which an outbox exists to outlast.
+        if let Ok(provider) = self.provider() {
+            provider.check_send(message)?;
+        }
+        let Some(capabilities) = *self.capabilities.lock() else { return Ok(()) };
+        if let Some(missing) = capabilities.missing_for(message) {
+            return Err(ProviderError::Unsupported(missing));
+        }
+        if !capabilities.has(Capability::Scheduling)
+            && Schedule::of(message)?.is_some_and(|schedule| schedule.is_recurring())
+        {
+            return Err(ProviderError::Unsupported(Capability::Scheduling));
+        }
+        Ok(())
+    }
+
+    /// Applies [`Provider::check_cursor`].
+    ///
+    /// # Errors
+    /// Returns the reason if the broker or the kind of subscription cannot have the cursor.
+    fn check_cursor(
+        &self,
+        destination: &Destination,
+        kind: &SubscriptionKind,
+        cursor: &Cursor,
+    ) -> Result<(), String> {
+        match self.provider() {
+            Ok(provider) => provider.check_cursor(destination, cursor)?,
+            // Before it has started, an embedded broker has no provider.
+            Err(_) if self.is_embedded() && !cursor.is_default() => return Err(cursor.refusal()),
+            Err(_) => {}
+        }
+        if cursor.group.is_some() && destination.is_topic() && kind.name().is_none() {
+            return Err(format!(
+                "`consumer_group` needs a queue or a named subscription, because each subscriber of `{destination}` \
+                 gets every message; use `queue`, or set `subscription`"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the constant facts about the broker. They are those of Corriere's own while an embedded broker has not
+    /// started, and for an invalid URL.
+    fn profile(&self) -> &Profile {
+        if let Some(profile) = self.profile.get() {
+            return profile;
+        }
+        let Ok(provider) = self.provider() else { return &Profile::CORRIERE };
+        self.profile.get_or_init(|| provider.profile())
+    }
+
+    /// Returns whether the broker runs in this process.
+    fn is_embedded(&self) -> bool {
+        self.url.scheme == "vm"
+    }
+
+    /// Returns the factory's options for [`Provider::connect`], with a new connection id.
+    fn connect_options(&self) -> ConnectOptions {
+        ConnectOptions {
+            connection: ConnectionId::unique(),
+            client_id: self.client_id().map(Into::into),
+            user: self.url.options.user.clone(),
+            password: self.url.options.password.clone(),
+            password_source: self.url.options.password_source.clone(),
+            tls: self.url.options.tls.clone(),
+            close_timeout: self.url.options.close_timeout,
+            peer: None,
+            wants_broker_list: false,
+            may_resend: false,
+            wants_subscription_list: false,
+            creation: self.url.options.creation.clone(),
+            declared: self.url.options.declared,
+        }
+    }
+
+    /// Returns `true` if automatic acknowledgements are batched (`jms.optimizeAcknowledge`).
+    fn optimizes_acknowledge(&self) -> bool {
+        self.url.options.optimize_acknowledge
+    }
+
+    /// Returns the redelivery settings of the URL.
+    fn redelivery(&self) -> Option<&RedeliveryOverrides> {
+        self.url.options.redelivery.as_ref()
     }
 }
 

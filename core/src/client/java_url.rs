@@ -40,45 +40,45 @@ const TUNING: &[(&str, &str)] = &[
 ];
 
 /// An option that changes a guarantee or security.
-struct Guarded {
+struct GuaranteeOption {
     name: &'static str,
-    /// The value that describes this client.
+    /// The value of the option that matches what this client does, if there is one.
     honoured: Option<&'static str>,
     expected: &'static str,
 }
 
-const GUARDED: &[Guarded] = &[
-    Guarded {
+const GUARDED: &[GuaranteeOption] = &[
+    GuaranteeOption {
         name: "verifyHostName",
         honoured: Some("true"),
         expected: "`true`, because the client always verifies the host name; connect to a name in the certificate",
     },
-    Guarded {
+    GuaranteeOption {
         name: "enabledProtocols",
         honoured: Some("TLSv1.2"),
         expected: "a list with `TLSv1.2`, because the client offers TLS 1.2 and 1.3; restrict them on the broker",
     },
-    Guarded {
+    GuaranteeOption {
         name: "enabledCipherSuites",
         honoured: None,
         expected: "no such option; restrict the cipher suites on the broker",
     },
-    Guarded {
+    GuaranteeOption {
         name: "jms.exclusiveConsumer",
         honoured: Some("false"),
         expected: "`false`; add `?consumer.exclusive=true` to the name of each queue instead",
     },
-    Guarded {
+    GuaranteeOption {
         name: "jms.useRetroactiveConsumer",
         honoured: Some("false"),
         expected: "`false`; add `?consumer.retroactive=true` to the name of each topic instead",
     },
-    Guarded {
+    GuaranteeOption {
         name: "jms.consumerExpiryCheckEnabled",
         honoured: Some("true"),
         expected: "`true`, because the client never delivers an expired message",
     },
-    Guarded {
+    GuaranteeOption {
         name: "jms.prefetchPolicy.maximumPendingMessageLimit",
         honoured: Some("0"),
         expected: "`0`; limit the backlog of a slow subscriber in the broker's policy instead",
@@ -108,7 +108,7 @@ pub(super) struct Translation {
 }
 
 impl Translation {
-    /// Drops nothing from the URLs of other brokers. `url` must have no credentials before a host.
+    /// Translates `url`. The URLs of other brokers lose no options. `url` must have no credentials before a host.
     pub(super) fn of(url: &str) -> Result<Self, UrlError> {
         let (address, query) = split_options(url);
         if address.starts_with("(tcp://") {
@@ -119,13 +119,13 @@ impl Translation {
         let (address, broker_queries) = without_broker_options(address);
         let mut translation = Self { url: address, ignored: Vec::new() };
         for query in broker_queries {
-            if !translation.sift(query)?.is_empty() {
+            if !translation.filter_options(query)?.is_empty() {
                 let reason = "expected `failover:(URL,URL)?OPTIONS`, with all options after the parentheses, except \
                               for those of a socket and `wireFormat.*`";
                 return Err(UrlError::Failover { url: translation.url, reason });
             }
         }
-        let kept = translation.sift(query)?.join("&");
+        let kept = translation.filter_options(query)?.join("&");
         translation.url = format!("{}?{kept}", translation.url);
         translation.ignored.sort_unstable();
         translation.ignored.dedup();
@@ -133,7 +133,7 @@ impl Translation {
     }
 
     /// Returns the options of `query` that the client has to parse.
-    fn sift<'a>(&mut self, query: &'a str) -> Result<Vec<&'a str>, UrlOptionError> {
+    fn filter_options<'a>(&mut self, query: &'a str) -> Result<Vec<&'a str>, UrlOptionError> {
         let options = query.split('&').filter(|option| !option.is_empty());
         if !is_openwire(&self.url) {
             return Ok(options.collect());
@@ -154,7 +154,8 @@ impl Translation {
                 kept.push(option);
             } else if let Some(guarded) = GUARDED.iter().find(|guarded| guarded.name == bare) {
                 if !value.split(',').any(|item| Some(item) == guarded.honoured) {
-                    let (url, value) = (self.url.clone(), value.to_owned());
+                    let url = self.url.clone();
+                    let value = value.to_owned();
                     return Err(UrlOptionError::Value {
                         url,
                         option: guarded.name,
@@ -172,10 +173,11 @@ impl Translation {
     }
 }
 
-/// Takes the query from each broker of a `failover:` address.
+/// Removes and returns the query of each broker of a `failover:` address.
 fn without_broker_options(address: &str) -> (String, Vec<&str>) {
     let Some(list) = failover_list(address) else { return (address.to_owned(), Vec::new()) };
-    let (mut brokers, mut queries) = (Vec::new(), Vec::new());
+    let mut brokers = Vec::new();
+    let mut queries = Vec::new();
     for broker in address[list.clone()].split(',') {
         let (broker, query) = broker.split_once('?').unwrap_or((broker, ""));
         brokers.push(broker);

@@ -5,24 +5,22 @@
 //! sessions keep their connection alive. There are no strong references in the other direction.
 
 mod buffer;
-mod connection;
+pub(crate) mod connection;
 mod delay_store;
 mod exception_listener;
-mod factory;
+pub(crate) mod factory;
 mod java_url;
 mod names;
 mod producer_window;
-mod session;
+pub(crate) mod session;
 mod slow_consumer;
 mod temporary;
 mod url;
 
 pub use connection::Connection;
-#[doc(hidden)]
 pub use delay_store::DelayStore;
 pub use factory::{ConnectionFactory, has_bounded_extension};
 pub use names::validate_name;
-#[doc(hidden)]
 pub use session::{
     Access, BlockedTime, Committing, HandlerGuard, LossWatch, Output, OwnedSession, Rejected, Rejection,
     RunTransaction, SendCapture, Sending, SessionOwner,

@@ -11,6 +11,7 @@ use crate::broker_url::{
 use crate::destination::MAXIMUM_PREFETCH;
 use crate::error::UrlError;
 use crate::failover::{self, FailoverUrl};
+use crate::internal::CapabilitiesInternals;
 use crate::provider::{Capabilities, Capability, Creation, Password, PasswordSource, TlsFiles};
 use crate::redelivery::RedeliveryOverrides;
 use crate::url_option::{UrlOption, UrlOptionError, flag, milliseconds, read_options};
@@ -423,6 +424,7 @@ impl FactoryUrl {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::internal::RedeliveryOverridesInternals;
     use crate::redelivery::RedeliveryPolicy;
 
     #[test]
@@ -511,11 +513,9 @@ mod tests {
 
     #[test]
     fn collision_avoidance_options_are_order_independent() {
-        let (on, off, percent) = (
-            "jms.redeliveryPolicy.useCollisionAvoidance=true",
-            "jms.redeliveryPolicy.useCollisionAvoidance=false",
-            "jms.redeliveryPolicy.collisionAvoidancePercent=30",
-        );
+        let on = "jms.redeliveryPolicy.useCollisionAvoidance=true";
+        let off = "jms.redeliveryPolicy.useCollisionAvoidance=false";
+        let percent = "jms.redeliveryPolicy.collisionAvoidancePercent=30";
         for (options, expected) in [
             (on.to_owned(), Some(15)),
             (off.to_owned(), Some(0)),

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 
 use super::fields::{DecodeError, FieldReader, TooLong, put_bytes, put_count, put_option, put_u32, put_u64};
+use crate::internal::{MessageInternals, PropertiesInternals};
 use crate::message::{
     Body, BytesBody, DeliveryMode, Headers, MapBody, ObjectBody, Priority, StreamBody, Value, amqp_sections,
     set_amqp_sections,
@@ -34,7 +35,7 @@ impl Summary {
     pub fn read(fields: &mut FieldReader<'_>) -> Result<Self, DecodeError> {
         Ok(Self {
             priority: match fields.u8()? {
-                // The format does not record whether the sender has chosen the default level. Most have not.
+                // The format does not record whether the sender has chosen the default level. Most senders have not.
                 level if level == Priority::default().level() => Priority::default(),
                 level => Priority::new(level).map_err(|_| "priority is greater than 9")?,
             },

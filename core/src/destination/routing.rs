@@ -1,5 +1,7 @@
 //! Names that refer to more than one destination: wildcards, composites and virtual topics.
 
+use easy_ext::ext;
+
 use super::options::Options;
 use super::{Destination, DestinationError, DestinationKind, check_name, invalid_name};
 
@@ -55,33 +57,6 @@ impl Destination {
         })
     }
 
-    /// Returns the queue for this destination's dead letters, unless a consumer or the broker's configuration names another.
-    ///
-    /// # Errors
-    /// Fails if the name would be too long.
-    pub fn default_dead_letter_queue(&self) -> Result<Self, DestinationError> {
-        Self::queue(&format!("DLQ.{}{}", if self.is_topic() { "topic." } else { "" }, self.name()))
-    }
-
-    /// Splits a topic named `EXCHANGE/KEY`, which is Spring AMQP's notation for an address on RabbitMQ.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn exchange_and_key(&self) -> Option<(&str, &str)> {
-        if self.kind == DestinationKind::Topic { self.name.split_once('/') } else { None }
-    }
-
-    /// Returns the same [exchange](Self::exchange_and_key) with another key.
-    #[doc(hidden)]
-    pub fn with_routing_key(&self, key: &str) -> Result<Self, DestinationError> {
-        let Some((exchange, _)) = self.exchange_and_key() else {
-            return Err(invalid_name(&self.name, "`routing_key` needs an exchange, such as `topic://shop/`"));
-        };
-        if key.contains([',', '?']) {
-            return Err(invalid_name(key, "a routing key cannot contain `,` or `?`"));
-        }
-        Self::topic(&format!("{exchange}/{key}"))
-    }
-
     /// Returns `true` if this is a single queue or topic, rather than a wildcard or composite destination.
     #[must_use]
     pub fn is_physical(&self) -> bool {
@@ -128,10 +103,40 @@ impl Destination {
     pub fn includes(&self, other: &Self) -> bool {
         self.members().any(|member| member.kind == other.kind && covers(&member.name, &other.name))
     }
+}
+
+/// The methods of [`Destination`] that only Corriere's own crates call.
+#[ext(DestinationRoutingInternals)]
+pub impl Destination
+where
+    Self: Sized,
+{
+    /// Returns the queue for this destination's dead letters, unless a consumer or the broker's configuration names another.
+    ///
+    /// # Errors
+    /// Fails if the name would be too long.
+    fn default_dead_letter_queue(&self) -> Result<Self, DestinationError> {
+        Self::queue(&format!("DLQ.{}{}", if self.is_topic() { "topic." } else { "" }, self.name()))
+    }
+
+    /// Splits a topic named `EXCHANGE/KEY`, which is Spring AMQP's notation for an address on RabbitMQ.
+    fn exchange_and_key(&self) -> Option<(&str, &str)> {
+        if self.kind == DestinationKind::Topic { self.name.split_once('/') } else { None }
+    }
+
+    /// Returns the same [exchange](Self::exchange_and_key) with another key.
+    fn with_routing_key(&self, key: &str) -> Result<Self, DestinationError> {
+        let Some((exchange, _)) = self.exchange_and_key() else {
+            return Err(invalid_name(&self.name, "`routing_key` needs an exchange, such as `topic://shop/`"));
+        };
+        if key.contains([',', '?']) {
+            return Err(invalid_name(key, "a routing key cannot contain `,` or `?`"));
+        }
+        Self::topic(&format!("{exchange}/{key}"))
+    }
 
     /// Returns `true` if at least one queue or topic name matches both this destination and `other`.
-    #[must_use]
-    pub fn overlaps(&self, other: &Self) -> bool {
+    fn overlaps(&self, other: &Self) -> bool {
         if self.is_composite() || other.is_composite() {
             return self.members().any(|member| other.members().any(|other| member.overlaps(&other)));
         }
@@ -143,8 +148,7 @@ impl Destination {
     ///
     /// If the queue name contains wildcards, the returned topic covers the virtual topics of all matching
     /// queues. Returns `None` if this destination is composite or is not a consumer queue of a virtual topic.
-    #[must_use]
-    pub fn virtual_topic(&self) -> Option<Self> {
+    fn virtual_topic(&self) -> Option<Self> {
         if self.kind != DestinationKind::Queue
             || self.is_composite()
             || !overlap("Consumer.*.VirtualTopic.*.>", &self.name)
@@ -172,7 +176,8 @@ pub(crate) fn covers(pattern: &str, other: &str) -> bool {
 
 /// Returns `true` if at least one name matches both patterns.
 fn overlap(left: &str, right: &str) -> bool {
-    let (mut left, mut right) = (left.split('.'), right.split('.'));
+    let mut left = left.split('.');
+    let mut right = right.split('.');
     loop {
         match (left.next(), right.next()) {
             (Some(">"), _) | (_, Some(">")) | (None, None) => return true,

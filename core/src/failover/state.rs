@@ -229,7 +229,8 @@ impl State {
     /// for the application if the command failed to reopen a resource, such as a consumer, after a reconnect.
     pub(super) fn on_outcome(&mut self, key: u64, outcome: Outcome) -> Option<Event> {
         let mut entry = self.log.entries.remove(&key)?;
-        let (was_restored, error) = (!entry.is_pending(), outcome.as_ref().err().cloned());
+        let was_restored = !entry.is_pending();
+        let error = outcome.as_ref().err().cloned();
         entry.complete(outcome);
         match (role(&entry.command), error) {
             (Role::Open, None) => _ = self.log.entries.insert(key, entry),
@@ -287,7 +288,9 @@ impl State {
 
     /// Fails the commands that have timed out while waiting for a connection to a broker.
     pub(super) fn expire_commands(&mut self) {
-        let (now, timeout, url) = (Instant::now(), self.timeout, self.address.clone());
+        let now = Instant::now();
+        let timeout = self.timeout;
+        let url = self.address.clone();
         self.resolve(|entry| {
             let limit = match &entry.command {
                 Command::Send(send) => timeout.into_iter().chain(send.timeout).min()?,
@@ -316,7 +319,8 @@ impl State {
         }
         for (key, entry) in &mut self.log.entries {
             entry.waiting_since = None;
-            let (mut command, mut grant) = (entry.command.clone(), None);
+            let mut command = entry.command.clone();
+            let mut grant = None;
             match &mut command {
                 Command::OpenSubscription(subscribe) => grant = self.subscriptions.restore(subscribe),
                 // The destination may be temporary and belong to a client that has not reconnected yet.

@@ -83,7 +83,8 @@ impl Subscriptions {
         let is_release = matches!(ack.kind, AckKind::Redelivered { .. });
         let is_incomplete =
             ack.first <= self.offset && !is_release && open.as_ref().is_none_or(|open| open.survives_link);
-        (ack.first, ack.last) = (ack.first.saturating_sub(self.offset), ack.last.saturating_sub(self.offset));
+        ack.first = ack.first.saturating_sub(self.offset);
+        ack.last = ack.last.saturating_sub(self.offset);
         // A consumer discards its prefetched messages with every release, even that of a stale delivery. The
         // broker must then dispatch those messages again.
         if let Some(open) = open.filter(|_| is_release) {

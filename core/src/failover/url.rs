@@ -250,6 +250,7 @@ impl FailoverUrl {
 mod tests {
     use super::*;
     use crate::ConnectionFactory;
+    use crate::internal::ConnectionFactoryInternals;
 
     #[test]
     fn broker_list_is_parsed_in_every_activemq_syntax() {

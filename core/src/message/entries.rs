@@ -125,7 +125,8 @@ mod tests {
 
     #[test]
     fn entries_stay_sorted_and_unique_when_the_map_grows_and_shrinks() {
-        let (mut entries, mut expected) = (Entries::default(), BTreeMap::new());
+        let mut entries = Entries::default();
+        let mut expected = BTreeMap::new();
         for step in 0..MAX_FEW * 8 {
             let name = (step * 7 % (MAX_FEW * 2)).to_string();
             if (MAX_FEW * 3..MAX_FEW * 6).contains(&step) {

@@ -1,5 +1,6 @@
 //! The message error type.
 
+use easy_ext::ext;
 use thiserror::Error;
 
 use super::Value;
@@ -113,21 +114,7 @@ pub enum MessageError {
     },
 }
 
-/// Constructors for Corriere's other crates, which cannot build a variant that may grow.
-#[doc(hidden)]
 impl MessageError {
-    pub fn headers_too_large(size: usize, limit: usize) -> Self {
-        Self::HeadersTooLarge { size, limit }
-    }
-}
-
-impl MessageError {
-    /// Creates a [`MessageError::PropertyValue`].
-    #[must_use]
-    pub fn property_value(name: &str, reason: impl std::fmt::Display) -> Self {
-        Self::PropertyValue { name: sanitize(name), reason: reason.to_string() }
-    }
-
     /// Creates an error for a value that cannot be read as the `expected` type. Callers use
     /// [`MessageError::at`] to name the property, map entry or stream item.
     pub(super) fn conversion(value: &Value, expected: &'static str) -> Self {
@@ -153,5 +140,19 @@ impl MessageError {
             *location = describe();
         }
         self
+    }
+}
+
+/// The methods of [`MessageError`] that only Corriere's own crates call.
+#[ext(MessageErrorInternals)]
+pub impl MessageError {
+    /// Creates the error for headers of `size` bytes, which exceed `limit`.
+    fn headers_too_large(size: usize, limit: usize) -> Self {
+        Self::HeadersTooLarge { size, limit }
+    }
+
+    /// Creates a [`MessageError::PropertyValue`].
+    fn property_value(name: &str, reason: impl std::fmt::Display) -> Self {
+        Self::PropertyValue { name: sanitize(name), reason: reason.to_string() }
     }
 }

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use easy_ext::ext;
+
 use super::MessageError;
 use crate::destination::Destination;
 use crate::id::MessageId;
@@ -24,7 +26,7 @@ pub struct Priority(u8);
 
 impl Priority {
     const DEFAULT_LEVEL: u8 = 4;
-    /// Stands for the default level, where nobody has chosen it.
+    /// The value that stands for the default level, where nobody has chosen it.
     const UNSET: u8 = u8::MAX;
 
     /// Creates a priority.
@@ -43,10 +45,13 @@ impl Priority {
     pub fn level(self) -> u8 {
         self.chosen_level().unwrap_or(Self::DEFAULT_LEVEL)
     }
+}
 
+/// The methods of [`Priority`] that only Corriere's own crates call.
+#[ext(PriorityInternals)]
+pub impl Priority {
     /// Returns the level, unless this is [`Priority::default`]. A broker may rank a message without a priority differently.
-    #[must_use]
-    pub fn chosen_level(self) -> Option<u8> {
+    fn chosen_level(self) -> Option<u8> {
         (self.0 != Self::UNSET).then_some(self.0)
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::key::group_of_key;
 use super::{GROUP_ID, Message, RECEIVED_EXCHANGE, RECEIVED_ROUTING_KEY, Value};
+use crate::internal::DestinationInternals;
 use crate::time::Timestamp;
 
 /// The length that marks a header without a value.

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use easy_ext::ext;
+
 use super::convert::{FromValue, read_named};
 use super::entries::Entries;
 use super::{MessageError, Value, property_name};
@@ -21,14 +23,6 @@ impl Properties {
 
     /// Name of the property that identifies the type serialised in the body.
     pub const TYPE_NAME: &str = "_type";
-
-    /// Checks that applications may use `name` as a property name.
-    ///
-    /// # Errors
-    /// Returns [`MessageError::Name`] with the violated rule.
-    pub fn check_name(name: &str) -> Result<(), MessageError> {
-        property_name::check_name(name)
-    }
 
     /// Returns the value of a property without converting it.
     #[must_use]
@@ -55,11 +49,6 @@ impl Properties {
         property_name::check_value(name, &value)?;
         self.set_unchecked(name, value);
         Ok(())
-    }
-
-    /// Sets a property without validation. Intended for providers and wire decoders.
-    pub fn set_unchecked(&mut self, name: impl AsRef<str> + Into<Arc<str>>, value: Value) {
-        self.0.insert(name, value);
     }
 
     /// Removes a property and returns its value.
@@ -93,5 +82,22 @@ impl Properties {
     #[must_use]
     pub fn size(&self) -> usize {
         self.0.size()
+    }
+}
+
+/// The methods of [`Properties`] that only Corriere's own crates call.
+#[ext(PropertiesInternals)]
+pub impl Properties {
+    /// Checks that applications may use `name` as a property name.
+    ///
+    /// # Errors
+    /// Returns [`MessageError::Name`] with the violated rule.
+    fn check_name(name: &str) -> Result<(), MessageError> {
+        property_name::check_name(name)
+    }
+
+    /// Sets a property without validation. Intended for providers and wire decoders.
+    fn set_unchecked(&mut self, name: impl AsRef<str> + Into<Arc<str>>, value: Value) {
+        self.0.insert(name, value);
     }
 }

@@ -3,6 +3,7 @@
 use super::*;
 use crate::MessageId;
 use crate::id::resend_id;
+use crate::internal::MessageInternals;
 
 fn one_of_each_kind() -> [Message; 6] {
     let mut map = MapBody::new();
@@ -202,7 +203,8 @@ fn sending_a_received_message_gives_it_a_new_identity() {
     message.headers_mut().preserved_id = Some("ID:AMQP_ULONG:1".into());
     set_amqp_sections(&mut message, Some("sections".into()));
     assert_eq!(message.headers().jms_message_id().as_deref(), Some("ID:AMQP_ULONG:1"));
-    let (queue, id) = ("queue://next".parse().unwrap(), "ID:p:2".parse().unwrap());
+    let queue = "queue://next".parse().unwrap();
+    let id = "ID:p:2".parse().unwrap();
     crate::client::set_send_headers(
         &mut message,
         &queue,

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use easy_ext::ext;
+
 use crate::destination::Destination;
 use crate::id::{SubscriptionId, TransactionId};
 use crate::setters::setters;
@@ -122,11 +124,14 @@ impl Cause {
             dead_letter_queue: None,
         }
     }
+}
 
+/// The methods of [`Cause`] that only Corriere's own crates call.
+#[ext(CauseInternals)]
+pub impl Cause {
     /// Creates the cause for the messages of a transaction that could not commit. They are flagged as redelivered,
     /// but do not use up an attempt if the reason is that a destination or the broker `is_full`.
-    #[must_use]
-    pub fn failed_commit(text: impl Into<Arc<str>>, is_full: bool) -> Self {
+    fn failed_commit(text: impl Into<Arc<str>>, is_full: bool) -> Self {
         let kind = if is_full { CauseKind::Overtaken } else { CauseKind::Failure };
         Self { kind, ..Self::failure(text) }
     }

@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+use easy_ext::ext;
+
+use crate::internal::MessageInternals;
 use crate::message::{DUPLICATE_ID, Message, REPLACE_KEY};
 
 /// An optional provider feature.
@@ -127,20 +130,33 @@ impl Capabilities {
         Self(capabilities.iter().fold(0, |set, capability| set | 1 << *capability as u8))
     }
 
-    /// Returns the capabilities that are in either set.
-    #[doc(hidden)]
+    pub(crate) fn without(self, capability: Capability) -> Self {
+        Self(self.0 & !Self::of(&[capability]).0)
+    }
+
+    /// Returns `true` if the set contains `capability`.
     #[must_use]
-    pub fn union(self, other: Self) -> Self {
+    pub fn has(self, capability: Capability) -> bool {
+        self.0 & (1 << capability as u8) != 0
+    }
+}
+
+/// The methods of [`Capabilities`] that only Corriere's own crates call.
+#[ext(CapabilitiesInternals)]
+pub impl Capabilities
+where
+    Self: Sized,
+{
+    /// Returns the capabilities that are in either set.
+    fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
     /// Returns the capability that a `duplicate_id` or a `replace_key` of `message` needs, if the set lacks it.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn missing_for(self, message: &Message) -> Option<Capability> {
+    fn missing_for(self, message: &Message) -> Option<Capability> {
         let lacks =
             |capability, property| !self.has(capability) && message.properties().get(property).is_some();
-        // The id of a forwarded message was the wish of its previous sender.
+        // The id of a forwarded message was requested by its previous sender.
         let missing = if lacks(Capability::DuplicateIds, DUPLICATE_ID) && !message.has_received_properties() {
             Capability::DuplicateIds
         } else if lacks(Capability::ReplaceKeys, REPLACE_KEY) {
@@ -150,15 +166,5 @@ impl Capabilities {
         };
         // A bridge must be able to pass on whatever its own broker has accepted.
         if message.is_bridged() { None } else { Some(missing) }
-    }
-
-    pub(crate) fn without(self, capability: Capability) -> Self {
-        Self(self.0 & !Self::of(&[capability]).0)
-    }
-
-    /// Returns `true` if the set contains `capability`.
-    #[must_use]
-    pub fn has(self, capability: Capability) -> bool {
-        self.0 & (1 << capability as u8) != 0
     }
 }

@@ -352,14 +352,14 @@ pub struct Subscribe {
     pub redelivery: Option<RedeliveryOverrides>,
     /// The consumer group and its start, which have passed [`Provider::check_cursor`](super::Provider::check_cursor).
     pub cursor: Cursor,
-    /// What only some providers need to know.
+    /// The options that only some providers need.
     pub options: SubscriptionOptions,
 }
 
-/// What a consumer tells the providers that it concerns. The others ignore it.
+/// The options of a consumer that concern only some providers. The other providers ignore them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SubscriptionOptions {
-    /// Whether the consumer rejects what it gives up on, so that its queue's dead-letter exchange gets it.
+    /// Whether the consumer rejects the messages that it gives up on, so that its queue's dead-letter exchange gets them.
     pub uses_dead_letter_exchange: bool,
     /// Whether to refuse the consumer, as an invalid destination, if the queue may drop messages that it gives back.
     pub needs_free_returns: bool,
@@ -401,7 +401,7 @@ pub struct DeadLetter {
     pub session: SessionId,
     /// The destination of the message's consumer, which may have wildcards.
     pub subscribed: Destination,
-    /// That consumer.
+    /// The consumer that has received the message.
     pub subscriber: super::Subscriber,
     /// The message as the consumer has received it.
     pub message: Arc<Message>,

@@ -36,19 +36,15 @@ pub struct ConnectOptions {
     /// in-process client.
     pub peer: Option<RemotePeer>,
     /// Whether to ask a remote broker for [`Event::BrokersListed`](super::Event::BrokersListed).
-    #[doc(hidden)]
     pub wants_broker_list: bool,
     /// Whether a send whose answer is lost may be repeated with the same id on another connection, as by `failover:`.
     pub may_resend: bool,
     /// Whether the connection exists for one [`Command::ListSubscriptions`](super::Command::ListSubscriptions).
     /// ActiveMQ is then asked during the login, and the command returns the list of that moment.
-    #[doc(hidden)]
     pub wants_subscription_list: bool,
     /// Whether a provider may create a missing queue or topic.
-    #[doc(hidden)]
     pub creation: Creation,
-    /// What the URL says that an OpenWire broker can do, because its handshake does not.
-    #[doc(hidden)]
+    /// The capabilities that the URL declares for an OpenWire broker, because its handshake does not reveal them.
     pub declared: Capabilities,
 }
 
@@ -74,7 +70,6 @@ impl ConnectOptions {
     }
 
     /// Returns whether a connection presents a user name, a password or a certificate.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_credentials(&self) -> bool {
         self.user.is_some()
@@ -86,7 +81,6 @@ impl ConnectOptions {
     /// Returns whether these options may be used with `url`, which came from the network instead of the
     /// configuration. The system's trust store verifies nothing here, because whoever chooses the host name can
     /// get a public certificate for it.
-    #[doc(hidden)]
     #[must_use]
     pub fn trusts_unlisted(&self, url: &str) -> bool {
         if self.tls.ca.is_some() { url.starts_with("ssl://") } else { !self.has_credentials() }
@@ -116,7 +110,6 @@ pub struct RemotePeer {
     /// The user whose credentials the acceptor has verified, or `None` for an anonymous client.
     pub verified_user: Option<Arc<str>>,
     /// The account to which the broker charges what the client creates. If `None`, no quota applies.
-    #[doc(hidden)]
     pub account: Option<Account>,
 }
 

@@ -1,4 +1,4 @@
-//! What the connections of one factory share in order to decide whether to create a missing queue or topic.
+//! The state that the connections of one factory share in order to decide whether to create a missing queue or topic.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use crate::destination::Destination;
 /// The number of destinations that a factory remembers. It keeps the first ones, which include those of its listeners.
 const MAX_REMEMBERED: usize = 10_000;
 
-/// The setting `create_destinations`, and the destinations that are known to have existed. Clones share the latter, so
-/// that a reconnect does not forget them.
+/// The setting `create_destinations`, and the destinations that are known to have existed. Clones share those
+/// destinations, so that a reconnect does not forget them.
 #[derive(Clone, Debug, Default)]
 pub struct Creation {
     /// Whether `create_destinations` is `false`.

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use easy_ext::ext;
+
 use crate::time::Timestamp;
 
 /// The name under which Kafka or NATS keeps a consumer's progress, and where a new one starts. Other brokers refuse
@@ -39,17 +41,18 @@ impl Cursor {
     pub fn with_start(self, start: StartPosition) -> Self {
         Self { start: Some(start), ..self }
     }
+}
 
+/// The methods of [`Cursor`] that only Corriere's own crates call.
+#[ext(CursorInternals)]
+pub impl Cursor {
     /// Returns `true` if neither field is set.
-    #[must_use]
-    pub fn is_default(&self) -> bool {
+    fn is_default(&self) -> bool {
         self.group.is_none() && self.start.is_none()
     }
 
     /// Returns why a broker without a log refuses this cursor.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn refusal(&self) -> String {
+    fn refusal(&self) -> String {
         let setting = if self.group.is_some() { "consumer_group" } else { "start_position" };
         format!("`{setting}` has a meaning only on Kafka and NATS; remove it for this broker")
     }

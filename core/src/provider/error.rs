@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use easy_ext::ext;
 use thiserror::Error;
 
 use super::Capability;
@@ -21,10 +22,11 @@ pub struct MemoryHolder {
     pub bytes: u64,
 }
 
-impl MemoryHolder {
-    #[doc(hidden)]
-    #[must_use]
-    pub fn new(destination: String, bytes: u64) -> Self {
+/// The methods of [`MemoryHolder`] that only Corriere's own crates call.
+#[ext(MemoryHolderInternals)]
+pub impl MemoryHolder {
+    /// Creates the entry for a destination that holds `bytes` of memory.
+    fn new(destination: String, bytes: u64) -> Self {
         Self { destination, bytes }
     }
 }
@@ -371,7 +373,8 @@ mod tests {
     use super::*;
 
     fn full(waited: Duration, holders: Vec<MemoryHolder>) -> String {
-        let (message_id, destination) = ("ID:p:1".to_owned(), "queue://orders".to_owned());
+        let message_id = "ID:p:1".to_owned();
+        let destination = "queue://orders".to_owned();
         ProviderError::MemoryFull { message_id, destination, waited, limit: 1_000, holders }.to_string()
     }
 
@@ -389,7 +392,8 @@ mod tests {
     #[test]
     fn store_full_error_includes_the_reason() {
         let full = |waited| {
-            let (message_id, destination) = ("ID:p:1".to_owned(), "queue://orders".to_owned());
+            let message_id = "ID:p:1".to_owned();
+            let destination = "queue://orders".to_owned();
             let reason = "40 of 40 segments are in use".to_owned();
             ProviderError::StoreFull { message_id, destination, waited, reason }.to_string()
         };

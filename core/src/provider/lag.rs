@@ -25,11 +25,11 @@ struct Gauge {
 
 impl LagGauge {
     /// Creates a gauge that is listed from its first value until its last clone is dropped.
-    #[doc(hidden)]
     #[must_use]
     pub fn register(destination: &Destination, kind: &SubscriptionKind) -> Self {
         let subscription = kind.name().cloned().unwrap_or_default();
-        let (messages, oldest) = Default::default();
+        let messages = Default::default();
+        let oldest = Default::default();
         let gauge = Arc::new(Gauge { destination: destination.clone(), subscription, messages, oldest });
         // Each temporary name would add a series that a metrics recorder cannot remove.
         if !destination.is_temporary() {
@@ -52,14 +52,12 @@ impl LagGauge {
     }
 
     /// Returns the destination, the subscription name and the age of each gauge that has one.
-    #[doc(hidden)]
     #[must_use]
     pub fn all_ages() -> Vec<(Destination, Arc<str>, Duration)> {
         Self::list(|gauge| *gauge.oldest.lock())
     }
 
     /// Returns the destination, the subscription name and the value of each gauge.
-    #[doc(hidden)]
     #[must_use]
     pub fn all() -> Vec<(Destination, Arc<str>, u64)> {
         Self::list(|gauge| *gauge.messages.lock())

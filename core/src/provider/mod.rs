@@ -9,14 +9,14 @@
 //! completes.
 
 mod access;
-mod ack;
-mod capability;
+pub(crate) mod ack;
+pub(crate) mod capability;
 mod command;
 mod completion;
 mod connect_options;
 mod creation;
-mod cursor;
-mod error;
+pub(crate) mod cursor;
+pub(crate) mod error;
 mod event;
 mod lag;
 mod mailbox;
@@ -45,7 +45,6 @@ pub use command::{
 };
 pub use completion::BranchRequest;
 pub use connect_options::{ConnectOptions, RemotePeer, TlsFiles};
-#[doc(hidden)]
 pub use creation::Creation;
 pub use cursor::{Cursor, StartPosition};
 pub use error::{MemoryHolder, ProviderError};
@@ -64,6 +63,7 @@ pub use subscription_kind::{ListedSubscription, SHARED_CLIENT_ID, SubscriptionKi
 pub use waiting_retry::{RetryChange, RetryRequest, WaitingRetry};
 
 use crate::destination::Destination;
+use crate::internal::{CursorInternals, DestinationRoutingInternals};
 use crate::message::Message;
 use crate::redelivery::RedeliveryPolicy;
 use crate::selector::Selector;
@@ -72,7 +72,7 @@ use crate::time::Clock;
 /// A source of connections to an embedded or remote broker.
 #[async_trait]
 pub trait Provider: Debug + Send + Sync {
-    /// Returns the constant facts about the broker. Default: those of Corriere's own.
+    /// Returns the constant facts about the broker. Default: those of Corriere's own broker.
     fn profile(&self) -> Profile {
         Profile::CORRIERE
     }
@@ -150,13 +150,11 @@ pub trait Provider: Debug + Send + Sync {
     }
 
     /// Returns the number of messages in a queue or a named subscription, if the provider knows it without I/O.
-    #[doc(hidden)]
     fn backlog(&self, _destination: &Destination, _subscription: Option<&str>) -> Option<u64> {
         None
     }
 
     /// Returns whether a queue has ever had a consumer, or a topic has a subscription, if the provider knows it without I/O.
-    #[doc(hidden)]
     fn has_receiver(&self, _destination: &Destination) -> Option<bool> {
         None
     }

@@ -8,7 +8,7 @@ use super::{Capabilities, Capability};
 pub struct Profile {
     /// The broker's name, such as `Kafka`.
     pub name: &'static str,
-    /// What a connection would report. `None` if no capability can be ruled out.
+    /// The capabilities that a connection would report. `None` if no capability can be ruled out.
     pub capabilities: Option<Capabilities>,
     /// The size of the largest message that a server with default settings accepts, unless
     /// [`Provider::check_send`](super::Provider::check_send) applies that limit.
@@ -39,16 +39,16 @@ pub struct Profile {
 /// Where a failed message waits for its next attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryDelays {
-    /// In its consumer. Closing that ends the delay, and can reorder the prefetched messages.
+    /// The message waits in its consumer. Closing the consumer ends the delay, and can reorder the prefetched messages.
     HeldByConsumer,
-    /// Unacknowledged in the connection, where it outlasts its consumer.
+    /// The message waits unacknowledged in the connection, where it outlasts its consumer.
     HeldByConnection,
-    /// In the broker, with its attempts. Closing a consumer costs its messages nothing.
+    /// The message waits in the broker, which stores its attempts. Closing a consumer costs its messages nothing.
     StoredByBroker,
 }
 
 impl Profile {
-    /// Corriere's own broker.
+    /// The profile of Corriere's own broker.
     pub const CORRIERE: Self = Self {
         name: "Corriere",
         capabilities: None,

@@ -44,7 +44,6 @@ pub fn provider_for(scheme: &str, address: &str) -> Result<Arc<dyn Provider>, Pr
 }
 
 /// Says which Cargo feature to enable, if `scheme` belongs to a provider of Corriere that the program was built without.
-#[doc(hidden)]
 #[must_use]
 pub fn missing_feature(scheme: &str) -> Option<String> {
     let feature = cargo_feature::of_scheme(scheme)?;

@@ -30,11 +30,11 @@ impl RetryRequest {
 /// A way to end the wait of a failed message.
 #[derive(Clone, Debug)]
 pub enum RetryChange {
-    /// Ends its delay. It keeps its attempts.
+    /// Ends the message's delay. The message keeps its attempts.
     RunNow,
-    /// Acknowledges it.
+    /// Acknowledges the message.
     Delete,
-    /// Moves it to its dead-letter queue, with this cause.
+    /// Moves the message to its dead-letter queue, with this cause.
     DeadLetter(Cause),
 }
 
@@ -43,7 +43,7 @@ pub enum RetryChange {
 pub struct WaitingRetry {
     /// The message.
     pub message: Arc<Message>,
-    /// The attempts that have failed.
+    /// The number of attempts that have failed.
     pub failures: u32,
     /// The error of the latest attempt, if that was in this process.
     pub last_error: Option<Arc<str>>,

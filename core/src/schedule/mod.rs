@@ -9,12 +9,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use easy_ext::ext;
+
 pub use self::request::{MANAGEMENT_TOPIC, SchedulerAction, SchedulerRequest};
+use crate::internal::{MessageErrorInternals, MessageInternals, PropertiesInternals};
 use crate::message::{DELIVERY_TIME, Message, MessageError, Value};
 use crate::time::Timestamp;
 
 /// The start of the name of a queue whose one message is the progress of a recurring job, and waits for no consumer.
-#[doc(hidden)]
 pub const PROGRESS_QUEUE_PREFIX: &str = "corriere.progress.";
 
 /// Name of the property that holds the delay before the first delivery, in milliseconds.
@@ -118,19 +120,6 @@ impl Schedule {
         self.cron.is_some() || self.repeats > 0
     }
 
-    /// Returns whether the schedule specifies only a JMS delivery time, with no additional delay and no
-    /// repetition.
-    #[must_use]
-    pub fn is_delivery_time(&self) -> bool {
-        self.start.is_some() && self.delay.is_none() && !self.is_recurring()
-    }
-
-    /// Returns whether the schedule consists only of a JMS delivery time that has been reached at `now`.
-    #[must_use]
-    pub fn has_elapsed(&self, now: Timestamp) -> bool {
-        self.is_delivery_time() && self.start <= Some(now)
-    }
-
     /// Reads the schedule of a message. Returns `None` if the message has no scheduling properties.
     ///
     /// # Errors
@@ -171,9 +160,25 @@ impl Schedule {
         }
         Ok(self)
     }
+}
+
+/// The methods of [`Schedule`] that only Corriere's own crates call.
+#[ext(ScheduleInternals)]
+#[doc(hidden)]
+pub impl Schedule {
+    /// Returns whether the schedule specifies only a JMS delivery time, with no additional delay and no
+    /// repetition.
+    fn is_delivery_time(&self) -> bool {
+        self.start.is_some() && self.delay.is_none() && !self.is_recurring()
+    }
+
+    /// Returns whether the schedule consists only of a JMS delivery time that has been reached at `now`.
+    fn has_elapsed(&self, now: Timestamp) -> bool {
+        self.is_delivery_time() && self.start <= Some(now)
+    }
 
     /// Replaces the scheduling properties of `message`, even if the message is read-only.
-    pub fn apply_to(&self, message: &mut Message) {
+    fn apply_to(&self, message: &mut Message) {
         let repeats = (self.repeats > 0).then(|| match self.repeats {
             Self::FOREVER => Value::Int(-1),
             count => i32::try_from(count).map_or(Value::Long(count.into()), Value::Int),

@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use super::{JOB_ID, NEXT_TIME, long, read_millis};
 use crate::destination::{Destination, DestinationKind};
+use crate::internal::{MessageErrorInternals, MessageInternals, PropertiesInternals};
 use crate::message::{Body, Message, MessageError, Value};
 use crate::time::Timestamp;
 
@@ -75,7 +76,8 @@ impl SchedulerRequest {
             _ => Err("expected BROWSE, REMOVE or REMOVEALL"),
         };
         let destination = message.property::<String>(DESTINATION)?.map(|name| name.parse::<Destination>());
-        let (start, end) = (read_millis(message, START_TIME)?, read_millis(message, END_TIME)?);
+        let start = read_millis(message, START_TIME)?;
+        let end = read_millis(message, END_TIME)?;
         Ok(Self {
             action: action.map_err(|reason| MessageError::property_value(ACTION, reason))?,
             destination: destination

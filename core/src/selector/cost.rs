@@ -23,7 +23,8 @@ pub(super) struct Cost {
 impl Cost {
     pub(super) fn of(root: &Expr) -> Self {
         // A loop needs no stack for a deeply nested selector.
-        let (mut total, mut unvisited) = (Self::default(), vec![root]);
+        let mut total = Self::default();
+        let mut unvisited = vec![root];
         while let Some(expr) = unvisited.pop() {
             total = total + NODE + Self::without_operands(expr);
             match expr {

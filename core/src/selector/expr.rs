@@ -77,7 +77,8 @@ impl Expr {
             Self::And(operands) => combine(false, operands.iter().map(|operand| operand.test(message)))?,
             Self::Or(operands) => combine(true, operands.iter().map(|operand| operand.test(message)))?,
             Self::Compare(comparison, operands, typing) => {
-                let (left, right) = (operands[0].evaluate(message)?, operands[1].evaluate(message)?);
+                let left = operands[0].evaluate(message)?;
+                let right = operands[1].evaluate(message)?;
                 match (&left, &right) {
                     (Scalar::String(a), Scalar::String(b)) if operands.iter().any(Self::is_id) => {
                         let [a, b] = [a, b].map(|id| Scalar::String(comparable_id(id).into()));

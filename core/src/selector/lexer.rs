@@ -4,6 +4,7 @@ use std::fmt;
 
 use super::SelectorError;
 use crate::Properties;
+use crate::internal::PropertiesInternals;
 
 const KEYWORDS: [&str; 11] =
     ["NULL", "TRUE", "FALSE", "NOT", "AND", "OR", "BETWEEN", "LIKE", "IN", "IS", "ESCAPE"];

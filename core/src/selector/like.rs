@@ -40,7 +40,8 @@ struct ShiftAnd {
 impl Pattern {
     /// Returns `None` if a segment exceeds [`MAX_WILDCARD_CHARS`].
     pub(super) fn new(pattern: &str, escape: Option<char>) -> Option<Self> {
-        let (mut segments, mut current) = (Vec::new(), Vec::new());
+        let mut segments = Vec::new();
+        let mut current = Vec::new();
         let mut input = pattern.chars().peekable();
         while let Some(c) = input.next() {
             match (c, input.next_if(|next| Some(c) == escape && ['%', '_', c].contains(next))) {
@@ -119,7 +120,8 @@ impl ShiftAnd {
     }
 
     fn find<'a>(&self, value: &'a str) -> Option<&'a str> {
-        let (last_word, last_bit) = ((self.length - 1) / 64, 1_u64 << ((self.length - 1) % 64));
+        let last_word = (self.length - 1) / 64;
+        let last_bit = 1_u64 << ((self.length - 1) % 64);
         // Bit `n` is set if the text read so far ends with the first `n + 1` characters of the segment.
         let mut partial = Positions::default();
         let mut rest = value.chars();
@@ -130,7 +132,9 @@ impl ShiftAnd {
             };
             let mut carry = 1;
             for (word, matching) in partial.iter_mut().zip(matching) {
-                (*word, carry) = (((*word << 1) | carry) & matching, *word >> 63);
+                let next_carry = *word >> 63;
+                *word = ((*word << 1) | carry) & matching;
+                carry = next_carry;
             }
             if partial[last_word] & last_bit != 0 {
                 return Some(rest.as_str());

@@ -15,8 +15,11 @@ use std::hash::{Hash, Hasher};
 use std::str::FromStr;
 use std::sync::Arc;
 
+use easy_ext::ext;
+
 use self::cost::{Cost, MAX_SCANS};
 use crate::Message;
+use crate::internal::MessageInternals;
 use crate::message::DELIVERY_COUNT;
 
 /// A parsed JMS message selector, which filters messages by their headers and properties.
@@ -68,43 +71,6 @@ impl Selector {
         Ok(selector)
     }
 
-    /// Like [`Selector::parse`], but without the limit on the cost, so that a stored selector keeps its meaning.
-    #[doc(hidden)]
-    pub fn parse_stored(source: &str) -> Result<Self, SelectorError> {
-        let (condition, uses_delivery_count) = (parser::parse(source)?, source.contains(DELIVERY_COUNT));
-        let cost = Cost::of(&condition);
-        Ok(Self(Arc::new(Inner { source: source.into(), condition, uses_delivery_count, cost })))
-    }
-
-    /// Returns the most work that one evaluation can take, in units of roughly one nanosecond. `header_bytes`
-    /// is the message's [`Message::header_size`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn cost(&self, header_bytes: usize) -> u64 {
-        self.0.cost.for_size(header_bytes)
-    }
-
-    /// Parses a selector, or returns `None` if `source` is empty or contains only whitespace.
-    ///
-    /// # Errors
-    /// Fails if a non-blank `source` is not a valid selector. See [`Selector::parse`].
-    pub fn parse_optional(source: &str) -> Result<Option<Self>, SelectorError> {
-        if source.trim_ascii().is_empty() { Ok(None) } else { Self::parse(source).map(Some) }
-    }
-
-    /// Like [`Selector::parse_optional`], but the selector parses a string as a number or a boolean when
-    /// comparing it with one. Use this for clients whose properties are always strings, such as STOMP
-    /// clients.
-    ///
-    /// # Errors
-    /// See [`Selector::parse`].
-    pub fn parse_converting(source: &str) -> Result<Option<Self>, SelectorError> {
-        if source.trim_ascii().is_empty() || source.starts_with(parser::CONVERT_STRINGS) {
-            return Self::parse_optional(source);
-        }
-        Self::parse(&format!("{}{source}", parser::CONVERT_STRINGS)).map(Some)
-    }
-
     /// Returns whether `message` matches the selector. A message does not match if the condition evaluates to
     /// SQL `UNKNOWN`, for example because a property is missing.
     ///
@@ -112,17 +78,6 @@ impl Selector {
     #[must_use]
     pub fn matches(&self, message: &Message) -> bool {
         self.0.condition.test(message) == Some(true)
-    }
-
-    /// Like [`Selector::matches`], but uses `delivery_count` as the value of `JMSXDeliveryCount`. Use this
-    /// for a queued message, whose delivery count header is not set yet.
-    #[must_use]
-    pub fn matches_delivery(&self, message: &Message, delivery_count: u32) -> bool {
-        if self.0.uses_delivery_count {
-            self.matches(&message.clone().received(delivery_count))
-        } else {
-            self.matches(message)
-        }
     }
 
     /// Returns the selector as a closure, for example to filter an admin operation: `queue.purge(selector.filter())`.
@@ -134,6 +89,59 @@ impl Selector {
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0.source
+    }
+}
+
+/// The methods of [`Selector`] that only Corriere's own crates call.
+#[ext(SelectorInternals)]
+#[doc(hidden)]
+pub impl Selector
+where
+    Self: Sized,
+{
+    /// Like [`Selector::parse`], but without the limit on the cost, so that a stored selector keeps its meaning.
+    fn parse_stored(source: &str) -> Result<Self, SelectorError> {
+        let condition = parser::parse(source)?;
+        let uses_delivery_count = source.contains(DELIVERY_COUNT);
+        let cost = Cost::of(&condition);
+        Ok(Self(Arc::new(Inner { source: source.into(), condition, uses_delivery_count, cost })))
+    }
+
+    /// Returns the most work that one evaluation can take, in units of roughly one nanosecond. `header_bytes`
+    /// is the message's [`Message::header_size`].
+    fn cost(&self, header_bytes: usize) -> u64 {
+        self.0.cost.for_size(header_bytes)
+    }
+
+    /// Parses a selector, or returns `None` if `source` is empty or contains only whitespace.
+    ///
+    /// # Errors
+    /// Fails if a non-blank `source` is not a valid selector. See [`Selector::parse`].
+    fn parse_optional(source: &str) -> Result<Option<Self>, SelectorError> {
+        if source.trim_ascii().is_empty() { Ok(None) } else { Self::parse(source).map(Some) }
+    }
+
+    /// Like [`Selector::parse_optional`], but the selector parses a string as a number or a boolean when
+    /// comparing it with one. Use this for clients whose properties are always strings, such as STOMP
+    /// clients.
+    ///
+    /// # Errors
+    /// See [`Selector::parse`].
+    fn parse_converting(source: &str) -> Result<Option<Self>, SelectorError> {
+        if source.trim_ascii().is_empty() || source.starts_with(parser::CONVERT_STRINGS) {
+            return Self::parse_optional(source);
+        }
+        Self::parse(&format!("{}{source}", parser::CONVERT_STRINGS)).map(Some)
+    }
+
+    /// Like [`Selector::matches`], but uses `delivery_count` as the value of `JMSXDeliveryCount`. Use this
+    /// for a queued message, whose delivery count header is not set yet.
+    fn matches_delivery(&self, message: &Message, delivery_count: u32) -> bool {
+        if self.0.uses_delivery_count {
+            self.matches(&message.clone().received(delivery_count))
+        } else {
+            self.matches(message)
+        }
     }
 }
 

@@ -37,7 +37,8 @@ pub(super) fn parse(source: &str) -> Result {
         .strip_prefix(CONVERT_STRINGS)
         .map_or((source, Typing::Strict), |rest| (rest, Typing::ConvertStrings));
     let mut parser = Parser { typing, tokens: tokenize(source)?, position: 0, depth: 0 };
-    let (start, expr) = (parser.peek(), parser.or()?);
+    let start = parser.peek();
+    let expr = parser.or()?;
     if parser.peek().kind != Kind::End {
         return Err(parser.peek().expected("AND, OR or the end of the selector"));
     }
@@ -93,7 +94,8 @@ impl<'a> Parser<'a> {
     }
 
     fn logical(&mut self, keyword: &str, operand: Rule<'a>, build: fn(Vec<Expr>) -> Expr) -> Result {
-        let (start, first) = (self.peek(), operand(self)?);
+        let start = self.peek();
+        let first = operand(self)?;
         if !self.peek().is(keyword) {
             return Ok(first);
         }
@@ -108,7 +110,8 @@ impl<'a> Parser<'a> {
         if self.eat("NOT") {
             return Ok(Expr::Not(self.nested(|parser| parser.typed(Type::Boolean, Self::not))?.into()));
         }
-        let (start, left) = (self.peek(), self.sum()?);
+        let start = self.peek();
+        let left = self.sum()?;
         match self.eat_any(&COMPARISONS) {
             Some(comparison) => self.comparison(start, left, comparison),
             None => self.predicate(start, left),
@@ -134,12 +137,14 @@ impl<'a> Parser<'a> {
             Expr::Field(field) => Ok(field),
             _ => Err(start.error(format!("the left operand of {operator} must be an identifier"))),
         };
-        let (is, negated) = (self.eat("IS"), self.eat("NOT"));
+        let is = self.eat("IS");
+        let negated = self.eat("NOT");
         let expr = if is {
             self.require("NULL")?;
             Expr::IsNull(field(left, "IS NULL")?)
         } else if self.eat("IN") {
-            let (field, mut list) = (field(left, "IN")?, self.list()?);
+            let field = field(left, "IN")?;
+            let mut list = self.list()?;
             if field.is_id() {
                 list = list.iter().map(|id| comparable_id(id).to_owned()).collect();
             }
@@ -147,7 +152,8 @@ impl<'a> Parser<'a> {
         } else if self.eat("LIKE") {
             return Ok(Expr::Like { field: field(left, "LIKE")?, pattern: self.pattern()?.into(), negated });
         } else if self.eat("BETWEEN") {
-            let (value, low) = (Type::Number.check(left, start)?, self.typed(Type::Number, Self::sum)?);
+            let value = Type::Number.check(left, start)?;
+            let low = self.typed(Type::Number, Self::sum)?;
             self.require("AND")?;
             let operands = Box::new([value, low, self.typed(Type::Number, Self::sum)?]);
             return Ok(Expr::Between { operands, negated, typing: self.typing });
@@ -169,7 +175,8 @@ impl<'a> Parser<'a> {
     }
 
     fn pattern(&mut self) -> Result<Pattern> {
-        let (start, text) = (self.peek(), self.string()?);
+        let start = self.peek();
+        let text = self.string()?;
         let mut escape = None;
         if self.eat("ESCAPE") {
             let token = self.peek();
@@ -189,7 +196,8 @@ impl<'a> Parser<'a> {
     }
 
     fn arithmetic(&mut self, operators: &[(&str, Operator)], operand: Rule<'a>) -> Result {
-        let (start, first) = (self.peek(), operand(self)?);
+        let start = self.peek();
+        let first = operand(self)?;
         let mut rest = Vec::new();
         while let Some(operator) = self.eat_any(operators) {
             if matches!(operator, Operator::Add) && [start.kind, self.peek().kind].contains(&Kind::String) {
@@ -243,7 +251,8 @@ impl<'a> Parser<'a> {
     }
 
     fn field(&mut self) -> Result<Field> {
-        let (name, next) = (self.advance(), self.peek());
+        let name = self.advance();
+        let next = self.peek();
         if next.is("(") {
             return Err(
                 name.error(format!("cannot call {name}: functions are an unsupported ActiveMQ extension"))

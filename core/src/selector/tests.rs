@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use proptest::prelude::*;
 
 use super::*;
+use crate::internal::{MessageInternals, PropertiesInternals, SelectorInternals};
 use crate::{Timestamp, Value};
 
 fn message() -> Message {
@@ -162,7 +163,8 @@ fn identifiers_refer_to_headers_and_properties() {
 
 #[test]
 fn like_supports_wildcards_and_escape_characters() {
-    let (repetitive, long) = (format!("'{}'", "%a".repeat(5000)), "a".repeat(100_000));
+    let repetitive = format!("'{}'", "%a".repeat(5000));
+    let long = "a".repeat(100_000);
     for (pattern, value, expected) in [
         ("'a.b%'", "axbc", false),
         ("'50!%' ESCAPE '!'", "50%", true),
@@ -280,7 +282,8 @@ proptest! {
             }
         }
         let padding = "x".repeat(padding);
-        let (pattern, value) = (format!("%{head}{padding}{tail}%"), format!("{start}{padding}{end}"));
+        let pattern = format!("%{head}{padding}{tail}%");
+        let value = format!("{start}{padding}{end}");
         let expected = backtrack(&Vec::from_iter(pattern.chars()), &Vec::from_iter(value.chars()));
         prop_assert_eq!(matches_property(&format!("p LIKE '{pattern}'"), "p", &value), expected);
     }

@@ -4,7 +4,6 @@
 //! `https` feature adds the configuration of the HTTP client `ureq`.
 
 mod client;
-#[doc(hidden)]
 pub mod crypto;
 #[cfg(feature = "https")]
 mod https;

@@ -25,7 +25,8 @@ pub(super) fn registration(bean: &Bean, constructor: &Constructor) -> TokenStrea
         let ty = &argument.ty;
         argument.emit(&quote!(#private::ArgumentProbe::<#ty>::BEANS))
     });
-    let (checks, prepare) = (check_arguments(constructor), prepare(bean, constructor));
+    let checks = check_arguments(constructor);
+    let prepare = prepare(bean, constructor);
     let probes = interface_probes();
     quote! {
         const _: () = {
@@ -75,14 +76,17 @@ fn prepare(bean: &Bean, constructor: &Constructor) -> TokenStream {
     let Constructor { path, arguments, is_async, returned, .. } = constructor;
     // Mixed-site hygiene avoids clashes with user identifiers.
     let local = |name: &str| Ident::new(name, Span::mixed_site());
-    let (settings, beans, output) = (local("settings"), local("beans"), local("output"));
+    let settings = local("settings");
+    let beans = local("beans");
+    let output = local("output");
     let values: Vec<Ident> = (0..arguments.len())
         .map(|index| format_ident!("argument_{index}", span = Span::mixed_site()))
         .collect();
     // Call `prepare` only once per argument, because the compiler reports an unsupported argument type at
     // every use.
     let read = arguments.iter().zip(&values).map(|(argument, value)| {
-        let (ty, span) = (&argument.ty, argument.ty.span());
+        let ty = &argument.ty;
+        let span = argument.ty.span();
         let via = quote_spanned!(span=> <#private::BeanArgumentKind<{ #private::ArgumentProbe::<#ty>::IS_BEAN }, { #private::ArgumentProbe::<#ty>::IS_CONFIGURATION }> as #private::SelectBeanVia>::Via);
         quote_spanned! {span=>
             let #value = <#ty as #private::ConstructorArgument<#via>>::prepare(#settings.clone())?;
@@ -156,7 +160,8 @@ fn check_arguments(constructor: &Constructor) -> TokenStream {
         quote_spanned!(span=> const _: () = ::core::assert!(!(#this && (#(#earlier)||*)), #message);)
     });
     let named = arguments.iter().filter_map(|argument| {
-        let (bean, this) = (argument.bean.as_ref()?, is_configuration(argument));
+        let bean = argument.bean.as_ref()?;
+        let this = is_configuration(argument);
         let message = LitStr::new(
             "`#[bean(\"…\")]` cannot be applied to the configuration argument; use `Bean<T>` to \
              inject a bean",

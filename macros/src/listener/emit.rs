@@ -62,7 +62,8 @@ pub(super) fn listeners(
     listeners: &[Listener],
 ) -> TokenStream {
     let private = quote!(::corriere::__private);
-    let (names, invoke) = (constant_names(name, listeners), &handler.invoke);
+    let names = constant_names(name, listeners);
+    let invoke = &handler.invoke;
     let definitions = listeners.iter().map(|listener| definition(handler, listener));
     quote! {
         const _: () = {

@@ -20,7 +20,8 @@ pub(super) fn metadata(argument: &Argument) -> TokenStream {
 pub(super) fn function(function: &Function) -> TokenStream {
     let private = quote!(::corriere::__private);
     let Function { path, arguments, .. } = function;
-    let (invocation, converter) = (local("invocation"), local("converter"));
+    let invocation = local("invocation");
+    let converter = local("converter");
     let values = argument_names(function);
     let passed = arguments.iter().zip(&values).map(|((_, source), value)| match source {
         Source::Receiver => quote!(&*#value),
@@ -53,13 +54,16 @@ pub(super) fn extract_arguments(
     values: &[Ident],
 ) -> Vec<TokenStream> {
     let private = quote!(::corriere::__private);
-    let (extracted, error) = (local("extracted"), local("error"));
+    let extracted = local("extracted");
+    let error = local("error");
     let statements = function.arguments.iter().zip(values).map(|((argument, source), value)| {
-        let (ty, span) = (&argument.ty, argument.ty.span());
+        let ty = &argument.ty;
+        let span = argument.ty.span();
         let result = if let Source::Header(name) = source {
             quote_spanned!(span=> <#ty as #private::FromHeader>::from_header(#invocation.message(), #name))
         } else {
-            let (extractor, metadata) = (extractor(ty), metadata(argument));
+            let extractor = extractor(ty);
+            let metadata = metadata(argument);
             quote_spanned!(span=> #extractor::from_delivery(#invocation.for_argument(&#metadata)).await)
         };
         quote_spanned! {span=>
@@ -75,7 +79,8 @@ pub(super) fn extract_arguments(
 /// Generates the expression that converts `call`, the handler's result, to an `Outcome`.
 pub(super) fn into_outcome(function: &Function, call: &TokenStream, converter: &TokenStream) -> TokenStream {
     let private = quote!(::corriere::__private);
-    let (ty, span) = (&function.returned.ty, function.returned.span);
+    let ty = &function.returned.ty;
+    let span = function.returned.span;
     let kind = quote_spanned!(span=> <#private::ReturnKind<{ #private::Returns::<#ty>::IS_RESULT }> as #private::SelectReturn>::Of<_>);
     quote_spanned!(span=> <#ty as #private::IntoOutcome<#kind>>::into_outcome(#call, #converter))
 }
@@ -126,7 +131,8 @@ fn check_arguments(function: &Function) -> TokenStream {
         quote_spanned!(ty.span()=> const _: () = ::core::assert!(!(#this && (#(#earlier)||*)), #message);)
     });
     let named = function.arguments.iter().filter_map(|(argument, _)| {
-        let (bean, probe) = (argument.bean.as_ref()?, probe(&argument.ty));
+        let bean = argument.bean.as_ref()?;
+        let probe = probe(&argument.ty);
         let message = LitStr::new(
             "`#[bean(\"…\")]` can only be applied to a bean argument; use `Bean<T>`",
             bean.span(),
@@ -139,7 +145,8 @@ fn check_arguments(function: &Function) -> TokenStream {
 /// Generates a compile-time assertion that the handler does not return `Option<Result<..>>`. With that type,
 /// an `Err` would be serialised and sent as the reply.
 fn check_return_type(function: &Function) -> TokenStream {
-    let (ty, span) = (&function.returned.ty, function.returned.span);
+    let ty = &function.returned.ty;
+    let span = function.returned.span;
     let message = LitStr::new(
         "an error inside this `Option` would be sent as a reply; return `Result<Option<T>, E>` instead",
         span,
@@ -156,7 +163,8 @@ pub(super) fn is_payload(ty: &Type) -> TokenStream {
 /// Generates the qualified path `<T as FromDelivery<Via>>` for an argument of type `ty`. `Via` is a marker
 /// type that selects the appropriate `FromDelivery` implementation.
 pub(super) fn extractor(ty: &Type) -> TokenStream {
-    let (private, span) = (quote!(::corriere::__private), ty.span());
+    let private = quote!(::corriere::__private);
+    let span = ty.span();
     // Use the argument's span throughout, so that the compiler merges duplicate errors.
     let via = quote_spanned!(span=> <#private::ArgumentKind<{ #private::Probe::<#ty>::IS_CONTEXT }, { #private::Probe::<#ty>::IS_BODY }> as #private::SelectVia>::Via);
     // On stable Rust, `span` covers only the first token of a type such as `Valid<Order>`.

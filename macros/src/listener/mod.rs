@@ -69,9 +69,11 @@ fn expand_function(arguments: TokenStream, item: &mut ItemFn) -> Result<TokenStr
     let mut owner = function.name.clone();
     owner.set_span(Span::call_site().located_at(owner.span()));
     let documentation = format!("The listener that calls [`fn@{owner}`].");
-    let (visibility, declaration) = (&item.vis, quote_spanned!(owner.span()=> enum #owner {}));
+    let visibility = &item.vis;
+    let declaration = quote_spanned!(owner.span()=> enum #owner {});
     let definitions = emit::listeners(&owner, "DEF", &Handler::from_function(&function), &listeners);
-    let (count, names) = (listeners.len(), emit::constant_names("DEF", &listeners));
+    let count = listeners.len();
+    let names = emit::constant_names("DEF", &listeners);
     let list = (count > 1).then(|| {
         quote! {
             impl #owner {

@@ -3,7 +3,7 @@
 
 use std::fmt::{Debug, Display};
 
-use corriere_config::schema::{self, Kind};
+use corriere_config::schema::{self, KeyKind};
 use corriere_config::{AckMode as ContainerAcknowledge, Concurrency as ContainerConcurrency};
 use darling::FromMeta;
 
@@ -80,7 +80,7 @@ fn attribute_accepts_the_same_keys_as_the_listeners_table() {
     let mut configured = vec!["id".to_owned()];
     for key in schema::table("listeners").unwrap().keys {
         match key.kind {
-            Kind::Table(keys) => {
+            KeyKind::Table(keys) => {
                 configured.extend(keys.iter().map(|inner| format!("{}.{}", key.name, inner.name)));
             }
             _ => configured.push(key.name.to_owned()),

@@ -150,7 +150,8 @@ fn check_payload(function: &Function, earlier: &[(Route, Function)]) -> TokenStr
         let shared =
             function.extractors().filter(move |ty| other.extractors().any(|other| text(other) == text(ty)));
         shared.map(move |ty| {
-            let (is_payload, message) = (is_payload(ty), duplicate_route(other));
+            let is_payload = is_payload(ty);
+            let message = duplicate_route(other);
             quote_spanned!(ty.span()=> const _: () = ::core::assert!(!#is_payload, #message);)
         })
     });

@@ -119,8 +119,8 @@ impl Dialect {
         self.is_corriere
     }
 
-    /// Returns whether the broker is known to act on a message's duplicate id, replace key and schedule. Others ignore
-    /// what they lack, and do not say what that is.
+    /// Returns whether the broker is known to act on a message's duplicate id, replace key and schedule. Other brokers
+    /// silently ignore the options that they do not support.
     pub(crate) fn has_send_options(self) -> bool {
         self.is_corriere
     }

@@ -34,7 +34,8 @@ pub fn to_exception(error: &ProviderError) -> Option<(JavaException, String)> {
 
 /// Parses an exception message as a durable subscription error. Returns `None` if it is not recognised.
 pub(crate) fn parse_exception(message: &str, name: &str, client_id: &str) -> Option<ProviderError> {
-    let (name, client_id) = (name.to_owned(), client_id.to_owned());
+    let name = name.to_owned();
+    let client_id = client_id.to_owned();
     if message.starts_with(IN_USE) {
         let holder = message.rsplit_once(HOLDER).map_or("another consumer", |(_, holder)| holder).to_owned();
         return Some(ProviderError::SubscriptionInUse { name, client_id, holder });
@@ -50,7 +51,8 @@ mod tests {
 
     #[test]
     fn subscription_errors_round_trip_through_java_exception_messages() {
-        let (name, client_id) = ("audit".to_owned(), "billing".to_owned());
+        let name = "audit".to_owned();
+        let client_id = "billing".to_owned();
         let in_use = ProviderError::SubscriptionInUse {
             name: name.clone(),
             client_id: client_id.clone(),

@@ -44,7 +44,6 @@ use crate::codec::structures::{ConsumerControl, ConsumerId, JournalTrace, Throwa
 pub const PEER_PROPERTY: &str = "CorriereRedelivery";
 
 /// The start of the exception message for a transaction that was rolled back because a send did not fit.
-#[doc(hidden)]
 pub const FULL_PREFIX: &str = "resources exhausted: ";
 
 /// The maximum length of an exception message in bytes. The value is chosen so that the encoded text always
@@ -115,7 +114,9 @@ impl RedeliveryRequest {
     fn parse_extension(throwable: &Throwable) -> Option<Self> {
         let (kind, _) = CLASSES.iter().find(|(_, class)| **class == *throwable.class)?;
         let mut lines = throwable.message.as_deref()?.splitn(3, '\n');
-        let (delay, listener, text) = (lines.next()?, lines.next()?, lines.next()?);
+        let delay = lines.next()?;
+        let listener = lines.next()?;
+        let text = lines.next()?;
         let delay = match delay {
             "" => None,
             number => Some(Duration::from_millis(number.parse().ok()?)),
@@ -171,8 +172,7 @@ fn format_throwable(throwable: &Throwable) -> String {
     }
 }
 
-/// Truncates `text` to [`MAX_TEXT_BYTES`] at a character boundary.
-#[doc(hidden)]
+/// Truncates `text` to `MAX_TEXT_BYTES` at a character boundary.
 pub fn truncate(text: &str) -> &str {
     let end = text.floor_char_boundary(MAX_TEXT_BYTES);
     text.get(..end).unwrap_or_default()

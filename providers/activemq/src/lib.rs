@@ -35,9 +35,7 @@
 
 mod client;
 mod codec;
-#[doc(hidden)]
 pub mod dialect;
-#[doc(hidden)]
 pub mod durable;
 pub mod extensions;
 mod fuzzing;
@@ -46,11 +44,9 @@ pub mod link;
 #[doc(hidden)]
 pub mod number_map;
 
-#[doc(hidden)]
 pub use client::backlog;
 pub use codec::{
     DEFAULT_MAXIMUM_FRAME_SIZE, DecodeError, DecodeErrorKind, EncodeError, EncodeErrorKind, FrameDecoder,
     FrameError, Structure, Version, WireFormat, conversion, negotiation, primitive, structures,
 };
-#[doc(hidden)]
 pub use fuzzing::fuzz;

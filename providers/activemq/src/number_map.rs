@@ -163,7 +163,8 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_b_tree_map(steps in prop::collection::vec((0..8_u8, 0..24_u64, 0..24_u64), 0..200)) {
-            let (mut map, mut model) = (NumberMap::<u64>::default(), BTreeMap::<u64, u64>::new());
+            let mut map = NumberMap::<u64>::default();
+            let mut model = BTreeMap::<u64, u64>::new();
             for (operation, first, last) in steps {
                 match operation {
                     0 | 1 => {

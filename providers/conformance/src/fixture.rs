@@ -79,7 +79,8 @@ impl Fixture {
         mode: AcknowledgeMode,
         texts: &[&str],
     ) -> Outcome<(Destination, Consumer)> {
-        let (queue, session) = (self.queue("q")?, self.session(mode).await?);
+        let queue = self.queue("q")?;
+        let session = self.session(mode).await?;
         send(&session.connection().create_session(AcknowledgeMode::Auto).await?, &queue, texts).await?;
         let consumer = session.create_consumer(&queue).await?;
         Ok((queue, consumer))

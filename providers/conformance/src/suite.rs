@@ -72,7 +72,8 @@ impl Suite {
             if !scenario.name.contains(&self.filter) {
                 continue;
             }
-            let (suite, permits) = (self.clone(), Arc::clone(&permits));
+            let suite = self.clone();
+            let permits = Arc::clone(&permits);
             tasks.spawn(async move {
                 let _permit = permits.acquire().await;
                 (scenario.name, suite.judge(scenario, format!("conformance.{run_id:x}.{number}")).await)

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::Destination;
+use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::ProviderError;
 use corriere_provider_kit::{Context, Subscription};
 use parking_lot::Mutex;
@@ -37,8 +38,8 @@ const MAX_FAILED_PROBES: u32 = 3;
 /// The topic that a probe asks for if it knows no other, because a request without one lists all topics. It does not have
 /// to exist, and the user needs no permission for it.
 const PROBE_TOPIC: &str = "corriere.probe";
-/// How long the result of declaring a topic stands, even if sends to it fail. Each declaration holds up the topic's
-/// other sends, and a thousand dead letters can be waiting for one topic.
+/// How long the result of declaring a topic is cached, even if sends to the topic fail. Each declaration holds up the
+/// topic's other sends, and a thousand dead letters can be waiting for one topic.
 const DECLARATION_LIFETIME: Duration = Duration::from_secs(5);
 const MAX_KNOWN_TOPICS: usize = 10_000;
 /// The number of partitions or replicas that selects the broker's default.
@@ -76,7 +77,7 @@ pub(crate) struct Cluster {
     pub(crate) settings: Settings,
     pub(crate) properties: ClientConfig,
     pub(crate) tokens: Option<Arc<Tokens>>,
-    /// The client for requests until there is a producer. It needs no permission of its own.
+    /// The client for requests until there is a producer. This client needs no permission of its own.
     ///
     /// Queries for offsets use it, and never a client that sends or fetches. When a leader changes, such a query frees
     /// metadata that librdkafka reads without a lock while it handles the answer to a send or a fetch.
@@ -85,7 +86,7 @@ pub(crate) struct Cluster {
     producers: Mutex<HashMap<Lane, Arc<Producer>>>,
     /// The topics that have been declared or looked up, and when.
     known_topics: Mutex<HashMap<String, Instant>>,
-    /// The topics whose absence a second look has confirmed.
+    /// The topics whose absence a second request has confirmed.
     missing_topics: Mutex<HashSet<String>>,
     /// The dead-letter topics that could not be declared lately.
     refused_topics: Mutex<HashMap<String, (Instant, ProviderError)>>,
@@ -102,7 +103,10 @@ impl Cluster {
         let tokens = settings.tokens(options).await?;
         let created = Producer::create(without_idempotence(&properties), tokens.clone()).await;
         let (observer, errors) = created.map_err(|error| settings.unreachable(error.to_string()))?;
-        let (producers, known_topics, missing_topics, refused_topics) = Default::default();
+        let producers = Default::default();
+        let known_topics = Default::default();
+        let missing_topics = Default::default();
+        let refused_topics = Default::default();
         let cluster = Arc::new(Self {
             context,
             settings,
@@ -218,7 +222,7 @@ impl Cluster {
         if partitions.is_empty() {
             return Vec::new();
         }
-        // This also tells the observer the current leaders.
+        // This request also tells the observer the current leaders.
         let leaders =
             find_leaders(Arc::clone(&self.observer), topic).await.ok().flatten().unwrap_or_default();
         let mut by_leader: HashMap<i32, Vec<i32>> = HashMap::new();
@@ -249,7 +253,8 @@ impl Cluster {
     /// Returns the offsets that each partition still has. A missing topic has no partitions.
     pub(crate) async fn log_ranges(self: &Arc<Self>, topic: &str) -> KafkaResult<Vec<Range<i64>>> {
         let partitions = count_partitions(Arc::clone(&self.observer), topic).await?.unwrap_or(0);
-        let (observer, topic) = (Arc::clone(&self.observer), topic.to_owned());
+        let observer = Arc::clone(&self.observer);
+        let topic = topic.to_owned();
         let fetch = move |partition: i32| -> KafkaResult<Range<i64>> {
             let (start, end) = observer.client().fetch_watermarks(&topic, partition, REQUEST_TIMEOUT)?;
             Ok(start..end)
@@ -338,7 +343,7 @@ impl Cluster {
             created.map_err(|error| error::convert(&error, Operation::Create { topic }))?;
             retry(|| self.expect_topic(topic)).await.map_err(failed)?
         };
-        // A queue and a topic with one name are the same object here.
+        // A queue and a topic with one name are the same Kafka topic.
         if !destination.is_temporary() {
             for alias in [Destination::queue(topic), Destination::topic(topic)].iter().flatten() {
                 self.context.note_existing(alias);
@@ -465,7 +470,8 @@ impl Cluster {
     /// Returns the host and the port of each node.
     async fn nodes(&self) -> KafkaResult<Vec<(String, u16)>> {
         // A cluster logs each request for a topic that the user may not see.
-        let (requester, known) = (self.requester(), self.known_topics.lock().keys().next().cloned());
+        let requester = self.requester();
+        let known = self.known_topics.lock().keys().next().cloned();
         blocking::run(move || {
             let topic = known.as_deref().unwrap_or(PROBE_TOPIC);
             let metadata = requester.client().fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;

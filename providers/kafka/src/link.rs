@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::{ProviderError, SubscriptionKind};
 use corriere_core::{Destination, Message};
 use corriere_provider_kit::{Batch, Confirm, Context, Failed, Link, Subscription, invalid_destination};
@@ -29,7 +30,8 @@ pub(crate) fn encode(
     spare_bytes: usize,
 ) -> Result<Record, ProviderError> {
     let record = Record::new(destination, message);
-    let (bytes, limit) = (record.bytes + spare_bytes, settings.max_record_bytes);
+    let bytes = record.bytes + spare_bytes;
+    let limit = settings.max_record_bytes;
     if bytes > limit {
         return Err(error::rejected(format!(
             "a message of {bytes} bytes to {destination} exceeds `kafka.message.max.bytes` ({limit})"
@@ -48,7 +50,8 @@ pub(crate) struct KafkaLink {
 impl KafkaLink {
     pub(crate) async fn connect(settings: Settings, context: Arc<Context>) -> Result<Self, ProviderError> {
         let cluster = Cluster::connect(settings, Arc::clone(&context)).await?;
-        let (watched, connection) = (Arc::clone(&cluster), Arc::clone(&context));
+        let watched = Arc::clone(&cluster);
+        let connection = Arc::clone(&context);
         context.spawn(async move {
             let reason = watched.wait_for_outage().await;
             connection.fail(&reason);

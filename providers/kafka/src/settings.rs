@@ -127,7 +127,8 @@ impl Settings {
                 if let Err(reason) =
                     oauth::check_tls_option(option.strip_prefix("kafka.").unwrap_or(option), value)
                 {
-                    let (option, reason) = (option.clone(), reason.to_owned());
+                    let option = option.clone();
+                    let reason = reason.to_owned();
                     return Err(ProviderError::InvalidOption { url: settings.url, option, reason });
                 }
             }

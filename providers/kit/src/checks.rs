@@ -1,5 +1,6 @@
 //! Rejects destinations and messages that need a feature that the provider lacks.
 
+use corriere_core::internal::{CapabilitiesInternals, DestinationInternals, MessageInternals};
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{Capabilities, Capability, ProviderError, Subscribe};
 use corriere_core::{Destination, Message, Schedule, Selector};

@@ -98,7 +98,7 @@ impl<D: Driver> ProviderConnection for Connection<D> {
 
     fn waiting_retries(&self, request: RetryRequest) -> BoxFuture<'static, Vec<WaitingRetry>> {
         let (sender, mut answers) = mpsc::unbounded_channel();
-        // If the router has ended, it has no messages, and the dropped sender ends the answers.
+        // If the router has ended, it has no messages, and the dropped sender closes the channel for the answers.
         let _ = self.requests.send(Request::WaitingRetries(request, sender));
         Box::pin(async move {
             let mut retries = Vec::new();

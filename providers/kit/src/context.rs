@@ -35,7 +35,10 @@ impl Context {
         options: ConnectOptions,
         sink: Arc<dyn DeliverySink>,
     ) -> Arc<Self> {
-        let (closing, ended, tasks, refusals) = Default::default();
+        let closing = Default::default();
+        let ended = Default::default();
+        let tasks = Default::default();
+        let refusals = Default::default();
         Arc::new(Self { broker, options, sink: Mutex::new(Some(sink)), closing, ended, tasks, refusals })
     }
 

@@ -3,6 +3,7 @@
 //! Another team may own it. A copy with our defaults would lack its bindings, partitions and limits, and would make the
 //! owner's own declaration fail.
 
+use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DiscardReason};
 

@@ -1,6 +1,7 @@
 //! Addresses and encodes the dead letter of a failed message.
 
 use corriere_core::dead_letter::{self, Subscriber};
+use corriere_core::internal::{DestinationRoutingInternals, MessageInternals, PropertiesInternals};
 use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{Clock, DeliveryMode};
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use corriere_core::internal::CursorInternals;
 use corriere_core::provider::{Capability, Cursor, ProviderError, SubscriptionKind};
 use corriere_core::{Destination, Message, RedeliveryPolicy};
 use tokio::time::Instant;
@@ -247,7 +248,7 @@ pub trait Link: Send + Sync + 'static {
     async fn close(&self) {}
 }
 
-/// The message of which a dead letter is a copy.
+/// The failed message that a dead letter is made from.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Failed<'a, Tag> {
@@ -255,7 +256,8 @@ pub struct Failed<'a, Tag> {
     pub message: &'a Arc<Message>,
     /// The destination of its consumer, which may have wildcards.
     pub subscribed: &'a Destination,
-    /// `None` if the message has left the broker, and has waited for its last attempt in a data source.
+    /// The receiver's tag for the message, or `None` if the message has left the broker, and has waited for its last
+    /// attempt in a data source.
     pub tag: Option<&'a Tag>,
 }
 
@@ -350,7 +352,7 @@ pub trait Receiver: Send + 'static {
         Ok(false)
     }
 
-    /// Has the broker dead-letter a message by its own rules, for a listener with `use_dead_letter_exchange`.
+    /// Makes the broker dead-letter a message by its own rules, for a listener with `use_dead_letter_exchange`.
     async fn reject(
         &mut self,
         _tag: Self::Tag,

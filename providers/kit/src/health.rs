@@ -74,8 +74,10 @@ impl Health {
     /// [promises](crate::Receiver::CONFIRMS_HEALTH) to, it must call this every few seconds.
     pub fn confirm(&self) {
         self.update(|state| {
-            (state.unconfirmed_ticks, state.unanswered_ticks) = (0, 0);
-            (state.doubt, state.refusal) = (None, None);
+            state.unconfirmed_ticks = 0;
+            state.unanswered_ticks = 0;
+            state.doubt = None;
+            state.refusal = None;
         });
     }
 
@@ -95,8 +97,8 @@ impl Health {
         self.update(|state| state.blocked = reason);
     }
 
-    /// Sets or clears the reason why the broker may have given the receiver's messages to another. The listener is down
-    /// meanwhile, and starts none that it has prefetched. Running handlers continue.
+    /// Sets or clears the reason why the broker may have given the receiver's messages to another consumer. The listener
+    /// is down meanwhile, and starts no message that it has prefetched. Running handlers continue.
     pub fn set_suspended(&self, reason: Option<String>) {
         self.update(|state| state.suspended = reason);
     }

@@ -4,7 +4,6 @@
 //! and other clients can ignore and omit them.
 
 mod decoder;
-#[doc(hidden)]
 pub mod row;
 
 use std::borrow::Cow;
@@ -13,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_core::identity::MESSAGE_KEY;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{MapBody, ObjectBody, StreamBody};
 use corriere_core::{
     Body, DeliveryMode, Destination, Headers, Message, Priority, Properties, Timestamp, Value, identity,
@@ -106,7 +106,8 @@ pub fn amend<'a>(
         writer.write_text(BODY_TYPE, body_type(message.body()));
         writer.into_entries()
     };
-    let (mut before, mut after) = (describe(original), describe(changed));
+    let mut before = describe(original);
+    let mut after = describe(changed);
     if changed.original_destination().is_some() {
         // The ids of a dead letter are still those that were written for its source.
         after.remove(DESTINATION);

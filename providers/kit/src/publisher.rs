@@ -119,9 +119,9 @@ struct Queue<R> {
     held: HashMap<ProducerId, VecDeque<Job<R>>>,
     /// The names of the destinations for which the link is still starting a batch, for example to create a topic.
     starting: HashSet<String>,
-    /// The batches that must not overtake one of those, or each other.
+    /// The batches that must not overtake a batch that is still starting, or each other.
     deferred: Vec<Ready<R>>,
-    /// The names of their destinations.
+    /// The names of the destinations of the `deferred` batches.
     deferred_names: HashSet<String>,
 }
 
@@ -152,7 +152,7 @@ impl<R> Queue<R> {
         None
     }
 
-    /// Lets the batches continue that have waited for the start of `waiter`'s.
+    /// Resumes the batches that have waited for the batch of `waiter` to start.
     fn on_started(&mut self, waiter: &Waiter) {
         for name in waiter.names() {
             self.starting.remove(name);
@@ -312,7 +312,8 @@ mod tests {
                 serial_producer: Some(ProducerId(producer)),
                 on_result: Box::new(|result| assert!(result.unwrap_err().is_full())),
             };
-            let (records, acks) = (vec![text], Vec::new());
+            let records = vec![text];
+            let acks = Vec::new();
             queue.push(Job { records, acks, timeout: MIN_TIMEOUT, is_transaction: false, waiter });
         }
         let first = queue.ready.pop_front().unwrap().waiter;

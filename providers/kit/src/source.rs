@@ -432,7 +432,7 @@ impl<L: Link> Task<L> {
         for message in postponed {
             self.receiver.postpone(message);
         }
-        // One that is still here holds back its consumer, so the messages behind it return with it.
+        // A replaceable message that is still delayed here holds back its consumer, so the messages behind it return with it.
         let backlog = &mut self.window.backlog;
         if replaceable.into_iter().any(|(due, arrival)| backlog.delayed_message(due, arrival).is_some()) {
             followers.extend(backlog.take_unkeyed());
@@ -556,7 +556,7 @@ impl<L: Link> Task<L> {
         let is_expired = message.headers().is_expired(Clock::system().now());
         // Such a message, for example a late reply, would have ended with its subscription anyway.
         let is_private = subscription.is_private() && cause.dead_letter_queue.is_none();
-        // The delivery mode does not decide about a failed message, because many native clients never set it.
+        // The delivery mode matters only for an expired message, because many native clients never set it.
         let is_obsolete = is_expired && (is_private || !message.headers().is_persistent());
         if subscription.destination.is_temporary() || is_obsolete {
             if is_expired {
@@ -573,7 +573,8 @@ impl<L: Link> Task<L> {
             return;
         }
         let source = message.headers().destination.as_ref().unwrap_or(&subscription.destination);
-        let (client_id, group) = (context.options().client_id.as_deref(), link.consumer_group(subscription));
+        let client_id = context.options().client_id.as_deref();
+        let group = link.consumer_group(subscription);
         let subscriber = Subscriber::new(&subscription.kind, client_id, group.as_deref());
         let failed =
             Failed { message, subscribed: &subscription.destination, tag: Some(&entry.incoming.tag) };

@@ -106,7 +106,8 @@ impl Consumer {
         if !names_stream || existing.is_some_and(|info| info.num_pending > 0 || info.num_ack_pending > 0) {
             return Ok(());
         }
-        let (stream, subject) = (self.stream.as_str(), self.connection.endpoint.subjects.of(destination));
+        let stream = self.stream.as_str();
+        let subject = self.connection.endpoint.subjects.of(destination);
         match streams::can_store(&self.connection, stream, destination).await {
             Ok(true) => {}
             Ok(false) => {
@@ -135,7 +136,8 @@ impl Consumer {
 
     /// Applies the rules of subscriptions to an existing consumer that the provider has named.
     async fn reopen(&self, info: Box<Info>, subscription: &Subscription) -> Result<Box<Info>, Failure> {
-        let (context, kind) = (&self.connection.context, &subscription.kind);
+        let context = &self.connection.context;
+        let kind = &subscription.kind;
         if kind.durable_name().is_some() && self.is_in_use().await? {
             return Err(context.subscription_in_use(kind, "another connection").into());
         }
@@ -189,7 +191,8 @@ impl Consumer {
             connection.request(self.pull_subject(), HeaderMap::new(), Bytes::from_static(b"{")).await?;
         let ack = connection.request(self.ack_subject(1), HeaderMap::new(), AckKind::Progress.into()).await?;
         // A refusal that nobody waits for would end the connection.
-        let (pull, ack) = (pull.wait().await, ack.wait().await);
+        let pull = pull.wait().await;
+        let ack = ack.wait().await;
         if let Err(failure) = pull
             && failure.is_denied()
         {
@@ -245,7 +248,8 @@ impl Consumer {
     }
 
     async fn create(&self, subscription: &Subscription) -> Result<Box<Info>, Failure> {
-        let (endpoint, destination) = (&self.connection.endpoint, &subscription.destination);
+        let endpoint = &self.connection.endpoint;
+        let destination = &subscription.destination;
         let is_durable = !destination.is_topic() || subscription.kind.is_durable();
         let mut config = Config {
             durable_name: Some(self.name.clone()),

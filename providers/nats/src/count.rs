@@ -25,7 +25,8 @@ struct StreamState {
 
 /// Returns the number of messages that a consumer of `queue` has yet to acknowledge. Creates nothing.
 pub(crate) async fn of(connection: &Arc<Connection>, queue: &Destination) -> Result<u64, Failure> {
-    let (subject, mut count) = (connection.endpoint.subjects.of(queue), 0);
+    let subject = connection.endpoint.subjects.of(queue);
+    let mut count = 0;
     for stream in streams::find(connection, &subject).await? {
         let operation = format!("STREAM.INFO.{stream}");
         let consumer = Consumer { connection: Arc::clone(connection), stream, name: names::queue(queue) };

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use async_nats::header::{NATS_MESSAGE_ID, NATS_SCHEDULE, NATS_SCHEDULE_TARGET};
 use async_nats::{HeaderMap, HeaderName, HeaderValue, Subject};
 use bytes::Bytes;
+use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::message::{DUPLICATE_ID, NativeRecord};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::DELAY;
@@ -113,7 +114,8 @@ impl Record {
         let native = NativeRecord::from(&*original.message);
         let raw = text_headers(&native).unwrap_or_default();
         let amendment = plain::amend(application_headers(&raw), &original.message, letter);
-        let (mut headers, mut fallback) = (amended(&raw, amendment), HeaderMap::new());
+        let mut headers = amended(&raw, amendment);
+        let mut fallback = HeaderMap::new();
         for &(name, value) in &raw {
             if name.starts_with(SERVER_HEADER_PREFIX) {
                 headers.append(format!("{SAVED_HEADER_PREFIX}{name}"), value);

@@ -219,7 +219,8 @@ pub(crate) fn covers(pattern: &str, filter: &str) -> bool {
 
 /// Returns whether some subject matches both filters.
 pub(crate) fn overlaps(first: &str, second: &str) -> bool {
-    let (mut first, mut second) = (first.split('.'), second.split('.'));
+    let mut first = first.split('.');
+    let mut second = second.split('.');
     loop {
         match (first.next(), second.next()) {
             (None, None) | (Some(">"), Some(_)) | (Some(_), Some(">")) => return true,

@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_nats::jetstream::ErrorCode;
 use async_nats::jetstream::publish::PublishAck;
 use corriere_core::Destination;
+use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::ProviderError;
 use corriere_provider_kit::{Batch, Confirm, invalid_destination};
 use parking_lot::Mutex;
@@ -37,7 +38,9 @@ pub(crate) struct Publisher {
 
 impl Publisher {
     pub(crate) fn new(connection: Arc<Connection>) -> Arc<Self> {
-        let (checked, delaying, refused) = Default::default();
+        let checked = Default::default();
+        let delaying = Default::default();
+        let refused = Default::default();
         Arc::new(Self { connection, checked, delaying, refused })
     }
 
@@ -76,7 +79,7 @@ impl Publisher {
         }))
     }
 
-    /// Makes sure that a stream stores the record. Returns `false` if it is an answer that nobody waits for.
+    /// Makes sure that a stream stores the record. Returns `false` if the record is an answer that nobody waits for.
     async fn route(&self, record: &mut Record) -> Result<bool, Failure> {
         let destination = &record.destination;
         if record.is_delayed {
@@ -93,7 +96,8 @@ impl Publisher {
 
     /// Finds or creates the stream of a record. Returns `false` if it has discarded the record instead.
     async fn check_stream(&self, record: &Record) -> Result<bool, Failure> {
-        let (destination, context) = (&record.destination, &self.connection.context);
+        let destination = &record.destination;
+        let context = &self.connection.context;
         match streams::find(&self.connection, record.subject.as_str()).await {
             Ok(found) if found.is_empty() => {
                 self.checked.lock().remove(destination);

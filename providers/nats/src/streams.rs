@@ -60,7 +60,7 @@ async fn find_or_create(
 ) -> Result<String, Failure> {
     let endpoint = &connection.endpoint;
     let subject = endpoint.subjects.of(destination);
-    // Decided first, because a stream that another task creates after the search would look like a deleted one.
+    // Decide this before the search, because a stream that another task creates after the search would look like a deleted one.
     let may_create = match purpose {
         Purpose::Messages => connection.context.check_creation(destination),
         Purpose::DeadLetters => connection.context.check_own_creation(destination),
@@ -215,7 +215,8 @@ pub(crate) async fn declare_for_delays(
     destination: &Destination,
 ) -> Result<String, Failure> {
     let stream = declare(connection, destination, Purpose::Messages).await?;
-    let (config, subjects) = (config(connection, &stream).await?, &connection.endpoint.subjects);
+    let config = config(connection, &stream).await?;
+    let subjects = &connection.endpoint.subjects;
     let subject = subjects.delayed(&stream, "*");
     if !config.allow_message_schedules
         || !config.subjects.iter().any(|stored| names::covers(stored, &subject))

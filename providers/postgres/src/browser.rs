@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_core::internal::MessageInternals;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, NativeRecord};
 use corriere_provider_kit::Browser;
@@ -45,11 +46,13 @@ impl Snapshot {
             .bind(ids);
         let mut messages = Vec::new();
         for row in self.instance.fetch_all(&self.client, statement).await? {
-            let (failures, flags): (i32, i16) = (row.try_get("failures")?, row.try_get("flags")?);
+            let failures: i32 = row.try_get("failures")?;
+            let flags: i16 = row.try_get("flags")?;
             let delivery_count = failures.unsigned_abs().max((flags & IS_REDELIVERED != 0).into()) + 1;
             // A consumer dead-letters a damaged message.
             if let Some(mut message) = decode(&stored(&row)?) {
-                let (id, queue): (i64, &str) = (row.try_get("id")?, row.try_get("queue")?);
+                let id: i64 = row.try_get("id")?;
+                let queue: &str = row.try_get("queue")?;
                 message.set_native_record(NativeRecord::new(
                     queue.into(),
                     None,

@@ -29,15 +29,15 @@ pub struct QueueCounts {
 /// The messages of one queue in one state.
 #[derive(Clone, Copy, Debug)]
 pub struct StateCount {
-    /// Their number.
+    /// The number of messages.
     pub messages: u64,
-    /// `false` if only the first have been counted.
+    /// Whether all messages have been counted, and not only the first ones.
     pub is_complete: bool,
-    /// The time since the oldest was sent.
+    /// The time since the oldest message was sent.
     pub oldest: Option<Duration>,
-    /// The number of those that wait for no delay.
+    /// The number of messages that wait for no delay.
     pub due: u64,
-    /// The longest time for which one of those has been due.
+    /// The longest time for which one of the `due` messages has been due.
     pub due_for: Option<Duration>,
 }
 

@@ -60,7 +60,7 @@ impl Claims {
         }
     }
 
-    /// Returns the rows of a consumer that the kit has.
+    /// Returns the ids of the rows that `consumer` has claimed and the kit still holds.
     pub(crate) fn ids_of(&self, consumer: i64) -> Vec<i64> {
         self.0
             .lock()

@@ -13,7 +13,7 @@ use crate::client::Client;
 use crate::failure::LEASE_ENDED;
 use crate::settings::Settings;
 
-/// The SQLSTATEs of `queue_enlist`, besides [`LEASE_ENDED`].
+/// The SQLSTATEs with which `queue_enlist` refuses, besides [`LEASE_ENDED`].
 const ALREADY_HANDLED: &str = "CQ003";
 const CANNOT_DELETE: &str = "CQ004";
 
@@ -34,7 +34,8 @@ pub enum Refusal {
     LeaseLost,
     /// An earlier attempt has committed, although it seemed to fail.
     AlreadyHandled,
-    /// The transaction must delete its messages, but is not read committed. It would conflict with unrelated ones.
+    /// The transaction must delete its messages, but is not read committed. The deletion would conflict with unrelated
+    /// transactions.
     CannotDelete,
 }
 
@@ -66,7 +67,8 @@ impl Claimed {
     }
 
     /// Returns an expression that marks its transaction as the one that handles the messages, so that their next consumer
-    /// ends it instead of waiting for its locks. Evaluate it before the transaction takes any. It is true, and writes nothing.
+    /// ends it instead of waiting for its locks. Evaluate it before the transaction takes any lock. The expression is
+    /// true, and writes nothing.
     #[must_use]
     pub fn enlist_sql(&self, must_delete: bool) -> String {
         // One lock for each message of a batch could fill the server's lock table.

@@ -15,14 +15,16 @@ pub(crate) struct Client {
     pub(crate) id: i64,
     pub(crate) context: Arc<Context>,
     pub(crate) claims: Arc<Claims>,
-    /// Whether it has had a consumer that waits for messages, as a listener does.
+    /// Whether the client has had a consumer that waits for messages, as a listener does.
     is_listening: AtomicBool,
     last_request: AtomicI64,
 }
 
 impl Client {
     pub(crate) fn new(id: i64, context: Arc<Context>) -> Self {
-        let (claims, is_listening, last_request) = Default::default();
+        let claims = Default::default();
+        let is_listening = Default::default();
+        let last_request = Default::default();
         Self { id, context, claims, is_listening, last_request }
     }
 
@@ -35,7 +37,8 @@ impl Client {
         self.is_listening.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether ending the connection would cost it messages or a subscription, unlike that of a template.
+    /// Returns whether ending the connection would cost the client messages or a subscription. A template's connection has
+    /// neither.
     pub(crate) fn waits_out_outages(&self) -> bool {
         !self.context.is_closing() && (self.is_listening.load(Ordering::Relaxed) || !self.claims.is_empty())
     }

@@ -68,7 +68,7 @@ pub(crate) struct Database {
     pub(crate) settings: Arc<Settings>,
     /// The options of the connection factory, whose user and password replace those of the URL.
     login: ConnectOptions,
-    /// The options of the application's pool, which replace both.
+    /// The options of the application's pool, which replace the URL's options and `login`.
     replacement: Mutex<Option<PgConnectOptions>>,
     pool: ConnectionPool<PgConnection>,
     /// Signals that the connections in use may lead to a server that is gone.

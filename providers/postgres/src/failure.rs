@@ -43,8 +43,8 @@ impl Failure {
     pub(crate) fn ends_session(&self) -> bool {
         match self {
             Self::Sql(sqlx::Error::Encode(_)) => false,
-            // The classes are those of connections, logins, missing databases, shutdowns and prepared statements. 53300
-            // is "too many connections".
+            // These SQLSTATE classes concern connections, logins, missing databases, shutdowns and prepared statements.
+            // 53300 is "too many connections".
             Self::Sql(sqlx::Error::Database(_)) => {
                 self.has_code(&["08", "28", "3D", "57P", "26", "42P05", "53300", READ_ONLY])
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::identity::{self, MESSAGE_KEY};
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::{ProviderError, SubscriptionKind};
 use corriere_core::schedule::SchedulerRequest;
 use corriere_core::{ConnectionId, Destination, DiscardReason, Message};
@@ -79,7 +80,7 @@ impl Link for PostgresLink {
             && let Some(id) = identity::sender_key(&message)
             && message.properties().get(MESSAGE_KEY).is_none()
         {
-            // An inbox stores a key only if it differs from the id, and this message can get a second row.
+            // An inbox stores a key only if it differs from the id, and a resent message can get a second row.
             let key = format!("resendable {id}");
             message.to_mut().properties_mut_unchecked().set_unchecked(MESSAGE_KEY, key.as_str().into());
         }
@@ -129,7 +130,8 @@ impl Link for PostgresLink {
                 .subscription_in_use(kind, "a consumer with a different topic or selector"));
         };
         report_discarded(DiscardReason::SubscriptionReplaced, destination, self.column(&row, 2)?);
-        let (instance, client) = (Arc::clone(&self.instance), Arc::clone(&self.client));
+        let instance = Arc::clone(&self.instance);
+        let client = Arc::clone(&self.client);
         Ok(PostgresReceiver::new(instance, client, consumer, self.column(&row, 1)?, subscription))
     }
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::{ConnectOptions, Provider, ProviderError};
 use corriere_core::{ConnectionFactory, Delivery, Destination, Message};
 use parking_lot::Mutex;

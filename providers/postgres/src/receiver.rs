@@ -41,7 +41,8 @@ const MAX_LOOKAHEAD_MESSAGES: i32 = 2_000;
 const MIN_PARALLEL_MESSAGES: usize = 100;
 /// The time until a delay is looked at again that is over, but whose row another transaction has locked.
 const OVERDUE_INTERVAL: Duration = Duration::from_millis(20);
-/// The longest time for which a claim waits until more consumers need it: if one has used half of its window, and if none has.
+/// The longest times for which a claim waits until more consumers need messages. The urgent interval applies once a
+/// consumer has used half of its window.
 const URGENT_REFILL_INTERVAL: Duration = Duration::from_millis(20);
 const REFILL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -51,7 +52,7 @@ pub(crate) struct PostgresReceiver {
     watch: Arc<Watch>,
     /// The row in `queue_consumers`.
     consumer: i64,
-    /// The number of recoveries. The database refuses an exchange from before the latest.
+    /// The number of recoveries. The database refuses an exchange from before the latest recovery.
     epoch: i64,
     is_exclusive: bool,
     pending: Pending,
@@ -59,13 +60,14 @@ pub(crate) struct PostgresReceiver {
     busy_groups: HashSet<i64>,
     /// The cursor: a claim skips the ids below it, and with them the dead rows that vacuum has not removed.
     floor_id: i64,
-    /// The same for the ends of delays, in milliseconds since the epoch. It starts over whenever `floor_id` does.
+    /// The cursor for delays, in milliseconds since the epoch: a claim skips the delays that ended before it. It starts
+    /// over whenever `floor_id` does.
     floor_due_ms: i64,
     /// Whether the receiver has met a group, and therefore takes turns with the queue's other receivers.
     has_groups: bool,
     /// How far a claim reads beyond the messages that it wants. It follows the number that had to be parked lately.
     lookahead: i32,
-    /// Whether the next claim serves the groups in turn, before the oldest messages. With a backlog, every other one does.
+    /// Whether the next claim serves the groups in turn, before the oldest messages. With a backlog, every other claim does.
     is_rotation_due: bool,
     /// The group that has had the latest turn.
     rotation: i64,

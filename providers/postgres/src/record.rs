@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use corriere_core::internal::{MessageErrorInternals, MessageInternals, PropertiesInternals};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{CRON, DELAY, JOB_ID, NEXT_TIME, ORIGINAL_JOB_ID, PERIOD, REPEAT};
@@ -27,10 +28,10 @@ pub(crate) const HAS_FAILED_CONVERSION: i16 = 2;
 pub(crate) const WAS_IN_CRASH: i16 = 4;
 pub(crate) const IS_RUNNING: i16 = 8;
 
-/// What decides when a message gets its turn. 0 or an empty value stands for none.
+/// The values that decide when a message is delivered. 0 or an empty value stands for none.
 #[derive(Debug, Default)]
 pub struct Placement {
-    /// From 0 to 9.
+    /// The message's priority, from 0 to 9.
     pub priority: i64,
     /// The hash of the group.
     pub group_key: i64,
@@ -64,7 +65,7 @@ pub(crate) struct Outgoing {
     pub(crate) destination: Destination,
     pub(crate) stored: Stored,
     pub(crate) placement: Placement,
-    /// Empty unless the message is delayed.
+    /// The id of the scheduled job, which is empty unless the message is delayed.
     pub(crate) job_id: String,
 }
 

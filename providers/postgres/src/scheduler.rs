@@ -1,5 +1,6 @@
 //! Lists and cancels delayed messages.
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::schedule::{NEXT_TIME, SchedulerAction, SchedulerRequest};
 use corriere_core::{Destination, DiscardReason, Message, Value};
 use sqlx::Row;

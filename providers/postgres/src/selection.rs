@@ -17,7 +17,7 @@ pub struct Selection {
     pub queues: Queues,
     /// The value of the column `queue`.
     pub queue: String,
-    /// `waiting`, `scheduled`, `retrying` or `running`.
+    /// The state of the messages: `waiting`, `scheduled`, `retrying` or `running`.
     pub state: &'static str,
 }
 
@@ -26,11 +26,11 @@ pub struct Selection {
 pub struct MessageRow {
     /// The row's id.
     pub id: i64,
-    /// The failed attempts.
+    /// The number of failed attempts.
     pub failures: u32,
-    /// The error of the last one.
+    /// The error of the last failed attempt.
     pub last_error: Option<String>,
-    /// The end of a delay.
+    /// The end of the message's delay.
     pub due_at: Option<Timestamp>,
     /// The message, or only its bytes if the row is damaged.
     pub message: Message,
@@ -57,7 +57,7 @@ impl Selection {
         Ok(ids)
     }
 
-    /// Returns those of the messages that are still there.
+    /// Returns the messages among `ids` that are still in the queue.
     pub async fn read(&self, ids: &[i64]) -> Result<Vec<MessageRow>, ProviderError> {
         let statement = self.statement(
             "SELECT id, failures, last_error, (extract(epoch FROM due_at) * 1000)::bigint, headers, body \
@@ -69,7 +69,7 @@ impl Selection {
             .map_err(|failure| self.queues.error(failure))
     }
 
-    /// Ends the delays of those of the messages that are not about to run, and returns their number.
+    /// Ends the delays of the messages among `ids` that are not about to run, and returns their number.
     pub async fn run_now(&self, ids: &[i64]) -> Result<u64, ProviderError> {
         let (count,): (i64,) =
             self.fetch(self.statement("SELECT corriere.queue_run_now($1, $2, $3)").bind(ids)).await?;
@@ -77,12 +77,12 @@ impl Selection {
         Ok(count.unsigned_abs())
     }
 
-    /// Deletes those of the messages that are not about to run, and returns their number.
+    /// Deletes the messages among `ids` that are not about to run, and returns their number.
     pub async fn delete(&self, ids: &[i64]) -> Result<u64, ProviderError> {
         let (count,): (i64,) =
             self.fetch(self.statement("SELECT corriere.queue_delete($1, $2, $3)").bind(ids)).await?;
         report_discarded(DiscardReason::Purged, &self.queue, count);
-        // Their groups can continue.
+        // The groups of the deleted messages can continue.
         self.queues.instance().announce_returns();
         Ok(count.unsigned_abs())
     }

@@ -24,7 +24,7 @@ pub(crate) struct Settings {
     pub(crate) url: String,
     pub(crate) options: PgConnectOptions,
     source: DataSource,
-    /// Also the name of the channel for notifications.
+    /// The name of the schema, which is also the name of the channel for notifications.
     pub(crate) schema: String,
     /// How long a connection keeps its messages without a sign of life.
     pub(crate) lease: Duration,

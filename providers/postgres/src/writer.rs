@@ -83,7 +83,8 @@ impl Writer {
 
     pub(crate) fn submit(&self, batch: Batch<Record>) -> Result<Confirm, ProviderError> {
         let Batch { records, deadline, is_transaction, .. } = batch;
-        let (mut changes, mut requests) = (Changes::default(), Vec::new());
+        let mut changes = Changes::default();
+        let mut requests = Vec::new();
         for record in records {
             match record {
                 Record::Send(message, original) => {
@@ -132,7 +133,7 @@ struct Task {
     client: Arc<Client>,
     /// The receipt of the previous commit, which the next one deletes, unless an attempt may still be on its way.
     spent_receipt: Option<i64>,
-    /// The jobs that wait for a lock or behind one that does, in their order.
+    /// The jobs that wait for a lock or behind a job that does, in their order.
     blocked: Vec<Job>,
 }
 
@@ -230,7 +231,7 @@ impl Task {
         Ok(())
     }
 
-    /// Adds a job of the latest group to the blocked ones, which may include a later one by now.
+    /// Adds a job of the latest group to the blocked ones, which may include a later job by now.
     fn block(&mut self, job: Job) {
         let place = self.blocked.partition_point(|other| other.submitted_at <= job.submitted_at);
         self.blocked.insert(place, job);
@@ -243,7 +244,8 @@ impl Task {
         if acks.is_empty() && sends.is_empty() {
             return Ok(Vec::new());
         }
-        let (database, receipt) = (&self.instance.database, self.client.next_request());
+        let database = &self.instance.database;
+        let receipt = self.client.next_request();
         let statement = database
             .statement(
                 "SELECT CASE WHEN corriere.queue_add_receipt($1, $2, $3) \

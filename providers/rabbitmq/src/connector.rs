@@ -32,7 +32,8 @@ impl Connector {
     /// of the connection name that RabbitMQ displays.
     pub(crate) async fn connect(&self, role: &str) -> Result<Connection, ProviderError> {
         let connection = self.endpoint.open(self.context.options(), role).await?;
-        let (context, mut events) = (Arc::clone(&self.context), connection.events_listener().boxed());
+        let context = Arc::clone(&self.context);
+        let mut events = connection.events_listener().boxed();
         let url = self.endpoint.url.clone();
         self.context.spawn(async move {
             let mut alarm = None;

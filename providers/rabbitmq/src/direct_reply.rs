@@ -21,7 +21,7 @@ use crate::names::DIRECT_REPLY_TO;
 
 static QUEUES: Mutex<BTreeMap<Destination, UnboundedSender<Delivery>>> = Mutex::new(BTreeMap::new());
 
-/// The replies that have not been consumed. Dropping the last clone deletes the queue.
+/// The direct replies that have not been consumed. Dropping the last clone deletes the queue.
 pub(crate) type Replies = Arc<tokio::sync::Mutex<UnboundedReceiver<Delivery>>>;
 
 pub(crate) fn create(queue: &Destination) -> Replies {

@@ -49,7 +49,7 @@ pub(crate) struct Endpoint {
     uri: AMQPUri,
     /// The server's `consumer_timeout`, which a client cannot query.
     pub(crate) consumer_timeout: Duration,
-    /// The `delivery-limit` of the server's policies, which a client cannot query either.
+    /// The `delivery-limit` of the server's policies, which a client cannot query.
     pub(crate) delivery_limit: Option<u32>,
     /// Whether a send to a topic or an exchange fails if no queue is bound for it.
     pub(crate) is_mandatory: bool,

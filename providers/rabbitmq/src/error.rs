@@ -19,7 +19,7 @@ pub(crate) fn reply(error: &lapin::Error) -> Option<(u16, &str)> {
     }
 }
 
-/// Tells a missing exchange from a queue whose node is down, which has the same reply code.
+/// Returns whether `error` reports a missing exchange, and not a queue whose node is down, which has the same reply code.
 pub(crate) fn is_missing_exchange(error: &lapin::Error) -> bool {
     matches!(reply(error), Some((NOT_FOUND, text)) if text.contains("no exchange"))
 }

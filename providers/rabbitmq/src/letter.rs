@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{amqp_properties, set_amqp_properties};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, Properties, Value, dead_letter};
@@ -15,7 +16,7 @@ use crate::message::{
     as_text, decode_value,
 };
 
-/// What RabbitMQ's default frame of 128 KiB leaves beside the other properties.
+/// The room for headers that RabbitMQ's default frame of 128 KiB leaves beside the other properties.
 const MAX_HEADER_BYTES: usize = 125 * 1024;
 
 /// Encodes a dead letter. Starts from the `original` AMQP properties, so that it retains what JMS cannot represent.
@@ -35,7 +36,7 @@ pub(crate) fn encode(
         table.entry(ShortString::truncated(name)).or_insert_with(|| message::encode_value(value));
     }
     fit_into_frame(&mut table, destination);
-    // An operator can have edited these.
+    // An operator can have edited the content type and the encoding.
     let [content_type, content_encoding] = [Properties::CONTENT_TYPE, CONTENT_ENCODING]
         .map(|name| message::property(letter, name).map(ShortString::truncated));
     let content_type = content_type.or_else(|| original.content_type().clone());
@@ -116,7 +117,7 @@ pub(crate) fn describe_death(message: &mut Message, properties: &BasicProperties
 
 /// Lets a received message carry its AMQP properties to its dead letter, also through a data source. A send clears them.
 pub(crate) fn attach_properties(message: &mut Message, properties: &BasicProperties) {
-    // Whatever has been parsed can be encoded.
+    // Encoding does not fail for properties that have been parsed.
     let Ok(encoded) = gen_properties(properties)(Vec::<u8>::new().into()) else { return };
     set_amqp_properties(message, encoded.write.into());
 }
@@ -134,7 +135,8 @@ mod tests {
 
     #[test]
     fn letter_omits_only_the_header_that_would_overflow_its_frame() {
-        let (queue, mut table) = (Destination::queue("DLQ.orders").unwrap(), FieldTable::default());
+        let queue = Destination::queue("DLQ.orders").unwrap();
+        let mut table = FieldTable::default();
         table.insert("trace".into(), AMQPValue::LongString("a".repeat(130_500).into()));
         table.insert("tenant".into(), AMQPValue::LongString("acme".into()));
         let original = BasicProperties::default().with_headers(table);

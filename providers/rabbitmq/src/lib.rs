@@ -75,7 +75,8 @@ impl Driver for Endpoint {
     }
 
     fn check_redelivery(&self, policy: &RedeliveryPolicy) -> Result<(), String> {
-        let (wait, timeout) = (longest_wait(policy), self.consumer_timeout);
+        let wait = longest_wait(policy);
+        let timeout = self.consumer_timeout;
         if wait < timeout {
             return Ok(());
         }

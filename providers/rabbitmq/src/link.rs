@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::{ProviderError, SubscriptionKind};
 use corriere_core::{ConnectionId, Destination, DiscardReason, Message};
 use corriere_provider_kit::{Batch, Confirm, Failed, Link, Subscription, invalid_destination};
@@ -33,7 +34,7 @@ pub(crate) struct RabbitLink {
     client_id_lock: Option<ShortString>,
     /// The temporary queues that the user may not create.
     direct_replies: parking_lot::Mutex<HashMap<Destination, Replies>>,
-    /// What has been read of each queue. A template opens a consumer for every receive, which must not ask again.
+    /// The settings that have been read for each queue. A template opens a consumer for every receive, which must not ask again.
     known_queues: parking_lot::Mutex<HashMap<Destination, QueueSettings>>,
 }
 

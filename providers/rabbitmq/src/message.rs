@@ -1,5 +1,6 @@
 //! Converts between JMS messages and AMQP 0-9-1 messages.
 
+use corriere_core::internal::{MessageInternals, PriorityInternals, PropertiesInternals};
 use corriere_core::message::{
     MapBody, ObjectBody, RECEIVED_EXCHANGE, RECEIVED_ROUTING_KEY, StreamBody, keep_in_broker,
 };
@@ -19,7 +20,7 @@ use crate::names::{self, DIRECT_REPLY_TO, short};
 
 // The headers for JMS data that AMQP cannot represent. AMQP timestamps have a resolution of one second.
 const BODY_TYPE: &str = "x-jms-body";
-/// RabbitMQ's own name for it.
+/// The header for the timestamp in milliseconds. RabbitMQ itself uses this name.
 const TIMESTAMP: &str = "timestamp_in_ms";
 pub(crate) const EXPIRATION: &str = "x-jms-expiration";
 /// The name of the destination that the message id was written for.
@@ -75,7 +76,8 @@ pub(crate) fn encode(destination: &Destination, message: &Message) -> Result<Out
             .filter(|(name, _)| ![RECEIVED_EXCHANGE, RECEIVED_ROUTING_KEY].contains(name)),
     )?;
     if content_type.is_none() && matches!(message.body(), Body::Text(Some(_))) {
-        (body_type, content_type) = (PLAIN_TEXT, Some("text/plain"));
+        body_type = PLAIN_TEXT;
+        content_type = Some("text/plain");
     }
     if body_type != implied_body_type(content_type) {
         table.insert(BODY_TYPE.into(), string(body_type));
@@ -178,7 +180,7 @@ pub(crate) fn decode(destination: Destination, properties: &BasicProperties, bod
     headers.correlation_id = text(properties.correlation_id()).map(Into::into);
     headers.message_type = text(properties.kind()).map(Into::into);
     headers.reply_to = text(properties.reply_to()).and_then(names::parse_reply_address);
-    // Only RabbitMQ knows since when the time to live of a native publisher has been running.
+    // Only RabbitMQ knows when the time to live of a native publisher's message has begun.
     if properties.expiration().is_some() && headers.expiration.is_none() {
         keep_in_broker(&mut message);
     }
@@ -209,7 +211,7 @@ pub(crate) fn identify(message: &mut Message, properties: &BasicProperties) {
         headers.message_id = id.parse().ok();
         if headers.message_id.is_none() {
             headers.message_id = Some(MessageId::new(format!("ID:AMQP:{id}").into(), 1));
-            // A requester without a correlation id expects this one back.
+            // A requester without a correlation id expects its message id back as the correlation id.
             headers.preserved_id = Some(id.into());
         }
     }
@@ -220,7 +222,7 @@ pub(crate) fn identify(message: &mut Message, properties: &BasicProperties) {
             identity::disown_if_copied(message, written_for);
         }
     }
-    // A queue has no positions, so such a message cannot be recognised after a requeue.
+    // A queue has no positions, so a message without an id cannot be recognised after a requeue.
     let new_id = || MessageId::new(ConnectionId::unique().as_str().into(), 1);
     message.headers_mut().message_id.get_or_insert_with(new_id);
 }

@@ -1,5 +1,6 @@
 //! Maps JMS destinations and subscriptions to the names of RabbitMQ queues and exchanges.
 
+use corriere_core::internal::{DestinationInternals, DestinationRoutingInternals};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DestinationKind};
 use corriere_provider_kit::invalid_destination;
@@ -17,7 +18,8 @@ const MAX_NAME_BYTES: usize = 245;
 
 /// Rejects a destination whose name or options request a feature that RabbitMQ lacks.
 pub(crate) fn check(destination: &Destination) -> Result<(), ProviderError> {
-    let (name, is_topic) = (destination.name(), destination.is_topic());
+    let name = destination.name();
+    let is_topic = destination.is_topic();
     let reason = if is_topic && destination.consumer_exclusive() {
         "the RabbitMQ provider does not support exclusive consumers of topics"
     } else if is_topic && name.starts_with('/') {

@@ -6,6 +6,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::internal::{DestinationInternals, DestinationRoutingInternals};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DiscardReason};
 use corriere_provider_kit::{Batch, invalid_destination};
@@ -33,14 +34,14 @@ const RETRY_DELAYS_MILLIS: [u64; 7] = [100, 200, 400, 800, 1_600, 3_200, 6_400];
 /// The maximum number of queues that the publisher remembers having published to. Without a limit,
 /// `used_queues` would grow with every new reply address.
 const MAX_USED_QUEUES: usize = 10_000;
-/// The most routes that have a channel of their own. Further ones share that of [`Route::Other`].
+/// The maximum number of routes that have a channel of their own. Further routes share the channel of [`Route::Other`].
 const MAX_ROUTES: usize = 64;
 
 /// RabbitMQ's response to a published message, or `None` if the timeout elapsed.
 type Confirm = Option<lapin::Result<Confirmation>>;
 type ResultSender = oneshot::Sender<Result<(), ProviderError>>;
 
-/// The AMQP connection for sends, which the first one opens.
+/// The AMQP connection for sends, which the first send opens.
 type SharedConnection = Arc<OnceCell<Arc<Connection>>>;
 
 pub(crate) struct Publisher {
@@ -146,7 +147,7 @@ struct Task {
     request_channels: HashMap<Destination, Arc<Channel>>,
     /// The queues that the task has published to.
     used_queues: HashSet<Destination>,
-    /// The exchanges that have taken a message.
+    /// The exchanges that have accepted a message.
     used_exchanges: HashSet<String>,
     /// The routing key and id of each message that RabbitMQ returned as unroutable, kept until its confirm is
     /// processed. `lapin` reports a return with the next confirm, which can belong to an earlier message.
@@ -183,9 +184,11 @@ impl Task {
         if let Err(error) = self.prepare(&messages, deadline).await {
             return drop(on_result.send(Err(error)));
         }
-        let (count, mut on_result) = (messages.len(), Some(on_result));
+        let count = messages.len();
+        let mut on_result = Some(on_result);
         for (index, message) in messages.into_iter().enumerate() {
-            let (destination, id) = (message.destination.clone(), message.properties.message_id().clone());
+            let destination = message.destination.clone();
+            let id = message.properties.message_id().clone();
             let on_result = on_result.take_if(|_| index + 1 == count);
             let outcome = move |confirm| Outcome { destination, id, is_transaction, confirm, on_result };
             if !self.is_first_use(&message.destination)
@@ -262,7 +265,8 @@ impl Task {
     /// Connects if necessary, waits for any RabbitMQ resource alarm to clear, and finds or creates the queues that
     /// `messages` are addressed to.
     async fn prepare(&mut self, messages: &[Outgoing], deadline: Instant) -> Result<(), ProviderError> {
-        let (connector, used_queues) = (&self.connector, &self.used_queues);
+        let connector = &self.connector;
+        let used_queues = &self.used_queues;
         let connect = || Box::pin(connector.connect("publisher").map(|opened| opened.map(Arc::new)));
         let connection = self.connection.get_or_try_init(connect).await.map_err(|error| {
             connector.context.fail(&error.to_string());
@@ -344,7 +348,7 @@ impl Task {
         self.check_unroutable(&destination, is_transaction)
     }
 
-    /// Decides about a message that has reached no queue.
+    /// Decides whether a send fails after RabbitMQ has found no queue for its message.
     fn check_unroutable(
         &mut self,
         destination: &Destination,
@@ -370,7 +374,7 @@ impl Task {
         Ok(())
     }
 
-    /// Decides about a message that was in flight when its channel closed.
+    /// Decides whether a send fails after its channel has closed with the message in flight.
     fn check_closed_channel(
         &mut self,
         destination: &Destination,
@@ -402,7 +406,7 @@ impl Task {
     }
 }
 
-/// Returns whether `destination` is a queue that the application has named, rather than a caller.
+/// Returns whether `destination` is a queue that the application has named, rather than a caller's reply address.
 fn is_named_queue(destination: &Destination) -> bool {
     !destination.is_topic() && !destination.is_temporary() && !destination.is_reply_address()
 }
@@ -418,7 +422,8 @@ async fn publish(channel: Arc<Channel>, message: Outgoing, deadline: Instant) ->
     let exchange = exchange(&destination);
     // RabbitMQ 3 reports direct replies as unroutable although it delivers them.
     let mandatory = !destination.name().starts_with(DIRECT_REPLY_TO);
-    let (key, options) = (routing_key(&destination), BasicPublishOptions { mandatory, immediate: false });
+    let key = routing_key(&destination);
+    let options = BasicPublishOptions { mandatory, immediate: false };
     let confirm =
         async { channel.basic_publish(exchange.into(), key, options, &body, properties).await?.await };
     timeout_at(deadline, confirm).await.ok()

@@ -18,13 +18,13 @@ pub(crate) enum Origin {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Counts returns, and delivers the returned messages first, in the order of their return.
+    /// A quorum queue counts returns, and delivers the returned messages first, in the order of their return.
     Quorum,
     Classic {
         /// Whether the queue may end with its last consumer.
         may_auto_delete: bool,
     },
-    /// Keeps acknowledged messages, and starts each consumer at its end.
+    /// A stream keeps acknowledged messages, and starts each consumer at its end.
     Stream,
 }
 
@@ -39,28 +39,28 @@ impl Kind {
 pub(crate) struct QueueSettings {
     pub(crate) origin: Origin,
     pub(crate) kind: Kind,
-    /// `None` if the queue's arguments could not be read.
+    /// Whether the queue has a single active consumer, or `None` if the queue's arguments could not be read.
     pub(crate) is_single_active: Option<bool>,
     pub(crate) delivery_limit: Option<u32>,
     pub(crate) has_dead_letter_exchange: bool,
 }
 
 impl QueueSettings {
-    /// Describes a queue whose arguments have not been read. The provider declares none of these with a single active consumer.
+    /// Describes a queue whose arguments have not been read. The provider declares no such queue with a single active consumer.
     pub(crate) fn unread(origin: Origin, kind: Kind) -> Self {
         let is_single_active = (origin == Origin::Provider).then_some(false);
         Self { origin, kind, is_single_active, delivery_limit: None, has_dead_letter_exchange: false }
     }
 }
 
-/// A declaration that may equal the queue's.
-pub(crate) struct Guess {
+/// A declaration that is corrected step by step until it equals that of the existing queue.
+pub(crate) struct TrialDeclaration {
     pub(crate) options: QueueDeclareOptions,
     pub(crate) arguments: FieldTable,
     origin: Origin,
 }
 
-impl Guess {
+impl TrialDeclaration {
     pub(crate) fn new(own_arguments: FieldTable) -> Self {
         Self { options: QueueDeclareOptions::durable(), arguments: own_arguments, origin: Origin::Provider }
     }
@@ -101,7 +101,7 @@ impl Guess {
             origin: self.origin,
             kind,
             is_single_active: Some(argument("x-single-active-consumer") == Some(&AMQPValue::Boolean(true))),
-            // A negative limit is none at all.
+            // A negative limit means that there is no limit.
             delivery_limit: limit.map(|limit| u32::try_from(limit).unwrap_or(u32::MAX)),
             has_dead_letter_exchange: argument("x-dead-letter-exchange").is_some(),
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::Destination;
+use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::ProviderError;
 use lapin::options::{
     BasicConsumeOptions, BasicGetOptions, ExchangeBindOptions, ExchangeDeclareOptions, QueueBindOptions,
@@ -21,7 +22,7 @@ use crate::error::{
     ACCESS_REFUSED, NOT_FOUND, PRECONDITION_FAILED, REPLY_SUCCESS, RESOURCE_LOCKED, rejected, reply,
 };
 use crate::names::{binding_key, exchange, routing_key};
-use crate::queue_settings::{Guess, Kind, Origin, QueueSettings};
+use crate::queue_settings::{Kind, Origin, QueueSettings, TrialDeclaration};
 
 /// The time after which RabbitMQ deletes a shared, non-durable subscription that has no consumers.
 const SHARED_SUBSCRIPTION_EXPIRY_MILLIS: i32 = 60_000;
@@ -35,8 +36,8 @@ const CONSUMER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// AMQP cannot list a queue's bindings. RabbitMQ rejects an attempt to redeclare the queue with a different
 /// value.
 const TOPIC_ARGUMENT: &str = "x-dead-letter-routing-key";
-/// More than the number of settings that RabbitMQ compares in a declaration.
-const MAX_GUESSES: usize = 20;
+/// The maximum number of trial declarations, which is more than the number of settings that RabbitMQ compares in a declaration.
+const MAX_TRIAL_DECLARATIONS: usize = 20;
 
 type Outcome = std::result::Result<(), ProviderError>;
 
@@ -52,7 +53,7 @@ impl Topology {
         Self { connection, channel: None }
     }
 
-    /// Declares what the configuration lists. Every connection does, because RabbitMQ may have come back empty.
+    /// Declares what the configuration lists. Every connection does this, because RabbitMQ may have come back empty.
     pub(crate) async fn declare_configured(&mut self, connector: &Connector) -> Outcome {
         let endpoint = &connector.endpoint;
         if let Err(error) = self.declare_all(&endpoint.exchanges, &endpoint.queues).await {
@@ -73,7 +74,8 @@ impl Topology {
         }
         for declared in exchanges {
             for Binding { exchange, key, arguments } in declared.bindings() {
-                let (name, options) = (declared.name.as_str().into(), ExchangeBindOptions::default());
+                let name = declared.name.as_str().into();
+                let options = ExchangeBindOptions::default();
                 self.channel().await?.exchange_bind(name, exchange, key, options, arguments).await?;
             }
         }
@@ -84,9 +86,10 @@ impl Topology {
         Ok(())
     }
 
-    /// Adds no argument but the type, so that another client's declaration of the same queue agrees.
+    /// Declares a configured queue. Adds no argument but the type, so that another client's declaration of the same queue agrees.
     async fn declare_queue(&mut self, declared: &Declaration) -> Result<()> {
-        let (queue, mut arguments) = (ShortString::from(declared.name.as_str()), declared.arguments());
+        let queue = ShortString::from(declared.name.as_str());
+        let mut arguments = declared.arguments();
         if !arguments.contains_key("x-queue-type") {
             let kind = declared.kind.as_deref().unwrap_or("quorum");
             arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
@@ -116,7 +119,7 @@ impl Topology {
                     self.declare_quorum(&queue, consumer_arguments(destination)).await
                 }
             };
-            // Its owner may have declared it meanwhile.
+            // The queue's owner may have declared it meanwhile.
             if let Err(error) = created
                 && !matches!(self.exists(&queue).await, Ok(true))
             {
@@ -139,26 +142,27 @@ impl Topology {
     /// Finds out how an existing queue was declared. RabbitMQ logs each difference from the provider's own queues.
     pub(crate) async fn read_settings(&mut self, destination: &Destination) -> Result<QueueSettings> {
         let queue = routing_key(destination);
-        let mut guess = Guess::new(quorum_arguments(consumer_arguments(destination)));
-        for _ in 0..MAX_GUESSES {
+        let mut trial = TrialDeclaration::new(quorum_arguments(consumer_arguments(destination)));
+        for _ in 0..MAX_TRIAL_DECLARATIONS {
             let channel = self.channel().await?;
             let Err(error) =
-                channel.queue_declare(queue.clone(), guess.options, guess.arguments.clone()).await
+                channel.queue_declare(queue.clone(), trial.options, trial.arguments.clone()).await
             else {
-                return Ok(guess.confirm());
+                return Ok(trial.confirm());
             };
             let Some((RESOURCE_LOCKED | PRECONDITION_FAILED | ACCESS_REFUSED, text)) = reply(&error) else {
                 return Err(error);
             };
-            if !guess.correct(text) {
+            if !trial.correct(text) {
                 break;
             }
         }
         Ok(QueueSettings::unread(Origin::Foreign, self.read_kind(queue).await?))
     }
 
-    /// Needs only the read permission: a queue names its type when it refuses an argument for streams. A stream refuses the
-    /// consumer too, because it has no prefetch count. A text that RabbitMQ has truncated leaves the most restrictive kind.
+    /// Finds out the kind of a queue. This needs only the read permission: a queue names its type when it refuses an
+    /// argument for streams. A stream refuses the consumer too, because it has no prefetch count. A text that RabbitMQ has
+    /// truncated leaves the most restrictive kind.
     pub(crate) async fn read_kind(&mut self, queue: ShortString) -> Result<Kind> {
         let mut arguments = FieldTable::default();
         arguments.insert("x-stream-offset".into(), AMQPValue::LongString("next".into()));
@@ -187,7 +191,7 @@ impl Topology {
         if ORDINARY.lock().contains(&key) {
             return Ok(false);
         }
-        // Only such a queue refuses this request.
+        // Only a quorum queue with a single active consumer refuses this request.
         let channel = self.channel().await?;
         match channel.basic_get(routing_key(queue), BasicGetOptions::default()).await {
             Err(error) if matches!(reply(&error), Some((RESOURCE_LOCKED, _))) => Ok(true),
@@ -234,7 +238,8 @@ impl Topology {
     }
 
     pub(crate) async fn bind(&mut self, queue: &ShortString, topic: &Destination) -> Result<()> {
-        let (options, arguments) = (QueueBindOptions::default(), FieldTable::default());
+        let options = QueueBindOptions::default();
+        let arguments = FieldTable::default();
         self.channel()
             .await?
             .queue_bind(queue.clone(), exchange(topic).into(), binding_key(topic), options, arguments)
@@ -282,7 +287,8 @@ impl Topology {
     }
 
     async fn declare_quorum(&mut self, queue: &ShortString, arguments: FieldTable) -> Result<()> {
-        let (options, arguments) = (QueueDeclareOptions::durable(), quorum_arguments(arguments));
+        let options = QueueDeclareOptions::durable();
+        let arguments = quorum_arguments(arguments);
         self.channel().await?.queue_declare(queue.clone(), options, arguments).await.map(drop)
     }
 

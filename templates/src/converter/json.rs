@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::sync::LazyLock;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Body, Message, Properties};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Serialize};

@@ -59,13 +59,11 @@ pub use self::msgpack::MessagePackConverter;
 pub use self::object::ObjectConverter;
 #[cfg(feature = "protobuf")]
 pub use self::protobuf::{PROTOBUF_CONTENT_TYPE, Proto};
-#[doc(hidden)]
 pub use self::schemas::{SchemaFetch, SchemaSource};
 #[cfg(feature = "xml")]
 pub use self::soap::SoapConverter;
 pub use self::text::TextConverter;
 pub use self::type_id::{TypeIdConverter, TypeIds};
-#[doc(hidden)]
 pub use self::type_name::serialized_name;
 #[cfg(feature = "xml")]
 pub use self::xml::XmlConverter;

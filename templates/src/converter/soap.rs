@@ -1,5 +1,6 @@
 //! The converter for SOAP over JMS.
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::soap::{Envelope, Fault, FaultCode, Version};
 use corriere_core::xml::Element;
 use corriere_core::{Body, Message, Properties, Value};

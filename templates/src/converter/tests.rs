@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use corriere_core::internal::MessageInternals;
 use corriere_core::{Body, Destination, Message, MessageId, Properties};
 use serde::{Deserialize, Serialize};
 
@@ -355,7 +356,8 @@ fn xml_and_msgpack_converters_reject_malicious_input() {
     struct Tree {
         a: Vec<Tree>,
     }
-    let (xml, msgpack) = (converter("xml"), converter("msgpack"));
+    let xml = converter("xml");
+    let msgpack = converter("msgpack");
     assert!(msgpack.decode::<Chain>(&Message::from_bytes(b"\x81\xa1A".repeat(100_000))).is_err());
     assert!(msgpack.decode::<String>(&Message::from_bytes(b"\xdb\xff\xff\xff\xff".to_vec())).is_err());
     assert!(msgpack.decode::<u8>(&Message::from_bytes(vec![1, 2])).is_err());

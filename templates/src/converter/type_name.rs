@@ -145,7 +145,7 @@ impl Serializer for Probe<'_> {
     }
 
     fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, Stop> {
-        // A real map knows its length.
+        // A real map knows its length, whereas a struct with a flattened field does not.
         if len.is_none() {
             self.0.set(Shape::Flattened);
         }
@@ -262,7 +262,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
-        // A real map expects "a map".
+        // The visitor of a real map expects "a map", whereas that of a struct with a flattened field names the struct.
         if (&visitor as &dyn de::Expected).to_string().starts_with("struct ") {
             self.0.set(Shape::Flattened);
         }

@@ -4,6 +4,7 @@ use std::any::type_name;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
+use corriere_core::internal::MessageInternals;
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::{Delivery, Destination, Message, identity};
 use tracing::Span;

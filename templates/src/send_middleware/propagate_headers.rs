@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{BRIDGE_DUPLICATE_ID, GROUP_ID};
 use corriere_core::schedule::JOB_ID;
 use corriere_core::{Message, Properties};
@@ -50,7 +51,8 @@ impl PropagateHeaders {
 
 impl SendMiddleware for PropagateHeaders {
     fn on_send(&self, outgoing: &mut Outgoing<'_>) -> Result<(), SendRejection> {
-        let (inputs, output) = (outgoing.inputs(), outgoing.message_mut());
+        let inputs = outgoing.inputs();
+        let output = outgoing.message_mut();
         for name in &self.names {
             if &**name == CORRELATION_ID {
                 copy_correlation_id(inputs, output);

@@ -1,5 +1,6 @@
 //! Carries the W3C trace context in the message properties `traceparent` and `tracestate`.
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Message, Value};
 use opentelemetry::Context;
 use opentelemetry::propagation::{Extractor, Injector, TextMapPropagator};

@@ -5,6 +5,7 @@ use std::fmt::{self, Debug};
 use std::sync::Arc;
 
 use corriere_core::{Destination, DestinationKind};
+use easy_ext::ext;
 
 use super::error::TemplateError;
 
@@ -24,13 +25,15 @@ pub enum DestinationRef {
     Typed(DestinationKind, &'static str),
 }
 
-impl DestinationRef {
+/// The methods of [`DestinationRef`] that only Corriere's own crates call.
+#[ext(DestinationRefInternals)]
+pub impl DestinationRef {
     /// Resolves this reference to a destination. Names are looked up with `resolver`.
     ///
     /// # Errors
     /// Returns [`TemplateError::Destination`] if the name is unknown, or if a typed queue resolves to a topic
     /// or vice versa.
-    pub fn resolve(&self, resolver: &dyn DestinationResolver) -> Result<Destination, TemplateError> {
+    fn resolve(&self, resolver: &dyn DestinationResolver) -> Result<Destination, TemplateError> {
         let resolved = match self {
             Self::Destination(destination) => Ok(destination.clone()),
             Self::Name(name) => resolver.resolve(name),

@@ -1,16 +1,16 @@
 //! The [`JmsTemplate`] API.
 
-mod destination;
+pub(crate) mod destination;
 mod error;
 mod pipelining;
 mod receive;
 mod replies;
-mod request;
-mod scheduled;
-mod send;
+pub(crate) mod request;
+pub(crate) mod scheduled;
+pub(crate) mod send;
 mod send_settings;
 mod session_pool;
-mod settings;
+pub(crate) mod settings;
 mod typed;
 mod waiters;
 
@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::{ConnectionFactory, Destination, Message, MessageId, Producer, QueueBrowser, Session};
+use easy_ext::ext;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -40,8 +41,16 @@ use crate::converter::MessageConverter;
 /// Clones are cheap and share one connection and a session pool. The connection is opened on first use and
 /// reopened if it is lost. Each concurrent call uses its own session.
 ///
-/// The template has one method for each of Spring's operations. For anything else, such as a priority or a
-/// selector, start a builder with [`to`](Self::to) or [`from`](Self::from).
+/// Despite its name, which is Spring's, a template renders nothing: it is the application's client for a broker. Get
+/// it from `Application::template`, or as a listener's `Bean<JmsTemplate>` argument.
+///
+/// Methods with `convert` in their name take or return your own types, which travel as JSON by default. The others
+/// work with a [`Message`]. For options such as a priority or a selector, start a builder with [`to`](Self::to) or
+/// [`from`](Self::from).
+///
+/// By default, a message is persistent, has priority 4 and never expires. A receive waits until there is a message
+/// (`receive_timeout`), and a request waits 30 s for its reply (`reply_timeout`). These keys belong to the
+/// configuration's `[templates.NAME]` table.
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -109,20 +118,6 @@ impl JmsTemplate {
         Self { propagation: Propagation::Detached, ..self.clone() }
     }
 
-    /// Returns a clone for injection into a transacted listener. The clone logs a warning the first time it
-    /// is used outside a transaction, for example in a task spawned without
-    /// [`with_session`](corriere_core::with_session).
-    #[doc(hidden)]
-    #[must_use]
-    pub fn for_transaction(&self) -> Self {
-        match self.propagation {
-            Propagation::Detached => self.clone(),
-            Propagation::Join | Propagation::JoinOrWarn => {
-                Self { propagation: Propagation::JoinOrWarn, ..self.clone() }
-            }
-        }
-    }
-
     /// Returns a clone with a different receive timeout.
     #[must_use]
     pub fn with_receive_timeout(&self, timeout: impl Into<ReceiveTimeout>) -> Self {
@@ -171,31 +166,14 @@ impl JmsTemplate {
         &self.settings.converter
     }
 
-    /// Returns the send middleware.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn send_chain(&self) -> &crate::send_middleware::SendChain {
-        &self.settings.send_chain
-    }
-
     /// Returns a builder for sending a message to `destination`. [`SendBuilder`] has an example.
     pub fn to<D: Into<DestinationRef>>(&self, destination: D) -> SendBuilder<'_, D> {
         SendBuilder::new(self, Some(destination.into()))
     }
 
-    /// Returns a builder for sending a message to the default destination.
-    pub fn send_builder(&self) -> SendBuilder<'_> {
-        SendBuilder::new(self, None)
-    }
-
     /// Returns a builder for receiving from `destination` or browsing it. [`ReceiveBuilder`] has an example.
     pub fn from<D: Into<DestinationRef>>(&self, destination: D) -> ReceiveBuilder<'_, D> {
         ReceiveBuilder::new(self, Some(destination.into()))
-    }
-
-    /// Returns a builder for receiving from the default destination or browsing it.
-    pub fn receive_builder(&self) -> ReceiveBuilder<'_> {
-        ReceiveBuilder::new(self, None)
     }
 
     /// Sends a copy of `message` to the default destination and returns the assigned message id. A persistent
@@ -470,5 +448,36 @@ impl JmsTemplate {
         let mut lease = self.sessions.lease(Purpose::Callback, self.propagation).await?;
         let outcome = work(lease.lend()).await;
         lease.settle(outcome).await
+    }
+
+    /// Returns a builder for sending a message to the default destination.
+    pub fn send_builder(&self) -> SendBuilder<'_> {
+        SendBuilder::new(self, None)
+    }
+
+    /// Returns a builder for receiving from the default destination or browsing it.
+    pub fn receive_builder(&self) -> ReceiveBuilder<'_> {
+        ReceiveBuilder::new(self, None)
+    }
+}
+
+/// The methods of [`JmsTemplate`] that only Corriere's own crates call.
+#[ext(JmsTemplateInternals)]
+pub impl JmsTemplate {
+    /// Returns a clone for injection into a transacted listener. The clone logs a warning the first time it
+    /// is used outside a transaction, for example in a task spawned without
+    /// [`with_session`](corriere_core::with_session).
+    fn for_transaction(&self) -> Self {
+        match self.propagation {
+            Propagation::Detached => self.clone(),
+            Propagation::Join | Propagation::JoinOrWarn => {
+                Self { propagation: Propagation::JoinOrWarn, ..self.clone() }
+            }
+        }
+    }
+
+    /// Returns the send middleware.
+    fn send_chain(&self) -> &crate::send_middleware::SendChain {
+        &self.settings.send_chain
     }
 }

@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use corriere_core::internal::JmsErrorInternals;
 use corriere_core::{JmsError, Message, MessageId, Session};
 use serde::Serialize;
 use tokio::sync::oneshot;

@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
+use corriere_core::internal::{ConsumerInternals, SelectorInternals};
 use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::{
     Consumer, ConsumerOptions, Delivery, JmsError, Message, QueueBrowser, Release, Selector,

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::internal::{ConnectionFactoryInternals, ConsumerInternals, JmsErrorInternals};
 use corriere_core::{
     Clock, Connection, ConnectionFactory, Destination, JmsError, Message, Selector, Session,
 };
@@ -88,7 +89,8 @@ impl ReplyRouter {
         }
         let (status, receiver) = watch::channel(Status::Starting);
         let task = ConsumerTask { waiters: Arc::clone(&self.waiters), status };
-        let (sessions, fixed_queue) = (Arc::clone(&self.sessions), self.fixed_queue.clone());
+        let sessions = Arc::clone(&self.sessions);
+        let fixed_queue = self.fixed_queue.clone();
         self.sessions.factory().runtime().spawn(async move {
             tokio::select! {
                 () = task.status.closed() => {}

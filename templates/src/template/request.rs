@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::internal::{ClockInternals, SessionCaptureInternals};
 use corriere_core::{Message, Session};
+use easy_ext::ext;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -49,10 +51,13 @@ impl JmsTemplate {
     ) -> Result<R, TemplateError> {
         self.send_builder().convert_send_and_receive(request).await
     }
+}
 
+/// The methods of [`JmsTemplate`] that only Corriere's own crates call.
+#[ext(JmsTemplateRequestInternals)]
+pub impl JmsTemplate {
     /// Returns the number of calls on this template and its clones that are waiting for a reply.
-    #[must_use]
-    pub fn pending_replies(&self) -> usize {
+    fn pending_replies(&self) -> usize {
         self.replies.pending()
     }
 }
@@ -94,7 +99,8 @@ impl<D> SendBuilder<'_, D> {
     where
         D: Carries<T> + RepliesWith<R>,
     {
-        let (template, converter) = (self.template, self.template.message_converter());
+        let template = self.template;
+        let converter = self.template.message_converter();
         let request = Arc::new(converter.encode(request)?);
         let reply = self.request(request).await?;
         // The responder has done its work, so the reply is worth waiting for its schema.

@@ -7,6 +7,7 @@ use corriere_core::schedule::{JOB_ID, MANAGEMENT_TOPIC, NEXT_TIME, SchedulerActi
 use corriere_core::{
     Body, DeliveryMode, Destination, JmsError, Message, Priority, Schedule, SendOptions, Session, Timestamp,
 };
+use easy_ext::ext;
 
 use super::{DestinationRef, JmsTemplate, TemplateError};
 use crate::outboxes;
@@ -39,43 +40,6 @@ impl JmsTemplate {
         destination: impl Into<DestinationRef>,
     ) -> Result<Vec<ScheduledMessage>, TemplateError> {
         self.scheduled_up_to(destination.into(), u32::MAX).await
-    }
-
-    /// Like [`Self::scheduled`], but keeps only the first `limit` messages of the broker or of each outbox.
-    #[doc(hidden)]
-    pub async fn scheduled_up_to(
-        &self,
-        destination: DestinationRef,
-        limit: u32,
-    ) -> Result<Vec<ScheduledMessage>, TemplateError> {
-        let destination = self.settings.resolve(&destination)?;
-        let session = self.sessions.dedicated_session().await?;
-        if !session.connection().capabilities().has(Capability::Scheduling) {
-            return self.scheduled_in_outboxes(&destination, limit).await;
-        }
-        let replies = session.create_temporary_queue().await?;
-        let consumer = session.create_consumer(&replies).await?;
-        submit(&session, SchedulerAction::Browse(replies.destination().clone()), &destination).await?;
-        // The protocol does not mark the end of a listing, so a message without a job id follows the replies.
-        let last = request_options().with_priority(Priority::new(0)?);
-        session.send(&replies, &Message::new(Body::Empty), &last).await?;
-        let mut list = Vec::new();
-        while list.len() < limit as usize
-            && let Some(reply) = consumer.receive().await?
-            && let Some(id) = reply.property(JOB_ID)?
-        {
-            // ActiveMQ lists the messages of all destinations.
-            if reply.original_destination().is_none_or(|target| target == destination) {
-                let next_delivery =
-                    reply.property::<i64>(NEXT_TIME)?.map(|time| Timestamp(time.unsigned_abs()));
-                let schedule = Schedule::of(&reply)?.unwrap_or_default();
-                list.push(ScheduledMessage { id, schedule, next_delivery, message: reply.message().clone() });
-            }
-        }
-        session.close().await?;
-        replies.delete().await?;
-        list.sort_by_key(|scheduled| scheduled.next_delivery);
-        Ok(list)
     }
 
     async fn scheduled_in_outboxes(
@@ -136,7 +100,8 @@ impl JmsTemplate {
         destination: impl Into<DestinationRef>,
         id: impl Display,
     ) -> Result<bool, TemplateError> {
-        let (destination, id) = (self.settings.resolve(&destination.into())?, id.to_string());
+        let destination = self.settings.resolve(&destination.into())?;
+        let id = id.to_string();
         let mut was_in_outbox = false;
         let outboxes = outboxes::publishing_to(self.connection_factory());
         for outbox in &outboxes {
@@ -150,6 +115,46 @@ impl JmsTemplate {
             Err(JmsError::Unsupported(Capability::Scheduling)) if !outboxes.is_empty() => Ok(was_in_outbox),
             Err(error) => Err(error.into()),
         }
+    }
+}
+
+/// The methods of [`JmsTemplate`] that only Corriere's own crates call.
+#[ext(JmsTemplateScheduledInternals)]
+pub impl JmsTemplate {
+    /// Like [`JmsTemplate::scheduled`], but keeps only the first `limit` messages of the broker or of each outbox.
+    async fn scheduled_up_to(
+        &self,
+        destination: DestinationRef,
+        limit: u32,
+    ) -> Result<Vec<ScheduledMessage>, TemplateError> {
+        let destination = self.settings.resolve(&destination)?;
+        let session = self.sessions.dedicated_session().await?;
+        if !session.connection().capabilities().has(Capability::Scheduling) {
+            return self.scheduled_in_outboxes(&destination, limit).await;
+        }
+        let replies = session.create_temporary_queue().await?;
+        let consumer = session.create_consumer(&replies).await?;
+        submit(&session, SchedulerAction::Browse(replies.destination().clone()), &destination).await?;
+        // The protocol does not mark the end of a listing, so a message without a job id follows the replies.
+        let last = request_options().with_priority(Priority::new(0)?);
+        session.send(&replies, &Message::new(Body::Empty), &last).await?;
+        let mut list = Vec::new();
+        while list.len() < limit as usize
+            && let Some(reply) = consumer.receive().await?
+            && let Some(id) = reply.property(JOB_ID)?
+        {
+            // ActiveMQ lists the messages of all destinations.
+            if reply.original_destination().is_none_or(|target| target == destination) {
+                let next_delivery =
+                    reply.property::<i64>(NEXT_TIME)?.map(|time| Timestamp(time.unsigned_abs()));
+                let schedule = Schedule::of(&reply)?.unwrap_or_default();
+                list.push(ScheduledMessage { id, schedule, next_delivery, message: reply.message().clone() });
+            }
+        }
+        session.close().await?;
+        replies.delete().await?;
+        list.sort_by_key(|scheduled| scheduled.next_delivery);
+        Ok(list)
     }
 }
 

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use corriere_core::client::set_send_headers;
 use corriere_core::id::ConnectionId;
+use corriere_core::internal::SessionInternals;
 use corriere_core::{Body, Clock, Destination, JmsError, Message, MessageId, SendOptions, Session};
+use easy_ext::ext;
 use serde::Serialize;
 use tracing::Span;
 
@@ -130,30 +132,6 @@ impl<'a, D> SendBuilder<'a, D> {
         self.send_owned(message).await
     }
 
-    /// Returns the template that will send the message.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn template(&self) -> &'a JmsTemplate {
-        self.template
-    }
-
-    /// Builds the complete message, including its id and trace context, without sending it. The caller stores
-    /// the message in an outbox.
-    #[doc(hidden)]
-    pub fn stage(
-        mut self,
-        create: impl FnOnce(&(dyn MessageConverter + 'static)) -> Result<Message, ConversionError>,
-    ) -> Result<(MessageId, Message), TemplateError> {
-        let (destination, options) = self.resolve()?;
-        let message = create(&*self.template.settings.converter)?;
-        let Prepared { message, span } = self.prepare(&destination, Arc::new(message))?;
-        let mut message = Arc::unwrap_or_clone(message);
-        let id = MessageId::new(ConnectionId::unique().as_str().into(), 1);
-        set_send_headers(&mut message, &destination, &id, &options, Clock::system().now());
-        SendObservation::start(span, &destination, &message).finish(&Ok(id.clone()));
-        Ok((id, message))
-    }
-
     pub(super) async fn send_owned(&mut self, message: Arc<Message>) -> Result<MessageId, TemplateError> {
         let (destination, options) = self.resolve()?;
         let message = self.prepare(&destination, message)?;
@@ -185,6 +163,31 @@ impl<'a, D> SendBuilder<'a, D> {
         }
         let span = self.template.settings.send_chain.run(destination, message)?;
         Ok(Prepared { message: shared, span })
+    }
+}
+
+/// The methods of [`SendBuilder`] that only Corriere's own crates call.
+#[ext(SendBuilderInternals)]
+pub impl<'a, D> SendBuilder<'a, D> {
+    /// Returns the template that will send the message.
+    fn template(&self) -> &'a JmsTemplate {
+        self.template
+    }
+
+    /// Builds the complete message, including its id and trace context, without sending it. The caller stores
+    /// the message in an outbox.
+    fn stage(
+        mut self,
+        create: impl FnOnce(&(dyn MessageConverter + 'static)) -> Result<Message, ConversionError>,
+    ) -> Result<(MessageId, Message), TemplateError> {
+        let (destination, options) = self.resolve()?;
+        let message = create(&*self.template.settings.converter)?;
+        let Prepared { message, span } = self.prepare(&destination, Arc::new(message))?;
+        let mut message = Arc::unwrap_or_clone(message);
+        let id = MessageId::new(ConnectionId::unique().as_str().into(), 1);
+        set_send_headers(&mut message, &destination, &id, &options, Clock::system().now());
+        SendObservation::start(span, &destination, &message).finish(&Ok(id.clone()));
+        Ok((id, message))
     }
 }
 

@@ -3,14 +3,19 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use corriere_core::internal::{
+    ConnectionFactoryInternals, DestinationRoutingInternals, MessageInternals, ScheduleInternals,
+};
 use corriere_core::{
     ConnectionFactory, Destination, JmsError, Message, MessageError, Priority, Schedule, SendOptions, Value,
 };
 
 use super::destination::{DestinationRef, DestinationResolver};
 use super::error::TemplateError;
+use crate::internal::DestinationRefInternals;
 
-/// What the methods of [`send_option_methods!`](crate::send_option_methods) have set. Nothing is validated before the send.
+/// The settings that the methods of [`send_option_methods!`](crate::send_option_methods) have set. Nothing is validated
+/// before the send.
 #[derive(Clone, Debug, Default)]
 pub struct SendSettings<'a> {
     /// The quality of service.
@@ -23,11 +28,11 @@ pub struct SendSettings<'a> {
     pub schedule: Option<Box<Schedule>>,
     /// The key that replaces the one in the name of an exchange.
     pub routing_key: Option<Box<str>>,
-    /// `JMSCorrelationID`.
+    /// The message's `JMSCorrelationID`.
     pub correlation_id: Option<Arc<str>>,
-    /// `JMSType`.
+    /// The message's `JMSType`.
     pub message_type: Option<Arc<str>>,
-    /// `JMSReplyTo`.
+    /// The message's `JMSReplyTo`.
     pub reply_to: Option<DestinationRef>,
 }
 

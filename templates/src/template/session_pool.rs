@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use corriere_core::internal::{ConnectionFactoryInternals, SessionCaptureInternals};
 use corriere_core::{AcknowledgeMode, Connection, ConnectionFactory, JmsError, Session};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};

@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::{ConnectionFactory, Destination, SendOptions};
+use easy_ext::ext;
 
 use super::JmsTemplate;
 use super::destination::{DestinationRef, DestinationResolver, DynamicDestinationResolver};
 use super::error::TemplateError;
 use super::session_pool::SessionPool;
 use crate::converter::{JsonConverter, MessageConverter};
+use crate::internal::DestinationRefInternals;
 use crate::send_middleware::SendChain;
 
 /// How long a template waits for a message.
@@ -150,13 +152,6 @@ impl JmsTemplateBuilder {
         self
     }
 
-    /// Sets the application's send middleware.
-    #[doc(hidden)]
-    pub fn send_chain(mut self, chain: SendChain) -> Self {
-        self.settings.send_chain = chain;
-        self
-    }
-
     /// Sets whether each call runs in its own local transaction, which commits on success and rolls back on
     /// failure. Calls that join a listener's transaction are not affected. Default: `false`.
     ///
@@ -184,5 +179,15 @@ impl JmsTemplateBuilder {
         let sessions = SessionPool::new(self.factory, self.transacted, self.session_pool_size);
         let reply_queue = self.reply_destination.map(|target| settings.resolve(&target)).transpose()?;
         Ok(JmsTemplate::new(sessions, settings, reply_queue))
+    }
+}
+
+/// The methods of [`JmsTemplateBuilder`] that only Corriere's own crates call.
+#[ext(JmsTemplateBuilderInternals)]
+pub impl JmsTemplateBuilder {
+    /// Sets the application's send middleware.
+    fn send_chain(mut self, chain: SendChain) -> Self {
+        self.settings.send_chain = chain;
+        self
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Message, SendOptions};

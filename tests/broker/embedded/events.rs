@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::provider::{
     Command, Confirmation, DeliverySink, Dispatch, Event, ProviderConnection, provider_for,
 };

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, DestinationPolicy, StartError};
 use corriere_core::provider::{AckKind, Capability, Cause, Command, Provider, ProviderError, provider_for};
 use corriere_core::{Clock, ConnectionFactory, DestinationPattern, Timestamp};

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::AdminAction;
 use corriere_broker::{BrokerConfig, DeadLetterStrategy};
+use corriere_core::internal::MessageInternals;
 use corriere_core::provider::AckKind;
 use corriere_core::{Destination, Message, Timestamp};
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::{AdminAction, Input};
 use corriere_broker::{BrokerConfig, DestinationPolicy, ForwardRule, FullPolicy};
+use corriere_core::internal::MessageInternals;
 use corriere_core::provider::{Command, Confirmation};
 use corriere_core::virtual_topics::VirtualTopics;
 use corriere_core::{

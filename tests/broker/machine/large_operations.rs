@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId, StepLimits};
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{
     AcceptorCommand, AccessCheck, AckKind, Cause, Command, Confirmation, Credit, ProviderError, SendMessage,

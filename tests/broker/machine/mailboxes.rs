@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input, Machine};
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{
     AcceptorCommand, AckKind, Command, Confirmation, MAILBOX_STATE_KEY, MailboxCommand, MailboxContents,

@@ -2,6 +2,7 @@
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::provider::{AckKind, AcknowledgeMode, Command, Confirmation, RemotePeer};
 use corriere_core::{ConnectionId, Destination, Message, ProducerId, SessionId};
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input};
+use corriere_core::internal::SelectorInternals;
 use corriere_core::message::{GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE, REPLACE_KEY};
 use corriere_core::provider::{AckKind, Command, Credit, Dispatch};
 use corriere_core::{Message, RedeliveryPolicy, Selector};

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId};
 use corriere_broker::{BrokerConfig, DeadLetterStrategy};
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::provider::{
     AckKind, AcknowledgeMode, Command, Confirmation, Event, ProviderError, Subscribe,
 };

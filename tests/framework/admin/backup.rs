@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use corriere::Application;
 use corriere::broker::BrokerAccess;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{MapBody, StreamBody};
 use corriere_core::{
     Body, ConsumerOptions, DeliveryMode, Destination, Message, Priority, SendOptions, Value,

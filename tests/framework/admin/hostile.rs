@@ -1,6 +1,7 @@
 //! Tests that a logged-in user can neither exceed their permissions nor exhaust the admin server.
 
 use corriere::broker::BrokerAccess;
+use corriere_broker::internal::BrokerInternals;
 use corriere_tests::client_helpers::wait_until;
 use serde_json::json;
 

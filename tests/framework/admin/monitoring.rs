@@ -3,6 +3,7 @@
 
 use corriere::prelude::*;
 use corriere_broker::WaitReason;
+use corriere_broker::internal::BrokerInternals;
 use corriere_container::listener_container::Suspend;
 use corriere_core::provider::Cause;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Release};

@@ -7,6 +7,7 @@ use std::path::Path;
 use corriere::Application;
 use corriere::broker::BrokerAccess;
 use corriere::config::Document;
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, Message, SendOptions, Session};
 use corriere_net::security::{User, Users};
 use corriere_tests::admin_client::AdminClient;

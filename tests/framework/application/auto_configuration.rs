@@ -3,6 +3,7 @@
 use corriere::application::ConfigNotice;
 use corriere::config::Document;
 use corriere::prelude::*;
+use corriere_config::internal::DocumentInternals;
 
 fn unconfigured() -> corriere::ApplicationBuilder {
     Application::without_config().listeners([])

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use corriere::core::{Clock, Connection, ConnectionFactory};
 use corriere::prelude::*;
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_store::MemoryStore;
 use corriere_tests::log_capture::LogCapture;

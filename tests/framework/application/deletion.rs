@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere::core::{AcknowledgeMode, Clock, ConnectionFactory, Destination, Session, Timestamp};
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, DestinationPolicy, FullPolicy};
 use corriere_core::DestinationPattern;
 use corriere_journal::{JournalOptions, JournalStore};

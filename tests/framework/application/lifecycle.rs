@@ -4,6 +4,8 @@ use std::process::ExitCode;
 
 use corriere::prelude::*;
 use corriere::templates::MessageConverter;
+use corriere_config::internal::DestinationsInternals;
+use corriere_core::internal::ConnectionFactoryInternals;
 
 use crate::{application, startup_errors};
 

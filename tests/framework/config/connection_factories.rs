@@ -3,6 +3,7 @@
 
 use corriere::core::{ConnectionFactory, Destination};
 use corriere_core::client::has_bounded_extension;
+use corriere_core::internal::ConnectionFactoryInternals;
 
 use crate::errors;
 

@@ -9,6 +9,7 @@ use corriere::config::{Document, Origin};
 use corriere::core::Priority;
 use corriere::listener::Concurrency;
 use corriere::templates::ReceiveTimeout;
+use corriere_config::internal::{DocumentInternals, LocationInternals};
 use corriere_container::config::{Configuration, Preset};
 use corriere_tests::log_capture::LogCapture;
 

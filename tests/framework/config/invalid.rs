@@ -1,6 +1,7 @@
 //! Tests of configuration errors and edge cases that the snapshot tests do not cover.
 
 use corriere::config::{ConfigError, Document};
+use corriere_config::internal::DocumentInternals;
 
 use crate::{BrokerTable, read};
 

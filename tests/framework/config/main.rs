@@ -15,6 +15,7 @@ mod valid;
 
 use corriere::config::{ConfigError, Document};
 use corriere_broker_host::config::EmbeddedBrokerConfig;
+use corriere_config::internal::DocumentInternals;
 use corriere_container::config::Configuration;
 
 trait BrokerTable {

@@ -2,6 +2,7 @@
 
 use corriere::__private::BeanSettings;
 use corriere::config::Document;
+use corriere_config::internal::DocumentInternals;
 
 use crate::first_lines;
 

@@ -4,6 +4,7 @@ use corriere::__private::BeanSettings;
 use corriere::Application;
 use corriere::config::Document;
 use corriere::prelude::*;
+use corriere_config::internal::DocumentInternals;
 
 use crate::first_lines;
 

@@ -8,8 +8,10 @@ use corriere::core::{DeliveryMode, Destination, Priority, RedeliveryOverrides};
 use corriere::listener::Concurrency;
 use corriere::templates::ReceiveTimeout;
 use corriere_broker_host::config::DeadLetterConfig;
+use corriere_config::internal::LocationInternals;
 use corriere_container::config::Preset;
 use corriere_container::listener::AckMode;
+use corriere_core::internal::RedeliveryOverridesInternals;
 use corriere_core::{DestinationPattern, RedeliveryPolicy};
 
 use crate::{BrokerTable, read};

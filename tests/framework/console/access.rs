@@ -5,6 +5,7 @@ use axum::{Router, middleware};
 use corriere::console::{self, Operator};
 use corriere::listener_container::ContainerState;
 use corriere::prelude::*;
+use corriere_container::internal::BeanInternals;
 use corriere_tests::admin_client::{AdminClient, with_console};
 use corriere_tests::log_capture::LogCapture;
 use tokio::net::TcpListener;

@@ -4,6 +4,7 @@
 use corriere::application::{ConfigNotice, ValidationReport};
 use corriere::config::{ConfigError, Document};
 use corriere::prelude::*;
+use corriere_config::internal::DocumentInternals;
 
 use super::snippets;
 

@@ -2,6 +2,7 @@
 
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
+use corriere_core::internal::MessageInternals;
 use corriere_tests::application_helpers::DeadLettersOf;
 
 use super::{Effects, drain};

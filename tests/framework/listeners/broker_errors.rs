@@ -8,6 +8,7 @@ use corriere::core::ConnectionFactory;
 use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;
 use corriere_container::listener_container::{DeliveryObserver, DeliveryReport};
+use corriere_core::internal::JmsErrorInternals;
 use corriere_core::provider::{ProviderError, ProviderScheme};
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 

@@ -2,6 +2,7 @@
 
 use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;
+use corriere_container::internal::ListenerContainerInternals;
 
 use crate::listeners::support::{Fixture, Log, json, text_of, text_property};
 

@@ -2,6 +2,7 @@
 
 use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 
 use crate::listeners::support::{Fixture, Log, json, text_property};
 

@@ -4,6 +4,7 @@ use corriere::listener::{FromDelivery, Invocation};
 use corriere::listener_container::DeliveryOutcome;
 use corriere::middleware::async_trait;
 use corriere::prelude::*;
+use corriere_container::internal::InvocationParticipantInternals;
 use corriere_container::listener::{FailedDelivery, Participant};
 use corriere_container::settlement::Custody;
 

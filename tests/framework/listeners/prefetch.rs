@@ -1,6 +1,7 @@
 //! Tests that a prefetched message's delivery count is not incremented until the message reaches a handler.
 
 use corriere::prelude::*;
+use corriere_broker::internal::DestinationStatsInternals;
 
 use crate::listeners::support::{Fixture, Log, wait_until, with_timeout};
 

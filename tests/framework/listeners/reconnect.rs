@@ -4,6 +4,7 @@ use std::sync::Mutex;
 
 use corriere::listener_container::{HoldReason, ListenerContainer};
 use corriere::prelude::*;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_core::ConnectionFactory;
 use corriere_core::provider::{
     Command, Confirmer, ProviderConnection, ProviderError, ProviderScheme, Receipt,

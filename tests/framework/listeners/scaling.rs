@@ -3,6 +3,7 @@
 use corriere::listener::Concurrency;
 use corriere::listener_container::{ContainerError, ContainerState, ListenerContainer};
 use corriere::prelude::*;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener::AckMode;
 use corriere_container::listener_container::Suspend;
 

@@ -12,7 +12,9 @@ use corriere::core::{
 };
 use corriere::listener::{Concurrency, ListenerDef};
 use corriere::listener_container::{DeliveryOutcome, ListenerContainer};
+use corriere_broker::internal::{BrokerInternals, DestinationStatsInternals};
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener_container::{ContainerSettings, DeliveryObserver, DeliveryReport};
 use corriere_store::MemoryStore;
 use corriere_templates::{JsonConverter, MessageConverter};

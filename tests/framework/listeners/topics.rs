@@ -4,6 +4,7 @@ use corriere::core::{Destination, SendOptions};
 use corriere::listener::Concurrency;
 use corriere::listener_container::{ContainerError, ContainerState, ListenerContainer};
 use corriere::prelude::*;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener_container::Suspend;
 use corriere_core::provider::SubscriptionKind;
 

@@ -5,6 +5,7 @@ use corriere::prelude::*;
 use corriere::sql::{Driver, Outbox};
 use corriere_core::identity::MESSAGE_KEY;
 use corriere_core::provider::{Command, ProviderConnection, ProviderError, ProviderScheme, Receipt};
+use corriere_sql::internal::OutboxInternals;
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 use futures_util::future::join_all;
 use sqlx::{Executor, Pool};

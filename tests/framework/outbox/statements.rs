@@ -3,6 +3,7 @@
 use corriere::prelude::*;
 use corriere::sql::{Dialect, SendStatement};
 use corriere_core::identity::MESSAGE_KEY;
+use corriere_database::internal::DialectInternals;
 use corriere_tests::databases::Database;
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use corriere::prelude::*;
 use corriere::sql::Outbox;
+use corriere_sql::internal::OutboxInternals;
 use corriere_tests::broker_helpers::{vm_connection, vm_factory};
 use corriere_tests::client_helpers::{queue, wait_until};
 use sqlx::AnyPool;

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use corriere_config::schema::{KeySchema, Kind, size, table, table_names};
+use corriere_config::schema::{KeyKind, KeySchema, size, table, table_names};
 
 const BEGIN: &str = "<!-- keys: ";
 const END: &str = "<!-- end of keys -->";
@@ -18,7 +18,7 @@ pub(super) fn tables() -> Vec<(String, Vec<KeySchema>)> {
             continue;
         }
         for key in table.keys {
-            if let Kind::Table(_) | Kind::Tables(_) = key.kind {
+            if let KeyKind::Table(_) | KeyKind::Tables(_) = key.kind {
                 all.push((format!("{}.{}", table.name, key.name), key.nested_keys()));
             }
         }
@@ -92,32 +92,32 @@ fn code(text: Option<&str>) -> String {
     text.map(|text| format!("`{text}`")).unwrap_or_default()
 }
 
-fn kind(kind: Kind) -> String {
+fn kind(kind: KeyKind) -> String {
     match kind {
-        Kind::Text(_) => "string".to_owned(),
-        Kind::Boolean => "boolean".to_owned(),
-        Kind::Integer { min, max } if max < i64::from(u16::MAX) => {
+        KeyKind::Text(_) => "string".to_owned(),
+        KeyKind::Boolean => "boolean".to_owned(),
+        KeyKind::Integer { min, max } if max < i64::from(u16::MAX) => {
             format!("integer, {min} to {max}")
         }
-        Kind::Integer { min, .. } => format!("integer, at least {min}"),
-        Kind::Factor => "number, at least 1".to_owned(),
-        Kind::Duration { may_be_zero: true } => "duration".to_owned(),
-        Kind::Duration { may_be_zero: false } => "positive duration".to_owned(),
-        Kind::DurationOrMilliseconds { .. } => "duration or milliseconds".to_owned(),
-        Kind::Size { min, max: Some(max) } => {
+        KeyKind::Integer { min, .. } => format!("integer, at least {min}"),
+        KeyKind::Factor => "number, at least 1".to_owned(),
+        KeyKind::Duration { may_be_zero: true } => "duration".to_owned(),
+        KeyKind::Duration { may_be_zero: false } => "positive duration".to_owned(),
+        KeyKind::DurationOrMilliseconds { .. } => "duration or milliseconds".to_owned(),
+        KeyKind::Size { min, max: Some(max) } => {
             format!("size, `\"{}\"` to `\"{}\"`", size(min), size(max))
         }
-        Kind::Size { min, max: None } if min > 1 => format!("size, at least `\"{}\"`", size(min)),
-        Kind::Size { .. } => "size".to_owned(),
-        Kind::OneOf(words) => {
+        KeyKind::Size { min, max: None } if min > 1 => format!("size, at least `\"{}\"`", size(min)),
+        KeyKind::Size { .. } => "size".to_owned(),
+        KeyKind::OneOf(words) => {
             let words: Vec<_> = words.iter().map(|word| format!("`\"{word}\"`")).collect();
             words.join(", ")
         }
-        Kind::Concurrency => "worker range".to_owned(),
-        Kind::Name(component) => format!("name of {component}"),
-        Kind::Map => "table".to_owned(),
-        Kind::List(_) => "list of strings".to_owned(),
-        Kind::Tables(_) => "named tables".to_owned(),
-        Kind::Table(_) => "table".to_owned(),
+        KeyKind::Concurrency => "worker range".to_owned(),
+        KeyKind::Name(component) => format!("name of {component}"),
+        KeyKind::Map => "table".to_owned(),
+        KeyKind::List(_) => "list of strings".to_owned(),
+        KeyKind::Tables(_) => "named tables".to_owned(),
+        KeyKind::Table(_) => "table".to_owned(),
     }
 }

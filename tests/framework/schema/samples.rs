@@ -2,7 +2,8 @@
 
 use super::validator::is_accepted;
 use corriere_config::Document;
-use corriere_config::schema::{KeySchema, Kind, Shape, TABLES, TableSchema};
+use corriere_config::internal::DocumentInternals;
+use corriere_config::schema::{KeyKind, KeySchema, Shape, TABLES, TableSchema};
 
 /// Sample values for one type of key. The values in `invalid_for_parser` pass the JSON Schema but are
 /// rejected by the parser.
@@ -16,32 +17,34 @@ fn strings(values: &[&str]) -> Vec<String> {
     values.iter().map(|value| (*value).to_owned()).collect()
 }
 
-fn samples(kind: Kind) -> Samples {
+fn samples(kind: KeyKind) -> Samples {
     let (mut valid, mut invalid, mut parser_only) = match kind {
-        Kind::Text(_) | Kind::Name(_) => (strings(&["\"some-name\""]), strings(&["5", "true", "[]"]), vec![]),
-        Kind::Boolean => {
+        KeyKind::Text(_) | KeyKind::Name(_) => {
+            (strings(&["\"some-name\""]), strings(&["5", "true", "[]"]), vec![])
+        }
+        KeyKind::Boolean => {
             let valid = strings(&["true", "false", "\"${env:NONE:-true}\""]);
             (valid, strings(&["1", "\"yes\"", "[]"]), vec![])
         }
-        Kind::Integer { min, max } => {
+        KeyKind::Integer { min, max } => {
             let valid = vec![min.to_string(), max.to_string(), format!("\"${{env:NONE:-{min}}}\"")];
             let invalid = vec![(min - 1).to_string(), (max + 1).to_string()];
             (valid, [invalid, strings(&["1.5", "\"many\"", "true"])].concat(), vec![])
         }
-        Kind::Factor => {
+        KeyKind::Factor => {
             (strings(&["1", "2.5"]), strings(&["0.5", "-1", "\"twice\""]), strings(&["\"${env:NONE:-0}\""]))
         }
-        Kind::Duration { may_be_zero } => {
+        KeyKind::Duration { may_be_zero } => {
             let zero = strings(&["\"0s\""]);
             let (valid, parser_only) = if may_be_zero { (zero, vec![]) } else { (vec![], zero) };
             let valid = [valid, strings(&["\"20s\"", "\"1h 30m\"", "\"${env:NONE:-5ms}\""])].concat();
             (valid, strings(&["20", "\"20\"", "\"5 parsecs\"", "\"-5s\"", "true"]), parser_only)
         }
-        Kind::DurationOrMilliseconds { min } => {
+        KeyKind::DurationOrMilliseconds { min } => {
             let valid = vec![min.to_string(), "\"60000\"".to_owned(), "\"40s\"".to_owned()];
             (valid, vec![(min - 1).to_string(), "\"soon\"".to_owned(), "true".to_owned()], vec![])
         }
-        Kind::Size { min, max } => {
+        KeyKind::Size { min, max } => {
             let bounds = [Some(min), max].into_iter().flatten().map(|bytes| bytes.to_string());
             let out_of_range = [min.checked_sub(1), max.map(|max| max + 1)];
             let zero = if min > 0 { strings(&["\"0B\""]) } else { vec![] };
@@ -49,18 +52,18 @@ fn samples(kind: Kind) -> Samples {
             let valid = bounds.chain(strings(&["\"4MiB\"", "\"5mb\""])).collect();
             (valid, [out_of_range, strings(&["\"64 MiBs\"", "-1", "true"])].concat(), zero)
         }
-        Kind::OneOf(words) => {
+        KeyKind::OneOf(words) => {
             let valid = words.iter().map(|word| format!("\"{word}\"")).collect();
             (valid, strings(&["\"AUTO\"", "3"]), vec![])
         }
-        Kind::Concurrency => {
+        KeyKind::Concurrency => {
             let invalid =
                 strings(&["0", "\"0\"", "\"0-2\"", "\"5-\"", "\"a-b\"", "\" 2 - 4 \"", "1.5", "[2, 8]"]);
             (strings(&["5", "\"5\"", "\"2-8\""]), invalid, strings(&["\"5-2\""]))
         }
-        Kind::Map => (strings(&["{ a = 1, b = \"c\" }"]), strings(&["5", "[]", "{ a = [] }"]), vec![]),
-        Kind::List(_) => (strings(&["[]", "[\"a\", \"b\"]"]), strings(&["5", "[5]", "\"a\""]), vec![]),
-        Kind::Table(_) | Kind::Tables(_) => (vec![], strings(&["5", "\"a\"", "[]"]), vec![]),
+        KeyKind::Map => (strings(&["{ a = 1, b = \"c\" }"]), strings(&["5", "[]", "{ a = [] }"]), vec![]),
+        KeyKind::List(_) => (strings(&["[]", "[\"a\", \"b\"]"]), strings(&["5", "[5]", "\"a\""]), vec![]),
+        KeyKind::Table(_) | KeyKind::Tables(_) => (vec![], strings(&["5", "\"a\"", "[]"]), vec![]),
     };
     valid.dedup();
     invalid.dedup();
@@ -139,10 +142,10 @@ fn parser_and_json_schema_agree_on_every_key() {
     for table in TABLES {
         for key in table.keys {
             check(table, None, key);
-            if let Kind::Table(keys) = key.kind {
+            if let KeyKind::Table(keys) = key.kind {
                 keys.iter().for_each(|inner| check(table, Some(key.name), inner));
             }
-            if let Kind::Tables(keys) = key.kind {
+            if let KeyKind::Tables(keys) = key.kind {
                 let name = format!("{}.some_name", key.name);
                 keys.iter().for_each(|inner| check(table, Some(&name), inner));
             }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corriere_broker::Broker;
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::provider::ProviderError;
 use corriere_core::{ConnectionFactory, JmsError};
 use corriere_simulation::FakeStore;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::client::{run_handler, with_session};
+use corriere_core::internal::ConsumerInternals;
 use corriere_core::provider::Cause;
 use corriere_core::{AcknowledgeMode, Consumer, Destination, Message, Release, Session};
 use corriere_templates::{ConversionError, JmsTemplate, ReceiveTimeout, TemplateError};

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use corriere::core::Destination;
 use corriere::prelude::*;
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::identity;
 use corriere_core::identity::MESSAGE_KEY;
 use corriere_tests::databases::Database;

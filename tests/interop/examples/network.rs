@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
+use corriere_broker::internal::BrokerInternals;
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::{Command, DeliverySink, Dispatch, Event, ProviderError};
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Consumer, Destination};
 use corriere_tests::admin_client::{AdminClient, admin_application};

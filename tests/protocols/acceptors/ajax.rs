@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use corriere::broker::BrokerAccess;
+use corriere_broker::internal::BrokerInternals;
 use corriere_tests::client_helpers::wait_until;
 
 use crate::acceptors::clients::{Frame, Peer};

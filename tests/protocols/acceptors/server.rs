@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_core::{Clock, Timestamp};
 use corriere_net::{BrokerContext, Listener, Network, Protocols};

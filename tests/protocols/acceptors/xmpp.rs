@@ -5,6 +5,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use corriere::Application;
 use corriere::broker::BrokerAccess;
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::provider::{AcknowledgeMode, TlsFiles};
 use corriere_core::{Destination, Message, SendOptions, Value};
 use corriere_net::Stream;

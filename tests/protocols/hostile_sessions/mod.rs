@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use corriere::Application;
 use corriere::broker::BrokerAccess;
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::provider::AcknowledgeMode;
 use corriere_core::{Connection, ConnectionFactory, Consumer, Destination, Message, SendOptions, Session};
 use corriere_tests::admin_client::admin_application;

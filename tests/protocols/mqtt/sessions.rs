@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use corriere::broker::BrokerAccess;
+use corriere_broker::internal::BrokerInternals;
 use rmqtt_codec::v5::{
     Connect, ConnectAckReason, DisconnectReasonCode, LastWill, Packet, PublishAckReason, QoS,
     SubscribeAckReason,

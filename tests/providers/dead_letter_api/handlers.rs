@@ -9,6 +9,7 @@ use corriere::listener::ListenerDef;
 use corriere::prelude::*;
 use corriere::service::{ServiceError, State};
 use corriere::sql::Inbox;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_core::{AcknowledgeMode, SendOptions, dead_letter, identity};
 use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::application_helpers::application_builder;

@@ -10,6 +10,8 @@ mod support;
 use std::panic::AssertUnwindSafe;
 
 use corriere_activemq::backlog::Source;
+use corriere_container::internal::ListenerContainerInternals;
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::artemis::Artemis;
 use corriere_tests::client_helpers::{or_timeout, wait_until};

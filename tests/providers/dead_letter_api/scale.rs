@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use corriere::prelude::*;
 use corriere::service::Causes;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_core::provider::Cause;
 use corriere_core::{AcknowledgeMode, Message, SendOptions, dead_letter};
 use corriere_tests::application_helpers::DeadLettersOf;

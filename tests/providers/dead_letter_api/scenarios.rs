@@ -8,6 +8,8 @@ use corriere::core::{Body, NativeRecord, SendOptions};
 use corriere::listener::ListenerDef;
 use corriere::prelude::*;
 use corriere::service::{Edit, QueuedMessage, ServiceError};
+use corriere_container::internal::ListenerContainerInternals;
+use corriere_core::internal::MessageInternals;
 use corriere_core::{AcknowledgeMode, Message};
 use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until, with_timeout};

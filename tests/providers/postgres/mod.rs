@@ -14,6 +14,7 @@ use std::time::Duration;
 use ::corriere::listener::{ListenerDef, ListenerError};
 use ::corriere::listener_container::ListenerContainer;
 use ::corriere_container::listener_container::ContainerSettings;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_core::message::GROUP_ID;
 use corriere_core::{AcknowledgeMode, Consumer, Delivery, Destination, Message, SendOptions, Session};
 use corriere_templates::JsonConverter;

@@ -1,5 +1,6 @@
 //! A process keeps its lease and its messages through resets, lost answers and outages.
 
+use corriere_core::internal::ConsumerInternals;
 use sqlx::{AssertSqlSafe, Connection, Executor, PgConnection};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;

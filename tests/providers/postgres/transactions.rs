@@ -1,5 +1,6 @@
 //! Commits, and sends and acknowledgements in the application's own transaction.
 
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_core::message::REPLACE_KEY;
 use corriere_core::{Delivery, JmsError, MessageId};
 use corriere_postgres::{Queues, Refusal};

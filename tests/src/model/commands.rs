@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_core::id::Xid;
+use corriere_core::internal::RedeliveryOverridesInternals;
 use corriere_core::provider::{AckKind, Cause, Command, Credit, Subscribe};
 use corriere_core::{SessionId, Timestamp, TransactionId};
 

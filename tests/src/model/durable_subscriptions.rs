@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use corriere_broker::DurableSubscription;
+use corriere_broker::internal::DestinationStatsInternals;
 use corriere_broker::machine::{BatchId, ConnectionKey, RequestId};
 use corriere_core::provider::Subscribe;
 use corriere_core::{Destination, Message};

@@ -1,6 +1,7 @@
 //! Broker invariants that are checked after every step of a model test.
 
 use corriere_broker::DestinationStats;
+use corriere_broker::internal::DestinationStatsInternals;
 use corriere_broker::machine::Input;
 use corriere_core::provider::Command;
 use corriere_core::{Destination, Timestamp};

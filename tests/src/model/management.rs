@@ -6,6 +6,7 @@ use corriere_broker::OperationCounts;
 use corriere_broker::machine::{
     AdminAction, AdminRequest, ConnectionKey, Effects, Location, MessageOperation, RequestId,
 };
+use corriere_core::internal::MessageInternals;
 use corriere_core::provider::Confirmation;
 use corriere_core::{Destination, DestinationKind, Message, Value};
 use corriere_store::{EnqueueReason, Recipient, StoreOperation, StoredId};

@@ -2,6 +2,7 @@
 //! fallback.
 
 use corriere_broker::{DeadLetterStrategy, DestinationPolicy};
+use corriere_core::internal::RedeliveryOverridesInternals;
 use corriere_core::{Destination, RedeliveryPolicy};
 
 use super::Model;

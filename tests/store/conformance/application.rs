@@ -3,6 +3,7 @@
 use corriere::config::Document;
 use corriere::prelude::*;
 use corriere_broker::WaitReason;
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::xa::Vote;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination};
 use corriere_tests::client_helpers::{next, queue, send_text, text};

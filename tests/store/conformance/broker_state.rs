@@ -9,8 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{WaitReason, all};
 use corriere_core::AcknowledgeMode::Auto;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{DUPLICATE_ID, REPLACE_KEY, RETAIN};
 use corriere_core::provider::{
     AcceptorCommand, Command, Confirmation, MailboxCommand, MailboxContents, MailboxFilter, OpenMailbox,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use corriere_core::{Message, MessageId, Timestamp};
 use corriere_store::StoreOperation::{Commit, Prepare, RemoveQueue, RemoveSubscription, Rollback};
+use corriere_store::internal::LifetimeStatsInternals;
 use corriere_store::{
     Attempt, AttemptSlot, DeliveryState, DispatchMark, Hold, LifetimeStats, Recipient, StoreError,
     StoreOperation, StoredId, readdress, send_id,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::id::Xid;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
 use corriere_store::{

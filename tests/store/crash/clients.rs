@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_core::id::Xid;
+use corriere_core::internal::{ConnectionIdInternals, MessageInternals, PropertiesInternals};
 use corriere_core::message::FORWARDED_FROM;
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Credit, Cursor, Dispatch, SendMessage,

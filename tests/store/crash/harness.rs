@@ -10,6 +10,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use corriere_broker::BrokerConfig;
+use corriere_broker::internal::DestinationStatsInternals;
 use corriere_broker::machine::{
     Batch, BatchId, ConnectionKey, Effects, Input, Machine, RequestId, SlotUpdate, StepLimits,
 };

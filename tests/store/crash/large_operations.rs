@@ -14,7 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
+use corriere_broker::internal::DestinationStatsInternals;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId, StepLimits};
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, Command, Credit, Cursor, SendMessage, Subscribe, SubscriptionKind,
     SubscriptionOptions,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::StepLimits;
 use corriere_broker::{BrokerConfig, ForwardRule};
+use corriere_core::internal::SelectorInternals;
 use corriere_core::{Destination, DestinationPattern, RedeliveryPolicy, Selector};
 use corriere_simulation::CrashMode;
 use corriere_tests::random::Random;

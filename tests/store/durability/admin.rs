@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{OperationCounts, WaitReason, all};
 use corriere_core::AcknowledgeMode::Client;
 use corriere_core::provider::Cause;

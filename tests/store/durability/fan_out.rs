@@ -1,6 +1,7 @@
 //! Tests that a send with several recipients is atomic and stored once, and that virtual topic queues and
 //! wildcard subscriptions still receive messages after a crash.
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::virtual_topics::VirtualTopics;
 use corriere_core::{DeliveryMode, Destination, DestinationPattern, JmsError, Message, SendOptions, Session};

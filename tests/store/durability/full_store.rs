@@ -5,6 +5,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use corriere_broker::all;
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{ConnectionFactory, Destination, JmsError, Message, Release, SendOptions, Session};

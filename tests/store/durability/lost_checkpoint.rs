@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{Auto, Client};
+use corriere_core::internal::DeliveryInternals;
 use corriere_journal::OpenError;
 use corriere_journal::inspect::repair;
 

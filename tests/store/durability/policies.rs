@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{DestinationPolicy, all};
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::{Destination, DestinationPattern, Message, SendOptions, Session};

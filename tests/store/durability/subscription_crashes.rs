@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::TransactionId;
 use corriere_core::provider::{Ack, AckKind, Command, ProviderError};
 

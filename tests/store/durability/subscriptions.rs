@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::DurableSubscription;
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::Message;
 use corriere_core::id::{ConnectionId, TransactionId, Xid};

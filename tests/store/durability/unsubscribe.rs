@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::{ConnectionFactory, Destination, Message, SendOptions, Session};
 

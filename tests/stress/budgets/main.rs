@@ -18,6 +18,7 @@ use std::sync::atomic::Ordering;
 use corriere::jms_listener;
 use corriere::listener_container::ListenerContainer;
 use corriere_broker::BrokerConfig;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener_container::ContainerSettings;
 use corriere_core::DeliveryMode::{self, NonPersistent, Persistent};
 use corriere_core::{Clock, ConnectionFactory, Timestamp};

@@ -7,6 +7,7 @@ use corriere::listener::ListenerDef;
 use corriere::listener_container::ListenerContainer;
 use corriere::prelude::*;
 use corriere_broker::BrokerConfig;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener::AckMode;
 use corriere_container::listener_container::ContainerSettings;
 use corriere_core::{Clock, ConnectionFactory, Timestamp};

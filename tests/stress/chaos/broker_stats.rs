@@ -1,6 +1,7 @@
 //! A serialisable snapshot of broker statistics, shared by the chaos tests and their broker process.
 
 use corriere::broker::{Broker, DestinationStats};
+use corriere_broker::internal::{BrokerInternals, DestinationStatsInternals};
 use serde::{Deserialize, Serialize};
 
 /// The statistics of one destination or durable subscription.

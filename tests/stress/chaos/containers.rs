@@ -23,6 +23,7 @@ use crate::chaos::oracle::{
 use crate::chaos::plan::ContainerPlan;
 use crate::chaos::producers::Sender;
 use crate::chaos::runner::ChaosRun;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_tests::random::Random;
 
 /// State shared by one container's listener and observer.

@@ -7,8 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use corriere_broker::Broker;
+use corriere_broker::internal::DestinationStatsInternals;
 use corriere_core::AcknowledgeMode::{self, Auto, Client, Transacted};
 use corriere_core::client::run_handler;
+use corriere_core::internal::ConsumerInternals;
 use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{Consumer, Delivery, Destination, JmsError, Message, Release, SendOptions, Session};
 use tokio::task::{JoinError, JoinSet};

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use corriere_broker::internal::DestinationStatsInternals;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::{Connection, Consumer, DeliveryMode, Destination, Message, SendOptions};
 use tokio::task::JoinSet;

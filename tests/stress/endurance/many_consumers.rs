@@ -1,5 +1,6 @@
 //! Tests with many consumers, and tests of closing a consumer whose prefetch buffer is full.
 
+use corriere_broker::internal::DestinationStatsInternals;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::{Destination, Message, SendOptions};
 

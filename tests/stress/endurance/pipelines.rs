@@ -5,6 +5,7 @@ use std::sync::Arc;
 use corriere::listener_container::ListenerContainer;
 use corriere::prelude::*;
 use corriere_broker::{DestinationPolicy, FullPolicy};
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener::AckMode;
 use corriere_container::listener_container::ContainerSettings;
 use corriere_core::{AcknowledgeMode, Clock, DestinationPattern};

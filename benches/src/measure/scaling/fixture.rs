@@ -9,6 +9,7 @@ use corriere::core::{
     AcknowledgeMode, Clock, Connection, ConnectionFactory, Destination, Message, MessageId, SendOptions,
     Session,
 };
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{BrokerConfig, DestinationPolicy};
 use corriere_core::DestinationPattern;
 use corriere_journal::{JournalOptions, JournalStore};

@@ -1,5 +1,6 @@
 //! The endpoints that read pending messages without consuming them.
 
+use corriere_broker::internal::QueueCursorInternals;
 use corriere_broker::{PendingMessage, QueueHandle};
 use corriere_net::security::Permission;
 

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use axum::http::StatusCode;
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::Destination;
 
 use crate::context::Caller;

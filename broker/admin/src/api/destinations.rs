@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{DestinationStats, DestinationStatus, WaitReason};
 use corriere_core::provider::SHARED_CLIENT_ID;
 use corriere_core::{DestinationKind, Timestamp};

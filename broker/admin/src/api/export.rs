@@ -6,6 +6,7 @@ use axum::BoxError;
 use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use corriere_broker::internal::{BrokerInternals, QueueCursorInternals};
 use corriere_broker::{BranchState, DestinationStatus, DurableSubscription, QueueCursor};
 use corriere_core::Destination;
 use corriere_core::provider::{MAILBOX_TOPIC_PREFIX, SHARED_CLIENT_ID};

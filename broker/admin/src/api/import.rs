@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::body::{Body, BodyDataStream};
 use axum::http::StatusCode;
 use corriere_broker::QueueHandle;
+use corriere_broker::internal::{BrokerInternals, QueueHandleInternals};
 use corriere_core::provider::SHARED_CLIENT_ID;
 use corriere_core::{AcknowledgeMode, ConsumerOptions, Destination, Message};
 use futures_util::StreamExt;

@@ -10,7 +10,9 @@ use std::sync::atomic::Ordering;
 
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{BranchState, BranchStatus, BrokerStatus, DestinationStatus, DurableSubscription};
+use corriere_core::internal::ClockInternals;
 use corriere_core::log::DROPPED_LINES;
 use corriere_core::{Clock, DiscardReason};
 use corriere_net::tls::ServerTls;

@@ -1,5 +1,6 @@
 //! API endpoints for the filters of MQTT sessions and for retained messages.
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::Body;
 use corriere_net::security::Permission;
 use serde::Deserialize;

@@ -6,8 +6,10 @@
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use corriere_broker::internal::{QueueCursorInternals, QueueHandleInternals};
 use corriere_broker::{OperationCounts, QueueHandle};
 use corriere_core::dead_letter::cause_group;
+use corriere_core::internal::MessageInternals;
 use corriere_core::{Body, Destination, Headers, Message};
 use corriere_net::security::Permission;
 

@@ -1,6 +1,7 @@
 //! Lists and resolves in-doubt XA transactions.
 
 use axum::http::StatusCode;
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{BranchState, Resolution};
 
 use crate::context::Caller;

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use corriere_container::observability::{ComponentHealth, HealthIndicator, HealthStatus, Probe};
+use corriere_container::internal::ComponentHealthInternals;
+use corriere_container::observability::{ComponentHealth, HealthIndicator, HealthProbe, HealthStatus};
 
 use super::Cluster;
 
@@ -11,7 +12,7 @@ use super::Cluster;
 pub(crate) struct MemberHealth(pub(crate) Arc<dyn Cluster>);
 
 impl HealthIndicator for MemberHealth {
-    fn check(&self, probe: Probe<'_>, _is_running: bool) -> Vec<(String, ComponentHealth)> {
+    fn check(&self, probe: HealthProbe<'_>, _is_running: bool) -> Vec<(String, ComponentHealth)> {
         let state = self.0.state();
         let component = |name: &str, is_up, problem: &str| {
             let health =
@@ -19,9 +20,9 @@ impl HealthIndicator for MemberHealth {
             (name.to_owned(), health)
         };
         match probe {
-            Probe::Readiness if !state.is_leader => vec![component("member", false, &state.refusal())],
+            HealthProbe::Readiness if !state.is_leader => vec![component("member", false, &state.refusal())],
             // Asks whether this member has caught up, and whether another may be stopped.
-            Probe::Named("cluster") => {
+            HealthProbe::Named("cluster") => {
                 let problem =
                     if state.has_leader { "catching up" } else { "no contact with a working leader" };
                 vec![

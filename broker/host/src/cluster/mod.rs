@@ -6,8 +6,10 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::{ConfigError, ConfigErrors, Setting};
 use corriere_container::application::Error;
+use corriere_container::internal::HealthInternals;
 use corriere_journal::JournalOptions;
 use corriere_journal::replica::REPLICATION_DIRECTORY;
 use corriere_store::MessageStore;

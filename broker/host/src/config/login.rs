@@ -97,6 +97,7 @@ impl LoginConfig {
 
 #[cfg(test)]
 mod tests {
+    use corriere_config::internal::{ConfigErrorInternals, DocumentInternals};
     use corriere_config::{ConfigError, Document};
 
     use crate::config::EmbeddedBrokerConfig;

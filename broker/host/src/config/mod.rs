@@ -12,6 +12,7 @@ mod replication;
 mod routing;
 mod store;
 
+use corriere_config::internal::EffectiveConfigInternals;
 use corriere_config::reader::TableReader;
 use corriere_config::table::Table;
 use corriere_config::{Configuration, EffectiveConfig, ExternalTable, KeyAdvice, LocalProvider, schema};
@@ -86,6 +87,7 @@ fn advice(path: &[&str]) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use corriere_config::Document;
+    use corriere_config::internal::DocumentInternals;
 
     #[test]
     fn error_for_an_unsupported_key_says_what_to_use() {

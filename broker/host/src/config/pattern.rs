@@ -2,6 +2,7 @@
 
 use corriere_core::DestinationPattern;
 
+use corriere_config::internal::{ConfigErrorInternals, LocationErrorInternals};
 use corriere_config::reader::TableReader;
 use corriere_config::schema::KeySchema;
 use corriere_config::table::Table;

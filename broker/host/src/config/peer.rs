@@ -5,6 +5,7 @@ use corriere_core::Destination;
 
 use super::broker::is_valid_name;
 use super::{BridgeConfig, BridgeDirection, EmbeddedBrokerConfig};
+use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::reader::TableReader;
 use corriere_config::{ConfigError, Configuration, Setting};
 
@@ -82,6 +83,7 @@ fn join_group(broker: &mut EmbeddedBrokerConfig, url: &Setting<String>) -> Resul
 #[cfg(test)]
 mod tests {
     use corriere_config::Document;
+    use corriere_config::internal::DocumentInternals;
 
     #[test]
     fn conflicting_or_malformed_peer_url_is_rejected() {

@@ -3,8 +3,9 @@
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
+use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::reader::TableReader;
-use corriere_config::schema::{Kind, size};
+use corriere_config::schema::{KeyKind, size};
 use corriere_config::table::Table;
 use corriere_config::{ConfigError, ExplicitKeys, Setting};
 
@@ -57,7 +58,7 @@ pub struct StoreConfig {
     #[key(default = "256MiB", positive, expects = "a positive size such as \"256MiB\"")]
     pub checkpoint_size: u64,
     /// Maximum time between checkpoints. Journal segments that are no longer needed are then reused or archived.
-    #[key(default = "30s", kind = Kind::DurationOrMilliseconds { min: 1 })]
+    #[key(default = "30s", kind = KeyKind::DurationOrMilliseconds { min: 1 })]
     #[key(equivalent = "`cleanupInterval`, `checkpointInterval`")]
     pub cleanup_interval: Duration,
     /// Minimum pause between two passes of the scrubber, which rereads the stored messages to find damage early. It

@@ -168,6 +168,7 @@ pub(crate) fn dynamic_routes(settings: &Settings, source: &Consumers, target: &C
 #[cfg(test)]
 mod tests {
     use corriere_core::ConnectionFactory;
+    use corriere_core::internal::ConsumerDetailsInternals;
 
     use super::*;
     use crate::options::{BridgeOptions, Peer};

@@ -272,6 +272,7 @@ pub(crate) fn needs_queue(route: &Route) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use corriere_core::internal::ConsumerDetailsInternals;
     use corriere_core::virtual_topics::VirtualTopics;
     use corriere_core::{ConnectionFactory, DestinationPattern};
 

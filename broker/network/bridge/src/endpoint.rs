@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::{
     Ack, AckKind, Capability, Command, ConnectOptions, Credit, Cursor, DeliverySink, Dispatch, Event,
     ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, SubscriptionKind,

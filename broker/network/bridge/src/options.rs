@@ -1,6 +1,7 @@
 //! The settings of a bridge.
 
 use corriere_core::advisory::is_advisory_topic;
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::virtual_topics::{self, VirtualTopics};
 use corriere_core::{ConnectionFactory, ConnectionId, Destination, DestinationPattern};
 

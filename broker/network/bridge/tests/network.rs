@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use corriere_bridge::{Bridge, BridgeOptions, Peer};
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::provider::{
     Capabilities, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError,

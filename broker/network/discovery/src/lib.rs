@@ -20,7 +20,6 @@ pub use watcher::{MAX_BROKERS, Watcher};
 ///
 /// # Panics
 /// Panics if an accepted announcement does not survive encoding and decoding.
-#[doc(hidden)]
 pub fn fuzz(data: &[u8]) {
     if let Some(decoded) = announcement::Announcement::decode("default", data) {
         let encoded = decoded.encode("default");

@@ -16,7 +16,6 @@ mod options;
 mod protocol;
 mod socket;
 
-#[doc(hidden)]
 pub use fuzz::fuzz;
 pub use options::AmqpOptions;
 pub use protocol::Amqp;

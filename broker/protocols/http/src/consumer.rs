@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::{
     Ack, AckKind, Cause, Command, ConnectOptions, Credit, Cursor, Dispatch, Event, Provider, ProviderError,
     Receipt, Subscribe, SubscriptionKind, SubscriptionOptions,

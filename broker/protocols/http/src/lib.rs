@@ -34,12 +34,9 @@ mod write_timeout;
 #[cfg(feature = "wsn")]
 mod wsn;
 
-#[doc(hidden)]
 pub use ajax::fuzz_ajax;
-#[doc(hidden)]
 pub use fuzzing::fuzz;
 pub use options::HttpOptions;
 pub use protocol::Http;
 #[cfg(feature = "wsn")]
-#[doc(hidden)]
 pub use wsn::fuzz as fuzz_wsn;

@@ -7,6 +7,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::num::NonZeroU16;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::{Confirmation, MAILBOX_STATE_KEY, Receipt, SendMessage};
 use corriere_core::{Destination, Value};
 use corriere_net::driver::Cost;

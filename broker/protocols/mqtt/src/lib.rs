@@ -37,7 +37,6 @@ mod protocol;
 mod session;
 mod topic;
 
-#[doc(hidden)]
 pub use fuzzing::fuzz;
 pub use options::MqttOptions;
 pub use protocol::Mqtt;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use bytestring::ByteString;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{GROUP_ID, RETAIN, RETAINED};
 use corriere_core::provider::MAILBOX_STATE_KEY;
 use corriere_core::{Body, DeliveryMode, Destination, Message, Properties, Timestamp, Value};

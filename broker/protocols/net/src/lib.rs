@@ -60,9 +60,7 @@ pub use protocols::{BrokerContext, LinkedProtocol, Protocols};
 pub use registry::Registration;
 pub use source::source;
 #[cfg(feature = "websocket")]
-#[doc(hidden)]
 pub use stream::fuzz_websocket;
 pub use stream::{CLOSE_LINGER, Stream, WebSocketMessage};
 pub use upstream::{Inbound, Upstream, abandon_subscription, inbound_channel, release_subscription};
-#[doc(hidden)]
 pub use user_id::set_user_id;

@@ -322,7 +322,6 @@ impl Network {
     ///
     /// # Errors
     /// Fails with the setting to raise if the connection limit has been reached.
-    #[doc(hidden)]
     pub async fn reserve_outgoing(&self) -> Result<OutgoingPermit, String> {
         let outgoing =
             Arc::clone(&self.0.outgoing).acquire_owned().await.map_err(|error| error.to_string())?;
@@ -463,7 +462,6 @@ impl Network {
     /// Looks up the LDAP users about whom [`Self::may_send`] has been asked, unless their entries are recent. Returns
     /// whether a user has changed, in which case the broker must resume its schedules.
     #[cfg(feature = "ldap")]
-    #[doc(hidden)]
     pub async fn recheck_schedule_owners(&self) -> bool {
         let Some(security) = self.security() else { return false };
         security.recheck_schedule_owners().await

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use corriere_core::ConnectionId;
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::provider::{ConnectOptions, ProviderError};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};

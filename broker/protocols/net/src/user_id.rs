@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::{
     AcceptorCommand, Capabilities, Command, MailboxCommand, ProviderConnection, Receipt,
 };

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use corriere_core::Clock;
+use corriere_core::internal::CauseInternals;
 use corriere_core::provider::{Cause, Confirmation, ProviderError, Receipt};
 use corriere_net::driver::{self, Cost, Demand, Driver, Event, Outcome, Output, Pending, Writer};
 use corriere_net::{BrokerContext, Client, Inbound, Stream, inbound_channel, shutdown_requested};

@@ -30,7 +30,6 @@ mod protocol;
 mod receipts;
 mod session;
 
-#[doc(hidden)]
 pub use fuzzing::fuzz;
 pub use options::StompOptions;
 pub use protocol::Stomp;

@@ -31,7 +31,6 @@ mod options;
 mod protocol;
 mod session;
 
-#[doc(hidden)]
 pub use fuzzing::fuzz;
 pub use options::XmppOptions;
 pub use protocol::Xmpp;

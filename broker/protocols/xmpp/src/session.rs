@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::{
     Ack, AckKind, Command, Confirmation, Credit, Cursor, Dispatch, Event, Receipt, SendMessage, Subscribe,
     SubscriptionKind, SubscriptionOptions,

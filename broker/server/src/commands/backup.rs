@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use corriere_broker_host::config::EmbeddedBrokerConfig;
+use corriere_config::internal::DocumentInternals;
 use corriere_journal::backup;
 use corriere_journal::replica::store_directories;
 use corriere_store::fs::{Disk, FileSystem};

@@ -10,6 +10,7 @@ use anyhow::{Result, ensure};
 use corriere::Application;
 use corriere::config::Document;
 use corriere::observability::LogWriter;
+use corriere_container::internal::LogWriterInternals;
 use serde_json::json;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::prelude::*;

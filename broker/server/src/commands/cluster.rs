@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use corriere::config::Document;
 use corriere_broker_host::config::EmbeddedBrokerConfig;
+use corriere_config::internal::DocumentInternals;
 use corriere_journal::JournalOptions;
 use corriere_replication::{ClusterClient, Condition, Member, MemberStatus};
 use corriere_store::fs::Disk;

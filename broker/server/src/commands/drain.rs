@@ -17,6 +17,7 @@ use corriere_admin::model::{
     EXPORT_VERSION, ImportResult, MessageData, Overview, Record, SubscriptionDefinition,
 };
 use corriere_core::broker_url::split_options;
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::JOB_ID;
 use corriere_core::{Clock, ConnectionFactory, Destination, Message, Schedule, Timestamp};

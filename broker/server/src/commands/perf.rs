@@ -9,6 +9,7 @@ use corriere::application::termination_signal;
 use corriere::core::{ConnectionFactory, DeliveryMode, Destination};
 use corriere::listener::ListenerDef;
 use corriere::prelude::*;
+use corriere_core::internal::ConnectionInternals;
 use serde_json::json;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_core::collections::LookupMap;
+use corriere_core::internal::{MessageErrorInternals, MessageInternals};
 use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, DUPLICATE_ID};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, MessageError, MessageId, Timestamp, TransactionId, Xid};
@@ -17,9 +18,9 @@ use corriere_store::{Recipient, StoreOperation};
 use hashlink::LinkedHashMap;
 
 use crate::config::BrokerConfig;
-use crate::internal;
 use crate::machine::facts::{FactKey, Fields};
 use crate::machine::ids::TransactionKey;
+use crate::reserved_names;
 
 const MAX_ID_BYTES: usize = 512;
 /// Bounds a commit, which stores all of its ids in one batch while other senders wait.
@@ -50,7 +51,7 @@ impl DuplicateKey {
             return Err(MessageError::property_value(name, format!("expected 1 to {MAX_ID_BYTES} bytes")));
         }
         let Some(to) = &message.headers().destination else { return Ok(None) };
-        let destination = internal::job_target(to).unwrap_or_else(|| to.clone());
+        let destination = reserved_names::job_target(to).unwrap_or_else(|| to.clone());
         let user = if message.is_bridged() {
             // One publication can arrive over several bridges. Its id already includes the original sender.
             BRIDGE_MARKER

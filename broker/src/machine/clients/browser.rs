@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use corriere_core::internal::{MessageInternals, SelectorInternals};
 use corriere_core::provider::Dispatch;
 use corriere_core::quota::Charge;
 use corriere_core::{Message, Selector, SessionId, SubscriptionId, Timestamp};

@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use corriere_core::internal::RedeliveryOverridesInternals;
 use corriere_core::provider::{Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subscribe};
 use corriere_core::quota::Charge;
 use corriere_core::time::Moment;

@@ -26,6 +26,7 @@ use super::ids::{ConnectionKey, ConsumerKey, ProducerKey, QueueKey, RequestId};
 use super::queue::Queue;
 use super::unsettled::{Tally, Unsettled};
 use crate::status::ConnectionStatus;
+use corriere_core::internal::ConnectionIdInternals;
 use credit::ExplicitCredit;
 use traffic::{ClosedSenders, Traffic};
 

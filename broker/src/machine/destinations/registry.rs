@@ -5,6 +5,7 @@ use std::ops::{Bound, RangeInclusive};
 use std::sync::{Arc, Weak};
 
 use corriere_core::collections::{LookupMap, LookupSet};
+use corriere_core::internal::{DestinationInternals, DestinationRoutingInternals};
 use corriere_core::provider::{Subscribe, SubscriptionKind};
 use corriere_core::quota::{Account, Charge};
 use corriere_core::{Destination, Message, Selector, Timestamp};
@@ -16,7 +17,6 @@ use super::selection::Selection;
 use super::temporary::Temporaries;
 use super::topic::{Filter, Topic};
 use crate::config::BrokerConfig;
-use crate::internal::is_internal;
 use crate::machine::budget::{COPY_COST, MAX_ATOMIC_COST, MESSAGE_COST, WorkBudget};
 use crate::machine::cache::{MessageRef, RoutedMessage};
 use crate::machine::errors::Expected;
@@ -24,6 +24,7 @@ use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target, TopicKey};
 use crate::machine::queue::{Backlog, Entry, Policy, Queue, QueueKind};
 use crate::machine::usage::{Usage, UsageToken};
 use crate::policy::DestinationLimits;
+use crate::reserved_names::is_internal;
 use crate::status::stats::DestinationStats;
 
 /// All queues and topics.

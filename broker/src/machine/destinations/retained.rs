@@ -12,6 +12,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use corriere_core::collections::LookupMap;
+use corriere_core::internal::{
+    DestinationInternals, MessageErrorInternals, MessageInternals, PropertiesInternals,
+};
 use corriere_core::message::{RETAIN, RETAINED};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, MessageError, Timestamp, Value};

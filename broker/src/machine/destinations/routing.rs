@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corriere_core::collections::LookupSet;
+use corriere_core::internal::{DestinationRoutingInternals, MessageInternals, SelectorInternals};
 use corriere_core::message::BRIDGE_SUBSCRIBERS_ONLY;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, Selector};
@@ -16,10 +17,10 @@ use super::bindings::Binding;
 use super::registry::Destinations;
 use super::selection::Selection;
 use crate::config::BrokerConfig;
-use crate::internal::is_internal;
 use crate::machine::budget::MAX_ATOMIC_COST;
 use crate::machine::errors::invalid_destination;
 use crate::machine::ids::{ConsumerKey, QueueKey, Target};
+use crate::reserved_names::is_internal;
 
 /// The most that one send spends on selectors before it stops consulting those of selector-aware queues, which clients
 /// choose. The remaining queues get the message.

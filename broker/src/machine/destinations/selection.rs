@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use corriere_core::internal::SelectorInternals;
 use corriere_core::{Message, Selector};
 
 /// The most selectors that a queue remembers. A queue that exceeds either limit gets every message.

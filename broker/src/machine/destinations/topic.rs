@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use corriere_core::internal::{MessageInternals, SelectorInternals};
 use corriere_core::{Destination, Message, Selector};
 
 use crate::machine::budget::{VISIT_COST, WorkBudget};

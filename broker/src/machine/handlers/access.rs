@@ -2,10 +2,10 @@
 
 use corriere_core::provider::{AccessCheck, Cause, Event};
 
-use crate::internal::public_name;
 use crate::machine::clients::Consumer;
 use crate::machine::ids::{ConnectionKey, ConsumerKey};
 use crate::machine::state::Machine;
+use crate::reserved_names::public_name;
 
 impl Machine {
     /// Fails the blocked sends and ends the consumers and browsers of `connection` that `access` does not permit.

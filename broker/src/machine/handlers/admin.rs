@@ -10,6 +10,7 @@
 use std::sync::Arc;
 
 use corriere_core::dead_letter::{CLIENT_ID, SUBSCRIPTION, remove_failure};
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{Cause, ProviderError, SHARED_CLIENT_ID};
 use corriere_core::{Destination, DiscardReason, Message, Value};
@@ -18,7 +19,6 @@ use corriere_store::{
 };
 
 use super::routing::{check_physical, check_sendable};
-use crate::internal;
 use crate::machine::admission::{Claim, Demand, DuplicateKey, Origin, Persistence};
 use crate::machine::budget::WorkBudget;
 use crate::machine::cache::RoutedMessage;
@@ -33,6 +33,7 @@ use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::transfers::RemovedEntry;
+use crate::reserved_names;
 
 impl Machine {
     /// Applies an admin request. The response is sent once all of its changes are stored.
@@ -63,11 +64,11 @@ impl Machine {
             }
             AdminRequest::Import(recipient, messages) => self.import(id, &recipient, messages),
             AdminRequest::ImportRetained(messages) => self.import_retained(id, messages),
-            AdminRequest::CreateDestination(destination) => {
-                internal::check(&destination).and_then(|()| self.create_destination(&destination)).map(drop)
-            }
+            AdminRequest::CreateDestination(destination) => reserved_names::check(&destination)
+                .and_then(|()| self.create_destination(&destination))
+                .map(drop),
             AdminRequest::CreateCharged(destination, account) => {
-                let result = internal::check(&destination)
+                let result = reserved_names::check(&destination)
                     .and_then(|()| self.create_for_account(&account, destination.members()));
                 self.bind_new_queues();
                 result
@@ -113,7 +114,9 @@ impl Machine {
         messages: Vec<(Arc<Message>, Option<Arc<str>>)>,
     ) -> Result<(), ProviderError> {
         let (target, subscription, destination) = match recipient {
-            Recipient::Queue(queue) => (self.create_destination(queue)?, None, internal::public_name(queue)),
+            Recipient::Queue(queue) => {
+                (self.create_destination(queue)?, None, reserved_names::public_name(queue))
+            }
             Recipient::Subscription(name) => {
                 let queue = self.queue_of(recipient).ok_or_else(|| self.durables.not_found(name))?;
                 (queue.target(), Some(queue.key()), queue.destination().clone())
@@ -132,7 +135,7 @@ impl Machine {
                 }
             }
             if let Recipient::Queue(queue) = recipient
-                && internal::is_internal(queue)
+                && reserved_names::is_internal(queue)
             {
                 job::restore(Arc::make_mut(&mut message), queue.clone(), self.context.wall());
             }
@@ -154,7 +157,7 @@ impl Machine {
     ) -> Result<(), ProviderError> {
         for (topic, mut message) in messages {
             check_physical(&topic, "imported")?;
-            internal::check(&topic)?;
+            reserved_names::check(&topic)?;
             // What a client has published to this broker is probably newer than the export.
             if self.retained.find_flagged(&topic).is_none() {
                 message.headers_mut().destination = Some(topic.clone());
@@ -289,7 +292,7 @@ impl Machine {
             },
             AdminAction::Move(to) | AdminAction::Copy(to) => Some(to.clone()),
         };
-        let destination = destination.filter(|to| !internal::is_internal(to));
+        let destination = destination.filter(|to| !reserved_names::is_internal(to));
         if matches!(action, AdminAction::Retry)
             && let Some(topic) = destination.as_ref().filter(|to| to.is_topic())
         {

@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::advisory::{Advisory, AdvisoryTopic, ConnectionDetails};
+use corriere_core::internal::ConnectionDetailsInternals;
 use corriere_core::{Destination, SessionId};
 
-use crate::internal::{is_internal, public_name};
 use crate::machine::advisories::{Endpoint, EndpointKey, Notice};
 use crate::machine::ids::{ConnectionKey, EntryKey, ProducerKey, QueueKey};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
+use crate::reserved_names::{is_internal, public_name};
 use crate::status::ConnectionStatus;
 
 const SLOW_CONSUMER_CHECK_INTERVAL: Duration = Duration::from_secs(1);

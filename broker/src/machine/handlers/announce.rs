@@ -6,7 +6,6 @@ use corriere_core::provider::Subscribe;
 use corriere_store::EnqueueReason;
 
 use super::advisory::connection_notice;
-use crate::internal::is_internal;
 use crate::machine::advisories::{Endpoint, EndpointKey, Notice, Subscriber, subscribed_topics};
 use crate::machine::budget::{COPY_COST, MESSAGE_COST};
 use crate::machine::errors::Expected;
@@ -14,6 +13,7 @@ use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey};
 use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 use crate::machine::warnings::WarningKind;
+use crate::reserved_names::is_internal;
 
 /// The number of pending advisories at which a subscriber counts as stalled. Advisories are exempt from flow
 /// control, so only this limit bounds their memory.

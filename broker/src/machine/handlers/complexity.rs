@@ -2,6 +2,7 @@
 //!
 //! Only new messages and subscriptions are checked, so recovery loads everything that was stored.
 
+use corriere_core::internal::{MessageErrorInternals, MessageInternals, SelectorInternals};
 use corriere_core::message::MAX_HEADER_BYTES;
 use corriere_core::provider::{ProviderError, Subscribe};
 use corriere_core::{Destination, Message, MessageError};

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use corriere_core::dead_letter::{Subscriber, is_returning};
+use corriere_core::internal::MessageInternals;
 use corriere_core::provider::{Cause, Confirmation, ProviderError, SubscriptionKind};
 use corriere_core::{Destination, DiscardReason, RedeliveryPolicy};
 use corriere_store::{EnqueueReason, RemoveReason};

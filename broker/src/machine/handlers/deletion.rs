@@ -11,13 +11,13 @@ use corriere_core::{Destination, DiscardReason, Timestamp};
 use corriere_store::{StoreOperation, SubscriptionName};
 
 use super::routing::check_physical;
-use crate::internal;
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{QueueKey, RequestId, Target};
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
+use crate::reserved_names;
 
 const CHECKS_PER_TIMEOUT: u32 = 4;
 const MIN_INTERVAL: Duration = Duration::from_millis(1);
@@ -37,7 +37,7 @@ impl Machine {
     }
 
     pub(super) fn delete_destination(&mut self, destination: &Destination) -> Result<(), ProviderError> {
-        internal::check(destination)?;
+        reserved_names::check(destination)?;
         if destination.is_temporary() {
             return Err(invalid_destination(
                 destination,

@@ -3,11 +3,11 @@
 use corriere_core::{Destination, DiscardReason};
 use corriere_store::SubscriptionName;
 
-use crate::internal;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::ids::{QueueKey, Target};
 use crate::machine::io::Discard;
 use crate::machine::state::Machine;
+use crate::reserved_names;
 
 impl Machine {
     /// Reports `count` messages of a queue. Call this before deleting the queue.
@@ -58,7 +58,7 @@ impl Machine {
         if count == 0 {
             return;
         }
-        let destination = internal::job_target(&destination).unwrap_or(destination);
+        let destination = reserved_names::job_target(&destination).unwrap_or(destination);
         let discards = &mut self.context.effects().discards;
         match discards.last_mut() {
             Some(last)

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::Message;
+use corriere_core::internal::MemoryHolderInternals;
 use corriere_core::provider::{MemoryHolder, ProviderError, SendMessage};
 
 use super::limits::usable_part;
 use super::transaction::rolled_back;
-use crate::internal::public_name;
 use crate::machine::accounts::Ticket;
 use crate::machine::admission::{
     BlockedSend, Demand, DuplicateKey, Lane, Limit, Origin, Resource, SendRequest,
@@ -19,6 +19,7 @@ use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
 use crate::policy::FullPolicy;
+use crate::reserved_names::public_name;
 
 /// How many of the destinations with the highest memory usage are listed in a memory-limit error.
 const REPORTED_DESTINATIONS: usize = 3;

@@ -2,11 +2,11 @@
 
 use corriere_core::DiscardReason;
 
-use crate::internal;
 use crate::machine::cache::MessageRef;
 use crate::machine::ids::{Position, QueueKey};
 use crate::machine::queue::{Backlog, EntryState};
 use crate::machine::state::Machine;
+use crate::reserved_names;
 
 impl Machine {
     /// Discards the message whose place `message` takes, and returns that place. The store does not record it, so after a
@@ -83,7 +83,7 @@ impl Machine {
         let queue = self.destinations.queue(key)?;
         let name = match &queue.policy().job_target {
             Some(target) => target.clone(),
-            None => internal::job_queue(queue.destination()).ok()?,
+            None => reserved_names::job_queue(queue.destination()).ok()?,
         };
         Some(self.destinations.find_queue(&name)?.key())
     }

@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use corriere_core::internal::MessageInternals;
 use corriere_core::{Destination, Message};
 
 use crate::machine::accounts::{OVERDRAFT_FACTOR, Ticket, overdraft_ceiling};

@@ -8,6 +8,8 @@
 //!   paged in, only higher-priority messages can be dispatched.
 //! - A message that cannot be read from the store is quarantined and skipped.
 
+use corriere_core::internal::MessageInternals;
+
 use crate::machine::admission::Limit;
 use crate::machine::budget::MAX_ATOMIC_COST;
 use crate::machine::cache::{RoutedMessage, SpillState};

@@ -56,7 +56,7 @@ impl Machine {
     }
 
     fn find_lasting_queue(&self, queue: &Destination) -> Result<QueueKey, ProviderError> {
-        crate::internal::check(queue)?;
+        crate::reserved_names::check(queue)?;
         match self.destinations.find(queue) {
             Some(Target::Queue(key)) if !queue.is_temporary() => Ok(key),
             Some(_) => Err(invalid_destination(queue, "it is temporary or not a queue")),

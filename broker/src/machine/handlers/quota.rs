@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corriere_core::collections::{LookupMap, LookupSet};
+use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::{ProviderError, SHARED_CLIENT_ID, Subscribe};
 use corriere_core::quota::{Account, Charge, Ledger, Resource};
 use corriere_core::{Destination, Message};
@@ -14,7 +15,6 @@ use corriere_store::SubscriptionName;
 
 use crate::config::BrokerConfig;
 use crate::forwarding::ForwardRule;
-use crate::internal;
 use crate::machine::accounts::Ticket;
 use crate::machine::cache::{ENTRY_BYTES, RoutedMessage};
 use crate::machine::errors::{Expected, invalid_destination};
@@ -23,6 +23,7 @@ use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey, Location, QueueK
 use crate::machine::queue::Queue;
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
+use crate::reserved_names;
 
 /// The number of each other user's wildcard consumers for which the creator of a destination pays. Their owner pays
 /// for the rest, because a user could otherwise drain the creator's quota by opening consumers.
@@ -36,12 +37,12 @@ impl Machine {
         connection: ConnectionKey,
         destination: &Destination,
     ) -> Result<(), ProviderError> {
-        let is_job = internal::is_job_queue(destination);
+        let is_job = reserved_names::is_job_queue(destination);
         if !is_job && self.destinations.find_for_send(destination).is_some() {
             return Ok(());
         }
         // The delivery of a scheduled message has no sender who could pay for its target.
-        let target = internal::job_target(destination);
+        let target = reserved_names::job_target(destination);
         self.create_charged(connection, target.iter().chain([destination]).flat_map(Destination::members))
     }
 
@@ -169,7 +170,7 @@ impl Machine {
     }
 
     fn job_payer(&self, connection: ConnectionKey, message: &Message) -> Option<&Account> {
-        if !internal::is_job_queue(message.headers().destination.as_ref()?) {
+        if !reserved_names::is_job_queue(message.headers().destination.as_ref()?) {
             return None;
         }
         self.clients.account(connection)

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use corriere_core::Selector;
 use corriere_core::collections::LookupMap;
+use corriere_core::internal::SelectorInternals;
 use corriere_core::time::Moment;
 use corriere_store::producers::split_user;
 use corriere_store::{

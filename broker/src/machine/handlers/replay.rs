@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use corriere_core::internal::{MessageInternals, SelectorInternals};
 use corriere_core::provider::{ProviderError, Subscribe};
 use corriere_core::{DeliveryMode, DiscardReason, Message, Timestamp};
 use corriere_store::{EnqueueReason, StoreError, StoredId};

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use corriere_core::internal::MessageInternals;
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
 use corriere_core::{Body, Destination, DiscardReason, Message};
 use corriere_store::producers::sender;

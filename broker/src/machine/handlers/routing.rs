@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::FORWARDED_FROM;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DiscardReason, Message, Value};

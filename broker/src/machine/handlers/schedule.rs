@@ -5,7 +5,6 @@ use std::sync::Arc;
 use corriere_core::{Destination, DiscardReason};
 use corriere_store::{EnqueueReason, Recipient, RemoveReason, StoredId};
 
-use crate::internal;
 use crate::machine::accounts::Ticket;
 use crate::machine::admission::Origin;
 use crate::machine::budget::MAX_ATOMIC_COST;
@@ -16,6 +15,7 @@ use crate::machine::scheduler::{self, DueJob, JobCandidate, SchedulerRequest};
 use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 use crate::machine::warnings::WarningKind;
+use crate::reserved_names;
 
 impl Machine {
     /// Delivers a job queue's due messages. Runs again whenever a store read or write for the queue completes.
@@ -116,7 +116,8 @@ impl Machine {
     /// Returns whether a scheduled delivery to `target` is waiting for a store read or write, or may be waiting for
     /// a later step's budget.
     pub(crate) fn is_firing(&self, target: &Destination) -> bool {
-        let queue = internal::job_queue(target).ok().and_then(|queue| self.destinations.find_queue(&queue));
+        let queue =
+            reserved_names::job_queue(target).ok().and_then(|queue| self.destinations.find_queue(&queue));
         queue.is_some_and(|queue| {
             queue.usage().consumers() > 0
                 || queue.backlog().is_reading()

@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use corriere_core::internal::MessageInternals;
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
 use corriere_core::{DiscardReason, Message, MessageId, Timestamp};
 use corriere_store::producers::{qualify, send_id, sender};
@@ -18,7 +19,6 @@ use corriere_store::{EnqueueReason, StoreError};
 
 use super::routing::{check_sendable, no_destination};
 use super::transaction::rolled_back;
-use crate::internal;
 use crate::machine::accounts::Ticket;
 use crate::machine::admission::{Claim, DuplicateKey, Original, Persistence, SendRequest};
 use crate::machine::cache::RoutedMessage;
@@ -26,6 +26,7 @@ use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination, not_found, store_failure};
 use crate::machine::ids::{ConnectionKey, QueueKey, RequestId, Target, TransactionKey, transaction_key};
 use crate::machine::state::Machine;
+use crate::reserved_names;
 
 impl Machine {
     pub(super) fn send(
@@ -98,7 +99,7 @@ impl Machine {
         if headers.message_id.is_none() {
             return Err(invalid_destination(destination, "the message has no id"));
         }
-        internal::check(destination)?;
+        reserved_names::check(destination)?;
         self.destinations.check_declared(destination)?;
         self.check_send_cost(message)
     }

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
+use corriere_core::internal::MessageInternals;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message};
 
-use crate::internal;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::facts::QueueSetting;
@@ -16,6 +16,7 @@ use crate::machine::queue::set_send_order;
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::machine::store_writes::SideWrites;
+use crate::reserved_names;
 use crate::schedule_guard::ScheduleGuard;
 
 impl Machine {
@@ -42,7 +43,7 @@ impl Machine {
         self.create_for_send(sender, destination)?;
         if has_replace_key {
             self.index_replace_keys(destination);
-            if let Some(target) = internal::job_target(destination) {
+            if let Some(target) = reserved_names::job_target(destination) {
                 self.index_replace_keys(&target);
             }
         }

@@ -8,7 +8,6 @@
 
 use std::time::Duration;
 
-use crate::internal::public_name;
 use crate::machine::cache::{MessageCache, MessageRef, SpillState};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{EntryKey, TransactionKey};
@@ -17,6 +16,7 @@ use crate::machine::paging::Spilling;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::warnings::WarningKind;
+use crate::reserved_names::public_name;
 
 /// Each write to temporary storage spills about `memory_limit / BATCH_DIVISOR` bytes, capped at
 /// [`MAX_BATCH_BYTES`].

@@ -11,13 +11,13 @@ use corriere_core::schedule::PROGRESS_QUEUE_PREFIX;
 use corriere_core::time::Moment;
 use corriere_core::{Destination, Timestamp};
 
-use crate::internal::is_internal;
 use crate::machine::admission::Limit;
 use crate::machine::clients::Consumer;
 use crate::machine::ids::{QueueKey, Target};
 use crate::machine::mailboxes;
 use crate::machine::queue::{AgeProbe, Queue};
 use crate::machine::state::Machine;
+use crate::reserved_names::is_internal;
 use crate::status::stats::DestinationStats;
 use crate::status::traffic::{FilterStatus, MessageCounter, RetainedStatus, Sender};
 use crate::status::{

@@ -6,7 +6,6 @@ use corriere_core::time::Moment;
 use corriere_store::{StoreError, SubscriptionName};
 
 use super::reply::Reply;
-use crate::internal;
 use crate::machine::accounts::Terms;
 use crate::machine::advisories::{self, EndpointKey};
 use crate::machine::budget::COPY_COST;
@@ -18,6 +17,7 @@ use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
+use crate::reserved_names;
 
 impl Machine {
     /// Processes one input and returns the effects that the caller must perform.
@@ -265,7 +265,7 @@ impl Machine {
         command: Command,
     ) -> Result<Reply, ProviderError> {
         let store_id = self.clients.store_id(connection)?;
-        internal::check_command(&command)?;
+        reserved_names::check_command(&command)?;
         match command {
             Command::Send(send) => return self.send(connection, request, send).map(|()| Reply::Deferred),
             Command::Acknowledge(ack) => {

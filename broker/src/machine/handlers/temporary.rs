@@ -12,11 +12,11 @@ use corriere_core::quota::Resource;
 use corriere_core::{Destination, DiscardReason, Timestamp};
 use corriere_store::StoreOperation;
 
-use crate::internal;
 use crate::machine::errors::{invalid_destination, missing_temporary};
 use crate::machine::ids::{ConnectionKey, QueueKey, Target};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
+use crate::reserved_names;
 
 /// How often the broker tries to delete scheduled messages that a transaction or a store write refers to.
 const DELETION_RETRY_MILLIS: u64 = 1_000;
@@ -84,7 +84,7 @@ impl Machine {
                 self.advance_transaction(&transaction);
             }
         }
-        if let Ok(jobs) = internal::job_queue(destination)
+        if let Ok(jobs) = reserved_names::job_queue(destination)
             && let Some(Target::Queue(jobs)) = self.destinations.find(&jobs)
         {
             self.schedule_queue(jobs);

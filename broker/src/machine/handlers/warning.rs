@@ -2,7 +2,6 @@
 
 use corriere_core::Destination;
 
-use crate::internal::public_name;
 use crate::machine::admission::Limit;
 use crate::machine::clients::Consumer;
 use crate::machine::ids::{QueueKey, Target};
@@ -10,6 +9,7 @@ use crate::machine::io::FlowWarning;
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::machine::warnings::WarningKind;
+use crate::reserved_names::public_name;
 
 impl Machine {
     /// Formats `limit` for use in errors and warnings. The text names the configuration setting that controls

@@ -8,7 +8,6 @@ use corriere_core::quota::Resource;
 use corriere_core::{Destination, DiscardReason, Message};
 
 use super::routing::{check_sendable, no_destination};
-use crate::internal;
 use crate::machine::admission::{Demand, Origin};
 use crate::machine::budget::COPY_COST;
 use crate::machine::errors::Expected;
@@ -19,6 +18,7 @@ use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::machine::store_writes::SideWrites;
 use crate::machine::timers::MailboxTimer;
+use crate::reserved_names;
 
 /// About how many times its size a fact reserves in the journal's checkpoint.
 const FACT_SPACE_FACTOR: u64 = 6;
@@ -39,7 +39,7 @@ impl Machine {
     ) -> Result<Will, ProviderError> {
         let destination = message.headers().destination.as_ref().ok_or_else(no_destination)?;
         check_sendable(destination)?;
-        internal::check(destination)?;
+        reserved_names::check(destination)?;
         self.check_send_cost(message)?;
         self.destinations.check_declared(destination)?;
         if self.destinations.has_forward_rules() {

@@ -15,7 +15,6 @@ use corriere_store::{StoreOperation, SubscriptionName};
 use super::mailbox::{Filter, FilterKey, Mailbox, key_of};
 use super::wills::Will;
 use super::{Attachment, GROUP_MARKER, MailboxStep, milliseconds, number_of, topic_of};
-use crate::internal;
 use crate::machine::advisories::{Endpoint, EndpointKey};
 use crate::machine::continuation::{MailboxWrite, OnStored};
 use crate::machine::destinations::Replay;
@@ -24,6 +23,7 @@ use crate::machine::facts::{FactKey, MailboxPart};
 use crate::machine::ids::{ConnectionKey, QueueKey, RequestId};
 use crate::machine::store_writes::WriteMark;
 use crate::machine::timers::{MailboxTimer, Timer};
+use crate::reserved_names;
 
 /// What a command needs from the machine before it can take effect.
 pub(crate) enum Prerequisite {
@@ -356,7 +356,7 @@ impl MailboxStep<'_> {
 }
 
 fn check_filter_topic(topic: &Destination) -> Result<(), ProviderError> {
-    internal::check(topic)?;
+    reserved_names::check(topic)?;
     if topic.kind() != DestinationKind::Topic || topic.is_composite() {
         return Err(invalid_destination(
             topic,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use corriere_core::internal::MessageInternals;
 use corriere_core::message::RETAIN;
 use corriere_core::quota::Charge;
 use corriere_core::{Message, Timestamp};

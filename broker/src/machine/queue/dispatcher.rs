@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::{replace, take};
 
 use corriere_core::Selector;
+use corriere_core::internal::{MessageInternals, SelectorInternals};
 
 use super::backlog::{Backlog, Turn};
 use super::cursor::Cursor;

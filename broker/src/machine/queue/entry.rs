@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::attempts::{Attempts, FailureOutcome};
+use corriere_core::internal::SelectorInternals;
 use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::time::Moment;
 use corriere_core::{Message, RedeliveryPolicy, Selector, Timestamp};

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corriere_core::collections::LookupMap;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{GROUP_FIRST, GROUP_SEQUENCE};
 use corriere_core::{Message, Value};
 

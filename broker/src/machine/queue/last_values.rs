@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corriere_core::collections::LookupMap;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::REPLACE_KEY;
 use corriere_core::{Message, Value};
 use corriere_store::StoredId;

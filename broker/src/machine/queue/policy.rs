@@ -6,15 +6,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::internal::RedeliveryOverridesInternals;
 use corriere_core::time::{Moment, Timestamp};
 use corriere_core::{Destination, RedeliveryPolicy};
 use corriere_store::DeliveryState;
 
 use crate::config::BrokerConfig;
-use crate::internal;
 use crate::policy::{
     DUPLICATES_SUFFIX, DeadLetterStrategy, DestinationLimits, DestinationPolicy, SOURCE_PLACEHOLDER,
 };
+use crate::reserved_names;
 
 /// The queue used by ActiveMQ's shared dead-letter strategy.
 const SHARED_DLQ: &str = "ActiveMQ.DLQ";
@@ -44,7 +45,7 @@ pub(crate) struct Policy {
 impl Policy {
     pub(crate) fn resolve(config: &BrokerConfig, destination: &Destination) -> Self {
         let policy = config.policy_for(destination);
-        let job_target = internal::job_target(destination);
+        let job_target = reserved_names::job_target(destination);
         let policy = policy.filter(|_| job_target.is_none());
         let is_dlq =
             !destination.is_topic() && !destination.is_temporary() && config.is_dlq(destination.name());

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use corriere_core::internal::MessageErrorInternals;
 use corriere_core::message::DELIVERY_TIME;
 use corriere_core::schedule::{CRON, DELAY};
 use corriere_core::{MessageError, Schedule, Timestamp};

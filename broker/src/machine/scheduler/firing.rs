@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::internal::MessageInternals;
 use corriere_core::{Destination, Message, Schedule, Timestamp};
 use corriere_store::{DeliveryState, EnqueueReason, RemoveReason, StoreOperation, StoredId};
 

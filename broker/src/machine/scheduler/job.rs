@@ -3,6 +3,7 @@
 //! A job is a persistent message addressed to an internal job queue. Its expiration header holds the time of
 //! its first delivery. The original delivery mode and expiration are saved in private properties.
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals, ScheduleInternals};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::schedule::{
     CRON, DELAY, DELIVERIES, JOB_ID, NEXT_TIME, ORIGINAL_JOB_ID, OWNER, PERIOD, REPEAT, SUSPENDED,

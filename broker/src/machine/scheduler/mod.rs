@@ -17,6 +17,7 @@ mod suspended;
 
 use std::sync::Arc;
 
+use corriere_core::internal::{MessageInternals, ScheduleInternals};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
 use corriere_core::{Message, Schedule, Timestamp};
@@ -36,7 +37,7 @@ use super::store_writes::StoreWrites;
 use super::tasks::Tasks;
 use super::timers::Timers;
 use crate::config::BrokerConfig;
-use crate::internal;
+use crate::reserved_names;
 
 /// The scheduler, with the parts of the machine that it borrows for one call.
 ///
@@ -84,7 +85,7 @@ impl Scheduler {
             return Ok(false);
         };
         if !schedule.has_elapsed(now) {
-            let (queue, due) = (internal::job_queue(target)?, self.calendar.first(&schedule, now)?);
+            let (queue, due) = (reserved_names::job_queue(target)?, self.calendar.first(&schedule, now)?);
             job::wrap(Arc::make_mut(message), queue, due, schedule.is_delivery_time().then_some(last_queue));
             return Ok(true);
         }
@@ -100,7 +101,7 @@ impl Scheduler {
         if let (Some(schedule), Some(target)) = (Schedule::of(message)?, &message.headers().destination)
             && !schedule.has_elapsed(now)
         {
-            internal::job_queue(target)?;
+            reserved_names::job_queue(target)?;
             self.calendar.first(&schedule, now)?;
         }
         Ok(())

@@ -4,8 +4,9 @@
 //! This interface is exempt from semver: any release may change it.
 
 mod fact;
-#[doc(hidden)]
 pub mod fs;
+#[doc(hidden)]
+pub mod internal;
 #[doc(hidden)]
 pub mod job_id;
 mod memory;
@@ -28,7 +29,6 @@ use corriere_core::provider::SHARED_CLIENT_ID;
 use corriere_core::{Destination, Message, Timestamp};
 use thiserror::Error;
 
-#[doc(hidden)]
 pub use corriere_core::codec;
 pub use corriere_core::codec::message::{decode_message, encode_message};
 pub use fact::{Fact, REPLICA_PREFIX, RETAINED_QUEUE};
@@ -144,7 +144,7 @@ pub struct DiskUsage {
 }
 
 impl DiskUsage {
-    #[doc(hidden)]
+    /// Creates the usage of `directory`, in bytes.
     #[must_use]
     pub fn new(directory: PathBuf, used: u64, limit: Option<u64>) -> Self {
         Self { directory, used, limit }
@@ -580,12 +580,12 @@ impl StoredId {
 }
 
 impl SubscriptionName {
-    #[doc(hidden)]
+    /// Creates the name of a shared subscription, which has no client id.
     pub fn shared(name: &Arc<str>) -> Self {
         Self { client_id: SHARED_CLIENT_ID.into(), name: Arc::clone(name) }
     }
 
-    #[doc(hidden)]
+    /// Returns whether this names a shared subscription.
     pub fn is_shared(&self) -> bool {
         &*self.client_id == SHARED_CLIENT_ID
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, MessageId, Timestamp};
+use easy_ext::ext;
 
 use super::{DeliveryState, Fact, Recipient, Sequences, StoredId, SubscriptionName};
 
@@ -138,10 +139,11 @@ pub struct LifetimeStats {
     pub dead_lettered: u64,
 }
 
-impl LifetimeStats {
-    #[doc(hidden)]
-    #[must_use]
-    pub fn new(enqueued: u64, acknowledged: u64, dead_lettered: u64) -> Self {
+/// The methods of [`LifetimeStats`] that only Corriere's own crates call.
+#[ext(LifetimeStatsInternals)]
+pub impl LifetimeStats {
+    /// Creates the statistics from their counts of messages.
+    fn new(enqueued: u64, acknowledged: u64, dead_lettered: u64) -> Self {
         Self { enqueued, acknowledged, dead_lettered }
     }
 }

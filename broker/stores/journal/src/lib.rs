@@ -6,7 +6,6 @@
 //! All I/O goes through [`FileSystem`](corriere_store::fs::FileSystem), so that tests can simulate crashes.
 
 mod attempts;
-#[doc(hidden)]
 pub mod backup;
 mod checkpoint;
 mod dir_lock;
@@ -20,7 +19,6 @@ mod maintenance;
 mod options;
 mod recovery;
 mod replacement;
-#[doc(hidden)]
 pub mod replica;
 mod restore;
 mod scrubber;
@@ -31,10 +29,8 @@ mod store;
 mod tests;
 mod write;
 
-#[doc(hidden)]
 pub use attempts::{AttemptsFile, InFlight};
 pub use error::OpenError;
 pub use options::JournalOptions;
-#[doc(hidden)]
 pub use restore::{RestoreError, restore, unpack};
 pub use store::JournalStore;

@@ -43,7 +43,6 @@ pub struct JournalOptions {
     pub archive: Option<PathBuf>,
     /// Whether the journal is a replica. A replica keeps open transactions at recovery, and fails when the disk
     /// is full. Default: `false`.
-    #[doc(hidden)]
     pub is_replica: bool,
 }
 

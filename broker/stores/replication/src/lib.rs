@@ -39,7 +39,6 @@ mod types;
 pub use client::ClusterClient;
 pub use error::Error;
 pub use node::Node;
-#[doc(hidden)]
 pub use options::LinkFaults;
 pub use options::{Member, Options, Tls};
 pub use status::{ClusterStatus, Condition, Integrity, MemberStatus, Role};

@@ -35,7 +35,7 @@ pub struct Options {
     /// The size of the applied log entries that are kept for a member that returns, in bytes. A member that needs
     /// older entries copies a snapshot. Default: 64 MiB.
     pub retained_log_bytes: u64,
-    #[doc(hidden)]
+    /// The faults that a test injects between the members.
     pub link_faults: Option<Arc<dyn LinkFaults>>,
 }
 

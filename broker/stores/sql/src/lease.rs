@@ -11,6 +11,7 @@
 use std::time::{Duration, Instant};
 
 use corriere_database::Dialect;
+use corriere_database::internal::DialectInternals;
 
 use super::changes::Changes;
 use super::error::{Result, SqlStoreError};

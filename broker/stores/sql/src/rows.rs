@@ -6,6 +6,7 @@ use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Timestamp};
+use corriere_store::internal::LifetimeStatsInternals;
 use corriere_store::{
     Attempt, AttemptSlot, DeliveryState, DispatchMark, Fact, LifetimeStats, Recipient, RecoveredMessage,
     RemoveReason, StoredId, SubscriptionName,

@@ -7,6 +7,7 @@ use std::mem::take;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use corriere_database::internal::DialectInternals;
 use corriere_database::{DataSource, Dialect};
 use corriere_store::fs::FileId;
 use futures_util::TryStreamExt;

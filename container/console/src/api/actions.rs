@@ -24,7 +24,7 @@ use crate::service::Service;
 /// How long a request waits for its action, before it answers with the progress so far.
 const ACTION_WAIT: Duration = Duration::from_secs(1);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The audit trail has the message id of each deleted message, up to this many.
+/// The largest deletion for which the audit trail records the message id of each message.
 const MAX_AUDITED_MESSAGES: usize = 25;
 
 type ActionResponse = ApiResult<(StatusCode, Json<ActionSummary>)>;
@@ -111,7 +111,8 @@ async fn act(
     begin(&service, caller, action).await
 }
 
-/// Names a few selected messages as the handlers' log does. The id of a row means nothing once that is deleted.
+/// Returns the message ids of a small selection, for the audit trail. The handlers' log names messages by these ids, whereas
+/// the id of a row means nothing once the row is deleted.
 async fn message_ids(selected: &Selected<'_>) -> String {
     if selected.filter.ids.as_ref().is_none_or(|ids| ids.len() > MAX_AUDITED_MESSAGES) {
         return String::new();
@@ -158,7 +159,7 @@ pub(super) async fn show(
     Ok(Json(find(&service, id).await?))
 }
 
-/// Ends an action after its step, or after the handlers that are running. The other messages stay.
+/// Stops an action after its current step, or when its running handlers have returned. The remaining messages stay as they are.
 pub(super) async fn stop(
     Extension(service): WithService,
     Extension(caller): WithCaller,

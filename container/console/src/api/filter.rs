@@ -14,7 +14,7 @@ use crate::error::{ApiError, ApiResult};
 use crate::service::Service;
 use crate::view::{SEARCHED_VIEWS, Viewer};
 
-/// How long a count goes on that has to look at the view of each message.
+/// The time limit of a count whose search must decode or redact each message.
 const MAX_VIEWING_TIME: Duration = Duration::from_secs(12);
 
 #[derive(Deserialize)]
@@ -28,14 +28,15 @@ pub(super) struct StatePath {
 pub(super) struct Filter {
     pub(super) listener: Option<String>,
     pub(super) queue: Option<String>,
-    /// An action needs it if nothing else is given, so that a script's mistake cannot delete everything.
+    /// Whether every message is selected. An action without another condition requires it, so that a script's mistake cannot
+    /// delete everything.
     #[serde(default)]
     pub(super) all: bool,
     pub(super) search: Option<String>,
     pub(super) cause: Option<String>,
     pub(super) ids: Option<Vec<String>>,
     pub(super) limit: Option<u64>,
-    /// Only a listing has it.
+    /// The cursor at which a listing continues. An action rejects it.
     pub(super) cursor: Option<String>,
 }
 
@@ -46,10 +47,10 @@ pub(super) struct Selected<'a> {
     pub(super) state: State,
     /// The listener whose converter shows the payloads.
     pub(super) listener: Option<String>,
-    /// Has all conditions except `search_in_views`.
+    /// The selection with all conditions of the filter except `search_in_views`.
     pub(super) selection: Selection,
-    /// The search, if only the views can answer it. The stored bytes would miss decoded values, and confirm a guess at a
-    /// redacted one.
+    /// The search text, if it must be matched against the messages as the operator sees them. A search of the stored bytes
+    /// would miss decoded values, and confirm a guess at a redacted value.
     search_in_views: Option<String>,
 }
 

@@ -1,25 +1,28 @@
-//! The live flow.
+//! Serves the flow diagram of the running service, as JSON and as a Mermaid chart.
 
 use std::collections::HashMap;
 
 use axum::{Extension, Json};
+use corriere_container::internal::{ListenerContainerInspectionInternals, ListenerContainerInternals};
 use corriere_container::listener_container::ListenerContainer;
 use serde_json::{Value, json};
 
 use super::{WithService, listeners};
-use crate::fleet::Fleet;
 use crate::graph::{Graph, Member, Node, Traffic};
+use crate::instances::Instances;
 use crate::service::Service;
 
 pub(super) async fn flow(Extension(service): WithService) -> Json<Value> {
-    let (counts, fleet) = (service.counts().await, service.fleet().await);
+    let counts = service.counts().await;
+    let instances = service.instances().await;
     let containers = service.registry.all();
-    let members = members(&service, &fleet, &containers);
+    let members = members(&service, &instances, &containers);
     let mut graph = observed_graph(&service, &containers, &members);
     // The page takes the figures of a node from its listeners.
     let mut listeners_of: HashMap<Node, Vec<&str>> = HashMap::new();
     for member in &members {
-        let (id, node) = (member.listener.id, member.node());
+        let id = member.listener.id;
+        let node = member.node();
         for input in member.settings.destination.members() {
             listeners_of.entry(Node::Destination(input)).or_default().push(id);
         }
@@ -34,7 +37,7 @@ pub(super) async fn flow(Extension(service): WithService) -> Json<Value> {
         json!({ "kind": node.kind(), "name": node.name(), "listeners": listeners })
     };
     let summaries: Vec<_> =
-        containers.iter().map(|it| listeners::summary(&service, &counts, &fleet, it)).collect();
+        containers.iter().map(|it| listeners::summary(&service, &counts, &instances, it)).collect();
     Json(json!({
         "nodes": graph.nodes.iter().map(describe).collect::<Vec<_>>(),
         "edges": graph.edges,
@@ -43,14 +46,18 @@ pub(super) async fn flow(Extension(service): WithService) -> Json<Value> {
 }
 
 pub(super) async fn mermaid(Extension(service): WithService) -> String {
-    let fleet = service.fleet().await;
+    let instances = service.instances().await;
     let containers = service.registry.all();
-    observed_graph(&service, &containers, &members(&service, &fleet, &containers)).to_mermaid()
+    observed_graph(&service, &containers, &members(&service, &instances, &containers)).to_mermaid()
 }
 
-fn members<'a>(service: &Service, fleet: &Fleet, containers: &'a [ListenerContainer]) -> Vec<Member<'a>> {
+fn members<'a>(
+    service: &Service,
+    instances: &Instances,
+    containers: &'a [ListenerContainer],
+) -> Vec<Member<'a>> {
     let member = |container: &'a ListenerContainer| {
-        let totals = listeners::Totals::of(service, fleet, container);
+        let totals = listeners::Totals::of(service, instances, container);
         Member {
             listener: container.listener(),
             settings: container.settings(),

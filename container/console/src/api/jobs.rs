@@ -1,12 +1,14 @@
-//! The recurring jobs.
+//! Lists the recurring jobs, and starts extra runs.
 
 use std::time::Duration;
 
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
+use corriere_container::internal::{ListenerContainerInspectionInternals, ListenerContainerInternals};
 use corriere_container::job::Job;
 use corriere_container::listener_container::{ContainerSettings, ListenerContainer};
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{AcknowledgeMode, Body, Message, SendOptions};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
@@ -34,14 +36,14 @@ pub(super) async fn list(Extension(service): WithService) -> Json<Vec<Value>> {
 async fn describe(service: &Service, container: &ListenerContainer, job: &Job) -> Value {
     let refreshed = tokio::time::timeout(REFRESH_TIMEOUT, job.refresh()).await;
     let outage = refreshed.ok().and_then(Result::err).map(|error| error.to_string());
-    let fleet = service.fleet().await;
+    let instances = service.instances().await;
     let status = job.status();
     json!({
         "id": container.listener().id,
         "schedule": job.schedule_text(),
-        "state": state_name(fleet.state(container)),
-        "holds": holds(service, &fleet, container),
-        "is_running": status.is_running || Totals::of(service, &fleet, container).busy > 0,
+        "state": state_name(instances.state(container)),
+        "holds": holds(service, &instances, container),
+        "is_running": status.is_running || Totals::of(service, &instances, container).busy > 0,
         "is_failing": status.is_failing,
         "problem": status.problem.or(outage),
         "last_run": status.last_run.map(|time| time.0),

@@ -6,7 +6,8 @@ use std::time::Duration;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
-use corriere_container::listener_container::inspection::{PendingRetry, RecentFailure};
+use corriere_container::internal::{ListenerContainerInspectionInternals, ListenerContainerInternals};
+use corriere_container::listener_container::inspection::{RecentFailure, ScheduledRetry};
 use corriere_container::listener_container::{
     ContainerState, DeliveryOutcome, HoldReason, ListenerContainer,
 };
@@ -17,13 +18,13 @@ use serde_json::{Value, json};
 use super::{ListenerPath, WithCaller, WithService};
 use crate::counts::{Amount, Counts};
 use crate::error::ApiResult;
-use crate::fleet::Fleet;
+use crate::instances::Instances;
 use crate::meters::millis;
 use crate::service::Service;
 
 /// The number of seconds that the list's small chart covers.
 const TREND_POINTS: usize = 60;
-/// The number of errors in a listener's summary. Its details have all that are remembered.
+/// The number of errors in a listener's summary. The listener's details have all remembered errors.
 const LATEST_ERRORS: usize = 6;
 /// The number of pending retries that a container remembers.
 const REMEMBERED_RETRIES: u64 = 200;
@@ -42,14 +43,15 @@ pub(super) struct Totals {
     pub(super) failed: u64,
     pub(super) handled_per_s: f64,
     pub(super) failed_per_s: f64,
-    /// The latencies of the slowest instance.
+    /// The highest median latency of any instance. `p99_ms` is the highest 99th percentile.
     p50_ms: Option<f64>,
     p99_ms: Option<f64>,
 }
 
 impl Totals {
-    pub(super) fn of(service: &Service, fleet: &Fleet, container: &ListenerContainer) -> Self {
-        let (status, current) = (container.status(), service.meters.lock().current(container));
+    pub(super) fn of(service: &Service, instances: &Instances, container: &ListenerContainer) -> Self {
+        let status = container.status();
+        let current = service.meters.lock().current(container);
         let mut totals = Self {
             workers: status.workers,
             busy: status.busy,
@@ -60,7 +62,7 @@ impl Totals {
             p50_ms: current.p50_ms,
             p99_ms: current.p99_ms,
         };
-        for (_, other) in fleet.others(container) {
+        for (_, other) in instances.others(container) {
             totals.workers += other.workers;
             totals.busy += other.busy;
             totals.handled += other.handled;
@@ -77,27 +79,30 @@ impl Totals {
 }
 
 pub(super) async fn instances(Extension(service): WithService) -> Json<Vec<Instance>> {
-    Json(service.fleet().await.instances.clone())
+    Json(service.instances().await.all.clone())
 }
 
 pub(super) async fn list(Extension(service): WithService) -> Json<Vec<Value>> {
-    let (counts, fleet) = (service.counts().await, service.fleet().await);
+    let counts = service.counts().await;
+    let instances = service.instances().await;
     let containers = service.registry.all();
-    Json(containers.iter().map(|it| summary(&service, &counts, &fleet, it)).collect())
+    Json(containers.iter().map(|it| summary(&service, &counts, &instances, it)).collect())
 }
 
 pub(super) async fn show(
     Extension(service): WithService,
     Path(ListenerPath { listener: id }): Path<ListenerPath>,
 ) -> ApiResult<Json<Value>> {
-    let (counts, fleet) = (service.counts().await, service.fleet().await);
+    let counts = service.counts().await;
+    let instances = service.instances().await;
     let container = service.registry.get(&id)?;
-    let (listener, settings) = (container.listener(), container.settings());
-    let mut details = summary(&service, &counts, &fleet, &container);
+    let listener = container.listener();
+    let settings = container.settings();
+    let mut details = summary(&service, &counts, &instances, &container);
     let history = service.meters.lock().listener(&container).map(|meter| meter.history.clone());
     details["history"] = json!(history.unwrap_or_default());
-    details["retries"] = container.pending_retries().iter().map(describe_retry).collect();
-    details["errors"] = json!(errors(&service, &fleet, &container));
+    details["retries"] = container.scheduled_retries().iter().map(describe_retry).collect();
+    details["errors"] = json!(errors(&service, &instances, &container));
     details["settings"] = json!({
         "location": listener.location,
         "subscription": settings.subscription.name().map(|name| &**name),
@@ -117,7 +122,7 @@ pub(super) async fn pause(
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("pause listener `{id}`"));
     service.api.listener(&id)?.pause_as(caller.operator().unwrap_or("an operator with the token")).await?;
-    service.forget_fleet().await;
+    service.forget_instances().await;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -128,7 +133,7 @@ pub(super) async fn resume(
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("resume listener `{id}`"));
     service.api.listener(&id)?.resume().await?;
-    service.forget_fleet().await;
+    service.forget_instances().await;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -140,17 +145,18 @@ pub(super) async fn cancel(
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("cancel the handler of message `{id}` in listener `{listener}`"));
     service.api.listener(&listener)?.cancel(&id).await?;
-    service.forget_fleet().await;
+    service.forget_instances().await;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub(super) fn summary(
     service: &Service,
     counts: &Counts,
-    fleet: &Fleet,
+    instances: &Instances,
     container: &ListenerContainer,
 ) -> Value {
-    let (listener, totals) = (container.listener(), Totals::of(service, fleet, container));
+    let listener = container.listener();
+    let totals = Totals::of(service, instances, container);
     let count = counts.of(listener.id);
     let trend: Vec<_> = {
         let meters = service.meters.lock();
@@ -162,11 +168,11 @@ pub(super) fn summary(
         "saga": listener.saga,
         "is_job": container.settings().job.is_some(),
         "destination": container.settings().destination.to_string(),
-        "state": state_name(fleet.state(container)),
+        "state": state_name(instances.state(container)),
         "runs_here": container.status().state != ContainerState::Stopped,
-        "runs_elsewhere": fleet.runs_elsewhere(container),
-        "problem": fleet.problem_of(container),
-        "holds": holds(service, fleet, container),
+        "runs_elsewhere": instances.runs_elsewhere(container),
+        "problem": instances.problem_of(container),
+        "holds": holds(service, instances, container),
         "limits": limits(container),
         "workers": totals.workers,
         "busy": totals.busy,
@@ -177,13 +183,13 @@ pub(super) fn summary(
         "p50_ms": totals.p50_ms,
         "p99_ms": totals.p99_ms,
         "trend": trend.into_iter().rev().collect::<Vec<_>>(),
-        "retrying": retrying(count.retrying, fleet, container),
-        "running": running(service, fleet, container),
+        "retrying": retrying(count.retrying, instances, container),
+        "running": running(service, instances, container),
         "stall_threshold_ms": millis(container.settings().options.stall_threshold),
         "queue": count.queue,
         "backlog": count.backlog,
         "dead_letters": counts.dead_letters_of(listener.id),
-        "errors": errors(service, fleet, container).into_iter().take(LATEST_ERRORS).collect::<Vec<_>>(),
+        "errors": errors(service, instances, container).into_iter().take(LATEST_ERRORS).collect::<Vec<_>>(),
     })
 }
 
@@ -199,14 +205,15 @@ fn limits(container: &ListenerContainer) -> Value {
 }
 
 /// Returns the listener's pause, or else what holds it back in each instance where anything does.
-pub(super) fn holds(service: &Service, fleet: &Fleet, container: &ListenerContainer) -> Vec<Value> {
+pub(super) fn holds(service: &Service, instances: &Instances, container: &ListenerContainer) -> Vec<Value> {
     let own = container.status().hold;
     if let Some(pause) =
-        own.as_ref().filter(|hold| hold.reason == HoldReason::Paused).or(fleet.pause_of(container))
+        own.as_ref().filter(|hold| hold.reason == HoldReason::Paused).or(instances.pause_of(container))
     {
         return vec![json!(pause)];
     }
-    let others = fleet.others(container).into_iter().map(|(instance, listener)| (instance, &listener.hold));
+    let others =
+        instances.others(container).into_iter().map(|(instance, listener)| (instance, &listener.hold));
     let mut holds = Vec::new();
     for (instance, hold) in [(service.instance.as_str(), &own)].into_iter().chain(others) {
         if let Some(hold) = hold {
@@ -218,16 +225,17 @@ pub(super) fn holds(service: &Service, fleet: &Fleet, container: &ListenerContai
     holds
 }
 
-/// Returns the `stored` number of retries if it says anything, and otherwise that of this process.
-fn retrying(stored: Option<Amount>, fleet: &Fleet, container: &ListenerContainer) -> Amount {
+/// Returns the number of a listener's retries: the `stored` count if that is complete or above zero, and otherwise the number
+/// that this process knows.
+fn retrying(stored: Option<Amount>, instances: &Instances, container: &ListenerContainer) -> Amount {
     if let Some(stored) = stored
         && (stored.is_complete || stored.count > 0)
     {
         return stored;
     }
-    let count = container.pending_retries().len() as u64;
+    let count = container.scheduled_retries().len() as u64;
     let runs_only_here =
-        container.status().state != ContainerState::Stopped && !fleet.runs_elsewhere(container);
+        container.status().state != ContainerState::Stopped && !instances.runs_elsewhere(container);
     Amount { count, is_complete: runs_only_here && count < REMEMBERED_RETRIES, is_shared: false }
 }
 
@@ -240,7 +248,7 @@ pub(super) fn state_name(state: ContainerState) -> &'static str {
     }
 }
 
-fn running(service: &Service, fleet: &Fleet, container: &ListenerContainer) -> Vec<Value> {
+fn running(service: &Service, instances: &Instances, container: &ListenerContainer) -> Vec<Value> {
     let mut running = Vec::new();
     let mut add = |instance: &str, id: Option<&str>, group: Option<&str>, attempt: u32, elapsed: Duration| {
         running.push(json!({
@@ -254,7 +262,7 @@ fn running(service: &Service, fleet: &Fleet, container: &ListenerContainer) -> V
     for it in container.worker_activities().into_iter().filter_map(|worker| worker.message) {
         add(&service.instance, it.id.as_deref(), it.group.as_deref(), it.attempt, it.elapsed);
     }
-    for (instance, listener) in fleet.others(container) {
+    for (instance, listener) in instances.others(container) {
         for it in &listener.running {
             add(instance, it.id.as_deref(), it.group.as_deref(), it.attempt, it.elapsed);
         }
@@ -263,10 +271,10 @@ fn running(service: &Service, fleet: &Fleet, container: &ListenerContainer) -> V
 }
 
 /// Returns the errors of all instances, newest first.
-fn errors(service: &Service, fleet: &Fleet, container: &ListenerContainer) -> Vec<Value> {
+fn errors(service: &Service, instances: &Instances, container: &ListenerContainer) -> Vec<Value> {
     let mut errors =
         Vec::from_iter(container.recent_failures().iter().map(|it| describe_failure(&service.instance, it)));
-    for (instance, listener) in fleet.others(container) {
+    for (instance, listener) in instances.others(container) {
         for error in &listener.errors {
             let mut described = json!(error);
             described["instance"] = json!(instance);
@@ -277,7 +285,7 @@ fn errors(service: &Service, fleet: &Fleet, container: &ListenerContainer) -> Ve
     errors
 }
 
-fn describe_retry(retry: &PendingRetry) -> Value {
+fn describe_retry(retry: &ScheduledRetry) -> Value {
     json!({
         "message_id": retry.message_id,
         "attempt": retry.attempt,

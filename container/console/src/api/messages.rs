@@ -4,6 +4,7 @@ use axum::extract::{Path, Query};
 use axum::http::header;
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
+use corriere_container::internal::QueueSummaryInternals;
 use corriere_container::service::{Operation, QueueSummary, QueuedMessage, State};
 use corriere_core::Message;
 use corriere_json::{DeadLetterFile, MessageData};
@@ -12,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::filter::{Filter, Selected, StatePath};
 use super::{WithCaller, WithService};
-use crate::audit::Kind;
+use crate::audit::AuditKind;
 use crate::error::{ApiError, ApiResult};
 use crate::view::previews;
 
@@ -51,7 +52,7 @@ pub(super) async fn list(
     let selected = Selected::new(&service, &path, filter).await?;
     let page = selected.page(selected.filter.cursor.as_deref()).await?;
     if !page.messages.is_empty() {
-        caller.audit_as(Kind::Read, format!("list {} of {selected}", page.messages.len()));
+        caller.audit_as(AuditKind::Read, format!("list {} of {selected}", page.messages.len()));
     }
     let mut messages = Vec::new();
     for ((queued, view), preview) in page.messages.iter().zip(&page.views).zip(previews(&page.views)) {
@@ -60,7 +61,8 @@ pub(super) async fn list(
     Ok(Json(json!({ "messages": messages, "examined": page.examined, "next": page.next })))
 }
 
-/// Returns the ids, so that the action that follows can reach any instance, and touches only what was counted.
+/// Counts the selected messages. The response has their ids, so that a following action can be sent to any instance, and
+/// touches only what was counted.
 pub(super) async fn count(
     Extension(service): WithService,
     Path(path): Path<StatePath>,
@@ -78,7 +80,7 @@ pub(super) async fn show(
 ) -> ApiResult<Json<Value>> {
     let selected = Selected::new(&service, &path, one.filter()).await?;
     let queued = selected.selection.get(&one.id).await?;
-    caller.audit_as(Kind::Read, format!("view {selected}"));
+    caller.audit_as(AuditKind::Read, format!("view {selected}"));
     let view = selected.viewer().view(&queued.message).await;
     let preview = previews(std::slice::from_ref(&view)).pop().flatten();
     let mut described = describe_message(&queued, &view, preview.as_deref());
@@ -96,7 +98,7 @@ pub(super) async fn file(
 ) -> ApiResult<impl IntoResponse> {
     let selected = Selected::new(&service, &path, one.filter()).await?;
     let queued = selected.selection.get(&one.id).await?;
-    caller.audit_as(Kind::Read, format!("download {selected}"));
+    caller.audit_as(AuditKind::Read, format!("download {selected}"));
     let view = selected.viewer().view(&queued.message).await;
     let file = DeadLetterFile {
         listener: selected.listener.unwrap_or_default(),

@@ -1,4 +1,5 @@
-//! The routes below `/api/v1`. The guide's chapter on the console lists them.
+//! The routes below `/api/v1`. The guide's chapter on the console lists them. A handler may touch only the console's `Service`
+//! and the `Caller` that `routes` has admitted, and shows payloads only through a `Viewer`.
 //!
 //! Times are milliseconds since the Unix epoch, and durations name their unit.
 
@@ -24,11 +25,12 @@ use serde::Deserialize;
 
 use crate::error::ApiError;
 
-/// The extractors of what the guard adds to each request.
+/// Extracts the console's `Service`, which `routes::guard` adds to each request together with the `Caller`.
 type WithService = axum::Extension<Arc<crate::service::Service>>;
 type WithCaller = axum::Extension<crate::access::Caller>;
 
-/// Parameters are extracted by name, because the prefix under which the console is mounted can have its own.
+/// The listener's id in a path. Parameters are extracted by name, because the prefix under which the console is mounted can
+/// have parameters too.
 #[derive(Deserialize)]
 struct ListenerPath {
     listener: String,

@@ -6,12 +6,13 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use corriere_json::MessageData;
+use corriere_sql::internal::{OutboxInternals, OutboxOperationsInternals};
 use corriere_sql::{FailingRow, Outbox};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{WithCaller, WithService};
-use crate::audit::Kind;
+use crate::audit::AuditKind;
 use crate::error::{ApiError, ApiResult};
 use crate::meters::millis;
 use crate::service::Service;
@@ -52,7 +53,7 @@ pub(super) async fn message(
     Extension(caller): WithCaller,
     Path(RowPath { data_source: name, row }): Path<RowPath>,
 ) -> ApiResult<Json<MessageData>> {
-    caller.audit_as(Kind::Read, format!("view row {row} of outbox `{name}`"));
+    caller.audit_as(AuditKind::Read, format!("view row {row} of outbox `{name}`"));
     match outbox_of(&service, &name)?.failing_message(row).await.map_err(ApiError::unavailable)? {
         Some(message) => Ok(Json(MessageData::from(&service.viewer(None).view(&message).await))),
         None => {

@@ -1,32 +1,38 @@
 //! The summary that every page polls.
 
 use axum::{Extension, Json};
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener_container::ListenerContainer;
 use corriere_container::service::ActionsOfService;
 use serde_json::{Value, json};
 
 use super::{WithCaller, WithService};
-use crate::fleet::Fleet;
+use crate::instances::Instances;
 
-/// The number of problems that are spelled out. An outage gives every listener one.
+/// The number of listeners' problems that the overview spells out. During an outage, every listener has a problem.
 const MAX_PROBLEMS: usize = 3;
 
 pub(super) async fn overview(Extension(service): WithService, Extension(caller): WithCaller) -> Json<Value> {
-    let (containers, counts) = (service.registry.all(), service.counts().await);
+    let containers = service.registry.all();
+    let counts = service.counts().await;
     let jobs: Vec<_> =
         containers.iter().filter_map(|it| Some(it.settings().job.as_ref()?.status())).collect();
-    let fleet = service.fleet().await;
-    let mut problems = problems(&fleet, &containers);
-    if let Some(problem) = &fleet.problem {
+    let instances = service.instances().await;
+    let mut problems = problems(&instances, &containers);
+    if let Some(problem) = &instances.problem {
         problems.insert(0, format!("The figures of other instances are missing: {problem}"));
     }
     if service.is_stopping() {
         problems.insert(0, "The application is stopping.".to_owned());
     }
     #[cfg(feature = "sql")]
-    let (sagas, outboxes) = (super::sagas::summary(&service), super::outbox::summary(&service));
+    let sagas = super::sagas::summary(&service);
+    #[cfg(feature = "sql")]
+    let outboxes = super::outbox::summary(&service);
     #[cfg(not(feature = "sql"))]
-    let (sagas, outboxes) = (Vec::<Value>::new(), Vec::<Value>::new());
+    let sagas = Vec::<Value>::new();
+    #[cfg(not(feature = "sql"))]
+    let outboxes = Vec::<Value>::new();
     Json(json!({
         "service": service.name,
         "instance": service.instance,
@@ -44,13 +50,14 @@ pub(super) async fn overview(Extension(service): WithService, Extension(caller):
         "failing_jobs": jobs.iter().filter(|job| job.is_failing || job.problem.is_some()).count(),
         "saga_types": sagas,
         "outboxes": outboxes,
-        "actions": service.api.actions(&fleet.instances),
+        "actions": service.api.actions(&instances.all),
         "problems": problems,
     }))
 }
 
-fn problems(fleet: &Fleet, containers: &[ListenerContainer]) -> Vec<String> {
-    let describe = |it: &ListenerContainer| Some(format!("{}: {}", it.listener().id, fleet.problem_of(it)?));
+fn problems(instances: &Instances, containers: &[ListenerContainer]) -> Vec<String> {
+    let describe =
+        |it: &ListenerContainer| Some(format!("{}: {}", it.listener().id, instances.problem_of(it)?));
     let mut problems: Vec<_> = containers.iter().filter_map(describe).collect();
     if problems.len() > MAX_PROBLEMS + 1 {
         let others = problems.split_off(MAX_PROBLEMS).len();

@@ -34,7 +34,7 @@ pub(super) struct InstanceKey {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct InstanceQuery {
-    /// Default: running.
+    /// The status of the instances to list. Default: running.
     status: Option<Status>,
     state: Option<String>,
     /// The minimum time for which an instance has had the status.
@@ -50,7 +50,8 @@ pub(super) fn summary(service: &Service) -> Vec<Value> {
 
 /// Counts the instances of each saga by status and state.
 pub(super) async fn counts(Extension(service): WithService) -> ApiResult<Json<Vec<Value>>> {
-    let (stores, mut counts) = (stores(&service).collect::<Vec<_>>(), Vec::new());
+    let stores = stores(&service).collect::<Vec<_>>();
+    let mut counts = Vec::new();
     for store in stores {
         for (saga, _) in store.sagas() {
             for count in store.counts(saga).await.map_err(unavailable)? {
@@ -73,7 +74,8 @@ pub(super) async fn list(
     Path(SagaPath { saga }): Path<SagaPath>,
     Query(query): Query<InstanceQuery>,
 ) -> ApiResult<Json<Vec<Value>>> {
-    let (store, status) = (store_of(&service, &saga)?, query.status.unwrap_or(Status::Running));
+    let store = store_of(&service, &saga)?;
+    let status = query.status.unwrap_or(Status::Running);
     let min_age = Duration::from_secs(query.min_age_seconds);
     let instances = store.list(&saga, status.name(), query.state.as_deref(), min_age).await;
     let describe =

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use axum::{Extension, Json};
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener_container::{ContainerSettings, ListenerContainer};
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{Destination, JmsError};
 use corriere_json::TypedValue;
+use corriere_templates::internal::JmsTemplateBuilderInternals;
 use corriere_templates::{JmsTemplate, TemplateError};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -15,7 +18,7 @@ use super::{WithCaller, WithService};
 use crate::error::{ApiError, ApiResult};
 use crate::service::Service;
 
-/// The beginnings of the properties that could repeat a message without end, replace another one, or forge its sender.
+/// The name prefixes of the properties that could repeat a message without end, replace another one, or forge its sender.
 const RESERVED_PREFIXES: [&str; 6] = ["JMS", "AMQ_", "_AMQ", "scheduledJobId", "corriere", "dlq"];
 
 #[derive(Deserialize)]
@@ -91,7 +94,7 @@ pub(super) async fn send(
     Ok(Json(json!({ "message_id": id.to_string() })))
 }
 
-/// Returns the listeners that take messages from senders. A job only takes its own.
+/// Returns the listeners that take messages from senders. A job is left out, because it receives only its own occurrences.
 fn receivers(service: &Service) -> impl Iterator<Item = ListenerContainer> {
     service.registry.all().into_iter().filter(|container| container.settings().job.is_none())
 }

@@ -17,7 +17,7 @@ use serde_json::Value as Json;
 
 /// The limit on a decimal's size and scale. Converting between its bytes and its digits takes quadratic time.
 const MAX_DECIMAL_DIGITS: usize = 1000;
-/// The attribute in which a field's default passes the parser unchecked.
+/// The attribute to which a field's default is moved, so that the parser does not check the default.
 const DEFAULT_ATTRIBUTE: &str = "corriere.default";
 
 pub(crate) struct AvroSchema {
@@ -63,10 +63,10 @@ impl AvroSchema {
     }
 }
 
-/// Hides the defaults of a schema from the parser, which rejects one of the wrong type. Registries accept such schemas, and
-/// a default matters only when a sent value lacks its field.
+/// Hides the defaults of a schema from the parser, which rejects a default of the wrong type. Registries accept such
+/// schemas, and a default matters only when a sent value lacks its field.
 fn with_unchecked_defaults(text: &str) -> String {
-    // The parser explains what is wrong with the text.
+    // Invalid JSON is passed on unchanged, so that the Avro parser explains what is wrong with it.
     let Ok(mut schema) = serde_json::from_str(text) else { return text.to_owned() };
     hide_defaults(&mut schema);
     schema.to_string()

@@ -1,6 +1,7 @@
 //! Accepts the names that Confluent's clients do, such as Debezium's namespace `shop-db.public.orders`.
 //!
-//! Avro's specification allows only identifiers, but a name never appears in a payload, and registries hold many others.
+//! Avro's specification allows only identifiers as names. But a name never appears in a payload, and registries hold many
+//! names that are not identifiers.
 
 use apache_avro::AvroResult;
 use apache_avro::validator::{
@@ -11,7 +12,8 @@ use apache_avro::validator::{
 
 struct AnyName;
 
-/// The validators belong to the process. If the application has already used `apache-avro` itself, its rules stay.
+/// Makes `apache-avro` accept any name. Its validators are global to the process, so if the application has already used
+/// `apache-avro` itself, the earlier rules stay.
 pub(super) fn accept_any() {
     _ = set_schema_name_validator(Box::new(AnyName));
     _ = set_schema_namespace_validator(Box::new(AnyName));

@@ -33,7 +33,8 @@ impl AvroSchema {
         let outcome = visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(datum));
         if let Err(error) = outcome {
             // Tracking the path is slow, so only a second pass does it.
-            let (mut input, mut track) = (Input::new(self, payload), serde_path_to_error::Track::new());
+            let mut input = Input::new(self, payload);
+            let mut track = serde_path_to_error::Track::new();
             let datum = input.datum(&self.root, 0).map_err(without_path)?;
             let tracked = serde_path_to_error::Deserializer::new(datum, &mut track);
             drop(visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(tracked)));
@@ -198,7 +199,8 @@ impl<'de> Deserializer<'de> for Datum<'_, '_> {
         if matches!(self.schema, Schema::Null) { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
-    /// A type without data skips the fields of a record, as any type skips those that it lacks.
+    /// Lets a Rust type without data be read from a record. It skips all of the record's fields, as any type skips the
+    /// fields that it lacks.
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         if !matches!(self.schema, Schema::Record(_)) {
             return self.deserialize_any(visitor);
@@ -317,7 +319,8 @@ impl<'i, 'a> Items<'i, 'a> {
             if count < 0 {
                 let _block_bytes = self.input.long()?;
             }
-            (self.left_in_block, self.has_ended) = (count.unsigned_abs(), count == 0);
+            self.left_in_block = count.unsigned_abs();
+            self.has_ended = count == 0;
         }
         self.left_in_block = self.left_in_block.saturating_sub(1);
         Ok(!self.has_ended)

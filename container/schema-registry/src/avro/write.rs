@@ -53,7 +53,7 @@ impl AvroSchema {
         match (self.definition(schema).map_err(Mismatch::new)?, json) {
             (Schema::Union(union), _) => self.convert_union(json, union),
             (Schema::Record(record), Json::Object(fields)) => self.convert_record(fields, record),
-            // A variant without data is only its name, and a struct without data is null.
+            // In JSON, a variant without data is only its name, and a struct without data is null.
             (Schema::Record(record), Json::String(variant)) if variant == record.name.name() => {
                 self.convert_record(&Map::new(), record)
             }
@@ -81,9 +81,10 @@ impl AvroSchema {
         }
     }
 
-    /// Selects the first branch that takes the value unchanged, or else the one that rounds it least.
+    /// Selects the first branch of the union that takes the value unchanged, or else the branch that rounds the value least.
     fn convert_union(&self, json: &Json, union: &UnionSchema) -> Result<Value, Mismatch> {
-        let (mut mismatches, mut rounded) = (Vec::new(), None);
+        let mut mismatches = Vec::new();
+        let mut rounded = None;
         for (index, branch) in union.variants().iter().enumerate() {
             if json.is_null() != matches!(branch, Schema::Null) {
                 continue;

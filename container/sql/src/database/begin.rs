@@ -1,6 +1,7 @@
 //! Begins transactions that can write on every supported database.
 
 use corriere_database::Dialect;
+use corriere_database::internal::DialectInternals;
 use sqlx::{Pool, Transaction};
 
 use super::driver::Driver;

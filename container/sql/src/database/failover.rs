@@ -1,7 +1,7 @@
 //! Replaces the connections that lead to a former primary, and ends the work that waits on them.
 //!
-//! After a failover, that server may be a read-only standby. A connection to it stays open and answers every ping, so a
-//! pool would hand it out forever. Or the server has vanished without closing its sockets, which the
+//! After a failover, the former primary may be a read-only standby. A connection to it stays open and answers every ping,
+//! so a pool would hand it out forever. The former primary may also have vanished without closing its sockets, which the
 //! renewer of the [leases](super::leases) reports.
 
 use std::io;
@@ -21,11 +21,12 @@ use tokio::time::{sleep, timeout};
 const MAX_SUSPECT_AGE: Duration = Duration::from_secs(1);
 /// The time after which a statement or a broker that does not respond is given up, even if nothing else is wrong.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for a ping, which waits for no lock.
+/// The time after which a ping that gets no answer is given up. It is short, because a ping waits for no lock.
 pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the ping at a connection's release stands in for the one before its next use.
+/// How long after the ping at its release a connection can be used again without another ping.
 const PING_VALIDITY: Duration = Duration::from_millis(5);
-/// How long after its release a handler's connection needs no ping. If it is dead, the message only waits.
+/// How long after its release a handler's connection needs no ping. If the connection is dead, the handler's message is
+/// only delayed.
 const HANDLER_PING_VALIDITY: Duration = Duration::from_millis(250);
 pub(super) const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -33,9 +34,9 @@ pub(super) const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub(crate) struct Failover {
     state: Mutex<State>,
-    /// The connections that were open at this time are dead. It changes once a new connection works.
+    /// The connections that were open at this time are dead. The time is set once a new connection works.
     lost_at: watch::Sender<Option<Instant>>,
-    /// Has a clone for each [`Self::begin_recovery`] that has not ended.
+    /// A reference count, with one clone for each [`Self::begin_recovery`] that has not ended.
     recoveries: Arc<()>,
 }
 
@@ -50,8 +51,9 @@ enum State {
 }
 
 impl Failover {
-    /// Makes a pool report a read-only server, and close the connections that may lead to one or do not answer. Its sockets
-    /// belong to the current runtime, because that of a caller, such as a worker of actix-web, may end first.
+    /// Makes a pool report a read-only server, and close the connections that may lead to such a server or do not answer.
+    /// The pool's sockets belong to the current runtime, because the runtime of a caller, such as a worker of actix-web,
+    /// may end first.
     pub(crate) fn guard<DB: Database>(
         self: &Arc<Self>,
         source: &DataSource,
@@ -64,7 +66,8 @@ impl Failover {
         if dialect == Dialect::Sqlite {
             return options;
         }
-        let (on_connect, on_acquire) = (Arc::clone(self), Arc::clone(self));
+        let on_connect = Arc::clone(self);
+        let on_acquire = Arc::clone(self);
         let source = source.clone();
         let runtime = Handle::current();
         let options = options.after_connect(move |connection, _| {
@@ -72,7 +75,8 @@ impl Failover {
             let source = source.clone();
             let runtime = runtime.clone();
             Box::pin(async move {
-                // A pool has no way to choose where it connects, so the caller's connection is exchanged.
+                // A pool cannot choose the runtime on which it connects, so a connection that was opened on the caller's
+                // runtime is replaced.
                 if runtime.id() != Handle::current().id()
                     && let Ok(own) = runtime.spawn(async move { source.connect_with::<DB>().await }).await
                 {
@@ -81,7 +85,8 @@ impl Failover {
                 failover.examine(dialect, &mut *connection).await
             })
         });
-        // The pool's own pings have no time limit. The one at a release would keep its place in the pool forever.
+        // The pool's own pings have no time limit. A connection whose ping hangs at its release would keep its place in the
+        // pool forever.
         let options = options.test_before_acquire(false).before_acquire(move |connection, metadata| {
             let is_trusted = on_acquire.trusts(metadata.age);
             let validity = if is_for_handler() { HANDLER_PING_VALIDITY } else { PING_VALIDITY };
@@ -95,7 +100,7 @@ impl Failover {
         })
     }
 
-    /// Looks whether a new connection leads to a read-only server.
+    /// Checks whether a new connection leads to a read-only server, and records the suspicion of a failover if it does.
     pub(super) fn examine<'c>(
         &'c self,
         dialect: Dialect,
@@ -112,7 +117,7 @@ impl Failover {
         })
     }
 
-    /// Records that a new connection works, and that those which were open at `lost_at` never will again.
+    /// Records that a new connection works, and that the connections that were open at `lost_at` will never work again.
     pub(crate) fn replace_connections(&self, lost_at: Instant) {
         let mut state = self.state.lock();
         if !matches!(*state, State::Suspected) {
@@ -121,7 +126,7 @@ impl Failover {
         self.lost_at.send_replace(Some(lost_at));
     }
 
-    /// Runs `work` until the connections that were open at `since` turn out to be dead.
+    /// Runs `work`, but fails as soon as the connections that were open at `since` turn out to be dead.
     pub(crate) async fn unless_lost<T>(
         &self,
         since: Instant,
@@ -132,13 +137,13 @@ impl Failover {
             biased;
             output = work => Ok(output),
             _ = lost_at.wait_for(|time| time.is_some_and(|time| since <= time)) => {
-                Err(silence("the connection to the database was lost".to_owned()))
+                Err(timeout_error("the connection to the database was lost".to_owned()))
             }
         }
     }
 
-    /// Runs `request` [in time](in_time), and starts it again whenever the connections are replaced. It may be waiting
-    /// for a dead one, or for an attempt to connect to the former server.
+    /// Runs `request` [in time](in_time), and starts it again whenever the connections are replaced. The request may be
+    /// waiting for a dead connection, or for an attempt to connect to the former server.
     pub(crate) async fn repeating<T, F>(&self, request: impl Fn() -> F) -> sqlx::Result<T>
     where
         F: Future<Output = sqlx::Result<T>>,
@@ -153,7 +158,7 @@ impl Failover {
         }
     }
 
-    /// Makes the data source unready until the result is dropped.
+    /// Makes the data source report that it is not ready, until the returned value is dropped.
     fn begin_recovery(&self) -> Arc<()> {
         Arc::clone(&self.recoveries)
     }
@@ -162,7 +167,8 @@ impl Failover {
         Arc::strong_count(&self.recoveries) > 1
     }
 
-    /// Empties `pool` after each replacement, which has recovered only when the pool hands out a connection again.
+    /// Closes the idle connections of `pool` whenever the connections are replaced. The data source counts as recovering
+    /// until the pool hands out a connection again.
     pub(super) async fn restore<DB: Database>(self: Arc<Self>, pool: Pool<DB>) {
         let mut lost_at = self.lost_at.subscribe();
         while lost_at.changed().await.is_ok() {
@@ -188,7 +194,7 @@ impl Failover {
         }
     }
 
-    /// Returns whether a connection of this age cannot stem from a disturbance.
+    /// Returns whether a connection of this `age` may be reused, which it may not if it could lead to a former primary.
     pub(crate) fn trusts(&self, age: Duration) -> bool {
         match *self.state.lock() {
             State::Undisturbed => true,
@@ -199,7 +205,7 @@ impl Failover {
 }
 
 tokio::task_local! {
-    /// Set while a handler's connection is acquired or released, because the pool's hooks take no argument.
+    /// Marks a task while it acquires or releases a handler's connection, because the pool's hooks take no argument.
     static FOR_HANDLER: ();
 }
 
@@ -207,12 +213,13 @@ fn is_for_handler() -> bool {
     FOR_HANDLER.try_with(|()| ()).is_ok()
 }
 
-/// Acquires a connection, without a ping if it has been used a moment ago.
+/// Acquires a connection for a handler. The connection is not pinged if it was used a moment ago.
 pub(super) async fn acquire_for_handler<DB: Database>(pool: &Pool<DB>) -> sqlx::Result<PoolConnection<DB>> {
     FOR_HANDLER.scope((), pool.acquire()).await
 }
 
-/// Runs the `release` of a connection with a time limit, which saves the pool a ping of ours before its own.
+/// Runs the `release` of a handler's connection with a time limit. The limit replaces the ping that `Failover::guard`
+/// otherwise adds before the pool's own.
 pub(super) async fn release_for_handler(release: impl Future<Output = ()>) {
     _ = timeout(PING_TIMEOUT, FOR_HANDLER.scope((), release)).await;
 }
@@ -224,10 +231,11 @@ async fn answers(connection: &mut impl Connection) -> bool {
 /// Fails `request` after [`RESPONSE_TIMEOUT`].
 pub(crate) async fn in_time<T>(request: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
     let response = timeout(RESPONSE_TIMEOUT, request).await;
-    response.map_err(|_| silence(format!("the database did not respond within {RESPONSE_TIMEOUT:?}")))?
+    response
+        .map_err(|_| timeout_error(format!("the database did not respond within {RESPONSE_TIMEOUT:?}")))?
 }
 
-fn silence(reason: String) -> sqlx::Error {
+fn timeout_error(reason: String) -> sqlx::Error {
     io::Error::new(io::ErrorKind::TimedOut, reason).into()
 }
 

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::driver::Driver;
 use super::failover::{acquire_for_handler, in_time, release_for_handler};
 
-/// Handlers leave one in this many connections to the rest of the application.
+/// The pool's size divided by this number is the reserve of connections that handlers leave to the rest of the application.
 const RESERVE_DIVISOR: u32 = 5;
 
 /// The connections that handlers may hold, for the pool of each driver.
@@ -25,7 +25,7 @@ const RESERVE_DIVISOR: u32 = 5;
 pub(crate) struct HandlerShares(Mutex<HashMap<TypeId, Arc<Semaphore>>>);
 
 impl HandlerShares {
-    /// Waits for a place in the share, for as long as `pool` would for a connection.
+    /// Waits until handlers may hold another connection of `pool`. Fails after the pool's acquire timeout.
     pub(crate) async fn acquire<DB: Driver>(&self, pool: &Pool<DB>) -> sqlx::Result<OwnedSemaphorePermit> {
         let size = pool.options().get_max_connections();
         let new = || Arc::new(Semaphore::new((size - size.div_ceil(RESERVE_DIVISOR)).max(1) as usize));
@@ -37,8 +37,8 @@ impl HandlerShares {
     }
 }
 
-/// Like [`sqlx::Transaction`], but dropping it frees its place in the pool even if the connection is dead. The hooks that
-/// otherwise see to that are missing from a pool that the application has built.
+/// A transaction like [`sqlx::Transaction`], except that dropping it frees its place in the pool even if the connection is
+/// dead. A pool that the application has built lacks the hooks that would otherwise free the place.
 pub(crate) struct HandlerTransaction<DB: Driver> {
     connection: PoolConnection<DB>,
     stage: Stage,
@@ -53,8 +53,8 @@ enum Stage {
 }
 
 impl<DB: Driver> HandlerTransaction<DB> {
-    /// Begins a transaction with `statement`, or else with the driver's default. It holds `permit` until its connection is
-    /// free again. Cancel safe.
+    /// Begins a transaction with `statement`, or else with the driver's default. The transaction holds `permit` until its
+    /// connection is free again. Cancel safe.
     pub(crate) async fn begin(
         pool: &Pool<DB>,
         statement: Option<&str>,
@@ -77,7 +77,8 @@ impl<DB: Driver> HandlerTransaction<DB> {
     /// sum of their rows.
     pub(crate) async fn commit_after(mut self, statements: &str) -> sqlx::Result<u64> {
         debug_assert_eq!(DB::dialect(&self.connection), Dialect::Postgres);
-        // The driver does not notice this commit, so it gets an empty transaction to roll back. That travels with the pool's ping.
+        // The driver does not notice this commit, so the script begins an empty transaction for the driver to roll back.
+        // The rollback shares a round trip with the pool's ping.
         let script = AssertSqlSafe(format!("{statements}COMMIT; BEGIN")).into_sql_str();
         DB::execute_script(&mut self.connection, script).await
     }

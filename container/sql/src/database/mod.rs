@@ -1,5 +1,8 @@
 //! The handle through which the outbox, sagas, jobs, stored retries, dead letters and shared controls use a data source.
 //!
+//! This folder may touch the data source's connections and the table `corriere_service`. It never contacts the broker, and
+//! the other tables belong to the features that use them.
+//!
 //! | Connections | For |
 //! | --- | --- |
 //! | This handle's small pool | All of Corriere's own statements. It is not the application's, which handlers can use up. |
@@ -37,9 +40,10 @@ pub(crate) use self::handler_transaction::HandlerTransaction;
 use self::leases::HeldLeases;
 pub(crate) use self::leases::LEASE_ROWS;
 
-/// How long a statement waits for a busy connection before it opens another.
+/// How long a statement waits for a busy connection before the pool opens another connection.
 const WAIT_BEFORE_CONNECTING: Duration = Duration::from_millis(100);
-/// A connection that has been unused for longer is pinged, so that a dead one costs a statement two seconds instead of a minute.
+/// A connection that has been unused for longer than this is pinged before its use, so that a dead connection delays a
+/// statement by two seconds instead of a minute.
 const MAX_UNTESTED_IDLE: Duration = Duration::from_millis(100);
 
 /// A statement with its arguments.
@@ -47,18 +51,18 @@ pub(crate) type Statement<'q> = Query<'q, Any, AnyArguments>;
 
 /// A data source's database. Cloning is cheap. Each method is cancel safe and has a time limit.
 #[derive(Clone, Debug)]
-pub(crate) struct Database(Arc<Shared>);
+pub(crate) struct Database(Arc<DatabaseInner>);
 
 #[derive(Debug)]
-struct Shared {
+struct DatabaseInner {
     source: DataSource,
     pool: ConnectionPool<AnyConnection>,
     failover: Arc<Failover>,
-    /// The setting `lease`.
+    /// The length of a lease, from the data source's setting `lease`.
     lease: Duration,
     leases: HeldLeases,
     handler_shares: HandlerShares,
-    /// Ends the background tasks.
+    /// The token whose cancellation ends the background tasks.
     closed: CancellationToken,
 }
 
@@ -66,14 +70,14 @@ impl Database {
     /// Creates the handle without connecting. Its background tasks end when the returned guard is dropped.
     pub(crate) fn new(source: DataSource, lease: Duration, has_queues: bool) -> (Self, DropGuard) {
         let size = match source.dialect() {
-            // Connections to a file cost nothing, and those that wait for the write lock must not hold up the readers.
+            // Connections to a file cost nothing, and connections that wait for the write lock must not hold up the readers.
             Dialect::Sqlite => 16,
-            // The queues have their own connections, and leave little to do for these.
+            // The queues have their own connections, and leave little work for this pool.
             _ if has_queues => 2,
             _ => 6,
         };
         let closed = CancellationToken::new();
-        let shared = Shared {
+        let shared = DatabaseInner {
             source,
             pool: ConnectionPool::new(size, MAX_UNTESTED_IDLE, Handle::current()),
             failover: Arc::default(),
@@ -105,7 +109,7 @@ impl Database {
         &self.0.handler_shares
     }
 
-    /// Returns the setting `lease`.
+    /// Returns the length of a lease, which is the data source's setting `lease`.
     pub(crate) fn lease_length(&self) -> Duration {
         self.0.lease
     }
@@ -115,7 +119,7 @@ impl Database {
         self.namespace().sql(statement)
     }
 
-    /// Begins a portable statement, to which arguments can be bound.
+    /// Creates a query from a portable statement. The caller can bind arguments to the query.
     pub(crate) fn statement(&self, statement: &str) -> Statement<'static> {
         sqlx::query(self.sql(statement))
     }
@@ -179,11 +183,11 @@ impl Database {
     }
 
     /// Begins a transaction. The caller limits the time of its statements.
-    pub(crate) async fn begin(&self, statement: BeginStatement) -> sqlx::Result<Transaction<'_>> {
+    pub(crate) async fn begin(&self, statement: BeginStatement) -> sqlx::Result<OwnTransaction<'_>> {
         in_time(async {
             let mut connection = self.connection().await?;
             connection.execute(statement(self.dialect()).unwrap_or("BEGIN")).await?;
-            Ok(Transaction(connection))
+            Ok(OwnTransaction(connection))
         })
         .await
     }
@@ -205,7 +209,8 @@ impl Database {
             let reservation = self.0.pool.reserve().await;
             let connection =
                 reservation.connection(WAIT_BEFORE_CONNECTING, async move { this.connect().await }).await?;
-            // Without a renewer, no handler has a transaction that this verdict could end by mistake.
+            // The pool has replaced a silent connection. Without a renewer, no handler has a transaction that would be
+            // ended by mistake if the other connections are declared dead too.
             if let Some(asked_at) = connection.replaces_silent()
                 && !self.0.leases.has_renewer()
             {
@@ -256,7 +261,7 @@ impl Database {
         self.0.pool.close_idle().await;
     }
 
-    /// Ends every lease. Only the test kit may do this, because it knows that their holders have crashed.
+    /// Ends every lease. Only the test kit may do this, because it knows that the holders of the leases have crashed.
     pub(crate) async fn end_all_leases(&self) -> sqlx::Result<()> {
         // An aborted job's request for its lease may still be on its way.
         let is_quiet = async {
@@ -269,11 +274,12 @@ impl Database {
     }
 }
 
-/// A transaction of Corriere's own. Dropping it closes its connection, which rolls it back.
+/// A transaction on a connection of Corriere's own pool. Dropping the value closes the connection, which rolls the
+/// transaction back.
 #[derive(Debug)]
-pub(crate) struct Transaction<'a>(PooledConnection<'a, AnyConnection>);
+pub(crate) struct OwnTransaction<'a>(PooledConnection<'a, AnyConnection>);
 
-impl Transaction<'_> {
+impl OwnTransaction<'_> {
     pub(crate) async fn commit(self) -> sqlx::Result<()> {
         self.end("COMMIT").await
     }
@@ -289,7 +295,7 @@ impl Transaction<'_> {
     }
 }
 
-impl Deref for Transaction<'_> {
+impl Deref for OwnTransaction<'_> {
     type Target = AnyConnection;
 
     fn deref(&self) -> &AnyConnection {
@@ -297,7 +303,7 @@ impl Deref for Transaction<'_> {
     }
 }
 
-impl DerefMut for Transaction<'_> {
+impl DerefMut for OwnTransaction<'_> {
     fn deref_mut(&mut self) -> &mut AnyConnection {
         &mut self.0
     }

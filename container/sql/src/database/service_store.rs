@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use async_trait::async_trait;
-use corriere_container::controls::{Kind, Reading, ServiceStore};
+use corriere_container::controls::{EntryKind, Reading, ServiceStore};
 use sqlx::Row;
 use sqlx::any::AnyRow;
 
@@ -20,7 +20,7 @@ const NEW_ROW: &str =
 
 #[async_trait]
 impl ServiceStore for Database {
-    async fn list(&self, kinds: &[Kind]) -> Result<Vec<(Kind, String)>> {
+    async fn list(&self, kinds: &[EntryKind]) -> Result<Vec<(EntryKind, String)>> {
         let names = kinds.iter().map(|kind| kind.name()).collect::<Vec<_>>().join("', '");
         let select = format!(
             "SELECT kind, content FROM corriere_service WHERE kind IN ('{names}') AND expires_at > {{now}}"
@@ -37,29 +37,36 @@ impl ServiceStore for Database {
         Ok(entries)
     }
 
-    async fn read(&self, kind: Kind, name: &str) -> Result<Reading> {
+    async fn read(&self, kind: EntryKind, name: &str) -> Result<Reading> {
         let select = "SELECT {now}, COALESCE(s.version, 0), COALESCE(s.expires_at, 0), s.content \
                       FROM (SELECT 1 AS one) always_a_row LEFT JOIN corriere_service s ON s.kind = ? AND s.name = ?";
         let fetch =
             || self.fetch_one(self.statement(select).bind(kind.name()).bind(bounded(name.to_owned())));
         let row: AnyRow = self.failover().repeating(fetch).await?;
-        let (now, expires_at): (i64, i64) = (row.try_get(0)?, row.try_get(2)?);
+        let now: i64 = row.try_get(0)?;
+        let expires_at: i64 = row.try_get(2)?;
         let content = if expires_at > now { Some(text(&row, 3)?) } else { None };
         Ok(Reading { content, version: row.try_get(1)?, now: duration(now) })
     }
 
-    async fn put(&self, kind: Kind, name: &str, content: &str, lifetime: Option<Duration>) -> Result<()> {
+    async fn put(
+        &self,
+        kind: EntryKind,
+        name: &str,
+        content: &str,
+        lifetime: Option<Duration>,
+    ) -> Result<()> {
         let update = "UPDATE corriere_service SET version = version + 1, content = ?, expires_at = {now} + ? \
                       WHERE kind = ? AND name = ?";
         let lifetime = lifetime.map_or(FOREVER_MILLIS, millis);
         if !self.write_entry(update, content, lifetime, kind, name).await? {
-            // If another instance inserts first, its write counts as the later one.
+            // If another instance inserts the entry first, that instance's write counts as the later one.
             self.write_entry(&insert_if_new(self.dialect(), NEW_ROW), content, lifetime, kind, name).await?;
         }
         Ok(())
     }
 
-    async fn swap(&self, kind: Kind, name: &str, version: i64, content: &str) -> Result<bool> {
+    async fn swap(&self, kind: EntryKind, name: &str, version: i64, content: &str) -> Result<bool> {
         if version == 0 {
             return self
                 .write_entry(&insert_if_new(self.dialect(), NEW_ROW), content, FOREVER_MILLIS, kind, name)
@@ -69,7 +76,7 @@ impl ServiceStore for Database {
         self.write_entry(update, content, version, kind, name).await
     }
 
-    async fn remove(&self, kind: Kind, name: &str) -> Result<()> {
+    async fn remove(&self, kind: EntryKind, name: &str) -> Result<()> {
         let delete = "DELETE FROM corriere_service WHERE kind = ? AND name = ?";
         let execute =
             || self.execute(self.statement(delete).bind(kind.name()).bind(bounded(name.to_owned())));
@@ -85,13 +92,13 @@ impl ServiceStore for Database {
 }
 
 impl Database {
-    /// Runs a statement with these four parameters, and returns whether it has written a row.
+    /// Runs `statement` with the parameters `content`, `number`, `kind` and `name`. Returns whether it has written a row.
     async fn write_entry(
         &self,
         statement: &str,
         content: &str,
         number: i64,
-        kind: Kind,
+        kind: EntryKind,
         name: &str,
     ) -> Result<bool> {
         let execute = || {

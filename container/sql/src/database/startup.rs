@@ -12,10 +12,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const ATTEMPTS_PER_WARNING: u64 = 10;
 
 impl Database {
-    /// Returns when the pool has a connection that can write. If the server refuses the login, the first real use reports that.
+    /// Waits until the pool has a connection that can write. If the server refuses the login, the wait ends, and the first
+    /// real use of the database reports the refusal.
     pub(crate) async fn wait_until_available(&self) {
         for attempt in 0_u64.. {
-            let Some(obstacle) = self.obstacle().await else { return };
+            let Some(obstacle) = self.reason_to_wait().await else { return };
             if attempt.is_multiple_of(ATTEMPTS_PER_WARNING) {
                 tracing::warn!(
                     database = %self.source(),
@@ -27,8 +28,8 @@ impl Database {
         }
     }
 
-    /// Returns the reason to wait, if there is one.
-    async fn obstacle(&self) -> Option<String> {
+    /// Returns the reason why startup must wait for the database, or `None` if it need not wait.
+    async fn reason_to_wait(&self) -> Option<String> {
         let query = read_only_query(self.dialect())?;
         let is_read_only = async {
             let mut connection = self.connection().await?;

@@ -1,12 +1,14 @@
 //! Passes a rotated PostgreSQL login on to all connections of a data source, and to the queues in its database.
 //!
-//! A pool of `sqlx` neither asks for a password before it connects nor announces new options, so the origin is polled.
+//! A pool of `sqlx` neither asks for a password before it connects nor announces new options, so this module polls the
+//! source of the login.
 
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::ConnectionFactory;
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::ConnectOptions;
 use corriere_database::{DataSource, Dialect, Rotation};
 use corriere_postgres::Queues;
@@ -21,8 +23,8 @@ const PASSWORD_SOURCE_INTERVAL: Duration = Duration::from_secs(5);
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Makes `source` log in like the application's pool, or else with the password file or source of the queues in its
-/// database, until the result is dropped.
+/// Makes `source` log in like the application's pool, or else with the password file or password source of the queues in
+/// its database. The login follows changes until the returned task is dropped.
 pub(super) async fn follow(
     source: &DataSource,
     own_pool: Option<&OwnPool>,
@@ -31,7 +33,8 @@ pub(super) async fn follow(
     if source.dialect() != Dialect::Postgres {
         return Ok(None);
     }
-    let (database, login) = (source.driver_url().parse()?, factory.connect_options());
+    let database = source.driver_url().parse()?;
+    let login = factory.connect_options();
     let queues = Queues::of(factory).filter(|queues| queues.is_in(&database));
     let task = if let Some(own) = own_pool {
         tokio::spawn(follow_pool(own.pool.clone(), source.begin_rotation(), queues))

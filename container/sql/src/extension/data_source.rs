@@ -4,16 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::{ConfigError, ConfigErrors, DataSourceConfig};
 use corriere_container::beans::{
     Bean, BeanBuildError, BeanConstructor, BeanInstance, BeanRequest, CloseKind,
 };
 use corriere_container::controls::ServiceStore;
 use corriere_container::extension::{DataSourceBean, DataSourcePlan};
+use corriere_container::internal::BeanInternals;
 use corriere_container::job::JobStores;
 use corriere_container::listener::ListenerDef;
 use corriere_container::service::dead_letters::LetterTable;
-use corriere_container::stored_retries::{RetryTable, needs_retry_table, stores_retries};
+use corriere_container::stored_retries::{RetryStore, needs_retry_store, stores_retries};
 use corriere_core::ConnectionFactory;
 use corriere_database::{DataSource, Dialect, SqlError};
 use sqlx::pool::PoolOptions;
@@ -33,9 +35,9 @@ use crate::saga::SagaStore;
 
 /// The default of `outbox_poll_interval` if sends do not pass through the relay.
 const DIRECT_POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// Its default for sagas, and for a relay that rests.
+/// The default of `outbox_poll_interval` for sagas, and for a relay that has had no work for a while.
 const RESTING_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long an unused connection of the application's pools stays open, at least.
+/// The minimum time for which an unused connection of the application's pools stays open.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// An `sqlx::Pool` type that a data source bean can be injected as.
@@ -129,7 +131,8 @@ fn define_valid(
     let pools = PoolType::all(source.dialect());
     let mut types: Vec<_> =
         pools.iter().map(|pool| pool.request).chain([BeanRequest::of::<Outbox>()]).collect();
-    let (sagas, clock) = (sagas_in(plan.name, plan.listeners), plan.clock.clone());
+    let sagas = sagas_in(plan.name, plan.listeners);
+    let clock = plan.clock.clone();
     if !sagas.is_empty() {
         types.push(BeanRequest::of::<SagaStore>());
     }
@@ -148,8 +151,9 @@ fn define_valid(
     };
     #[cfg(feature = "postgres")]
     let queue_factory = factory.clone();
-    let has_retries = !plan.is_test && needs_retry_table(&factory);
-    let (table, target) = (table.clone(), target::describe(plan, source.clone(), factory));
+    let has_retries = !plan.is_test && needs_retry_store(&factory);
+    let table = table.clone();
+    let target = target::describe(plan, source.clone(), factory);
     let is_test = plan.is_test;
     let is_send_only = plan.configuration.application.send_only;
     let is_worker = !is_send_only && !plan.listeners.is_empty();
@@ -176,7 +180,7 @@ fn define_valid(
         let jobs = Bean::new(Jobs { database: database.clone(), route: Arc::clone(outbox.route()) });
         let mut bean =
             BeanInstance::new(outbox.clone()).and_interface::<_, dyn JobStores>(&jobs, Some(|it| it));
-        // A test is one instance, whose limits follow its manual clock.
+        // A test runs only one instance, and its limits must follow its manual clock, so it gets no shared store.
         if !is_test {
             bean = bean.and_interface::<_, dyn ServiceStore>(&Bean::new(database.clone()), Some(|it| it));
         }
@@ -194,7 +198,7 @@ fn define_valid(
         }
         if has_retries && (stores_retries(&table) || Retries::may_exist(&database).await) {
             let retries = Retries::open(database.clone()).await.map_err(build_error)?;
-            bean = bean.and_interface::<_, dyn RetryTable>(&Bean::new(retries), Some(|it| it));
+            bean = bean.and_interface::<_, dyn RetryStore>(&Bean::new(retries), Some(|it| it));
         }
         let mut store = None;
         if !sagas.is_empty()
@@ -214,7 +218,7 @@ fn define_valid(
     Ok((types, Box::new(|_| Box::pin(build))))
 }
 
-/// What stops when a data source's bean is closed. Dropping it ends the database's background tasks at once.
+/// The components that stop when a data source's bean is closed. Dropping the value ends the database's background tasks at once.
 struct Running {
     outbox: Bean<Outbox>,
     store: Option<Bean<SagaStore>>,

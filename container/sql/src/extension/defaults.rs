@@ -2,11 +2,14 @@
 
 use std::path::Path;
 
+use corriere_config::internal::{ConfigErrorInternals, DocumentInternals};
 use corriere_config::{ConfigError, Configuration, DataSourceConfig, Document};
 use corriere_container::application::ConfigNotice;
 use corriere_container::extension::Draft;
+use corriere_container::internal::ConfigNoticeInternals;
 use corriere_container::listener::ListenerDef;
 use corriere_core::ConnectionFactory;
+use corriere_database::internal::DialectInternals;
 use corriere_database::{DataSource, Dialect};
 
 use super::schema;

@@ -1,13 +1,16 @@
-//! What the test kit may do to the SQL features beyond the public API.
+//! The operations on the SQL features that the test kit needs beyond the public API.
 
 use std::error::Error as StdError;
 use std::path::PathBuf;
 
 use corriere_config::Document;
+use corriere_config::internal::DocumentInternals;
 use corriere_container::application::{Application, ApplicationBuilder};
 use corriere_container::harness;
+use corriere_container::internal::BeansInternals;
 use corriere_container::listener::{Invocation, ListenerDef};
 use corriere_core::{ConnectionFactory, ConnectionId};
+use corriere_database::internal::DialectInternals;
 use corriere_database::{DEFAULT_SCHEMA, DataSource, Dialect, SqlError};
 use sha2::{Digest, Sha256};
 use sqlx::{Connection, Executor};
@@ -26,8 +29,8 @@ pub struct TestSchema {
 }
 
 impl TestSchema {
-    /// Gives each PostgreSQL data source of `document` a new schema for the application's tables and one for ours,
-    /// unless its URL has `postgres.schema`. A `search_path` in the URL stays.
+    /// Gives each PostgreSQL data source of `document` one new schema for the application's tables and another for
+    /// Corriere's, unless its URL has `postgres.schema`. A `search_path` in the URL is kept.
     ///
     /// # Errors
     /// Fails if a database is unreachable, or its user may not create a schema.
@@ -89,8 +92,8 @@ impl Drop for TestSchema {
     }
 }
 
-/// Makes sure that the application's triggers find the function `send` in `schema`, which passes a test's messages on to that
-/// test's own schema. Queues that exist are left alone, because a running service may use them.
+/// Makes sure that the application's triggers find the function `send` in `schema`. That function passes a test's messages
+/// on to the test's own schema. Queues that exist are left alone, because a running service may use them.
 async fn install_send(url: &str, schema: &str) -> Result<(), SqlError> {
     let source = DataSource::of_application(&with_options(url, &format!("postgres.schema={schema}")))?;
     let mut connection = source.connect().await?;
@@ -151,8 +154,8 @@ pub fn default_queues(document: &Document) -> Option<ConnectionFactory> {
     ConnectionFactory::from_url(&only_postgres_source(&configuration)?.url.value.0).ok()
 }
 
-/// Ends the leases of a crashed application, which its successor would wait for in real time. The relay finishes its batch,
-/// and the pools stay open.
+/// Ends the leases of a crashed application, because its successor would otherwise wait for them in real time. The relay
+/// finishes its batch first, and the pools stay open.
 ///
 /// # Errors
 /// Fails if the database is unavailable.
@@ -161,8 +164,8 @@ pub async fn release_leases(outbox: &Outbox) -> sqlx::Result<()> {
     outbox.database().end_all_leases().await
 }
 
-/// Makes the pools of a crashed application connect again, because the test may still use them. Their sockets have ended
-/// with its runtime.
+/// Makes the pools of a crashed application connect again, because the test may still use them. The pools' sockets were
+/// closed together with the application's runtime.
 pub fn replace_connections(outbox: &Outbox) {
     outbox.database().failover().replace_connections(std::time::Instant::now());
 }

@@ -4,9 +4,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use corriere_container::beans::Beans;
-use corriere_container::observability::{ComponentHealth, HealthIndicator, HealthStatus, Probe};
+use corriere_container::internal::{BeanInternals, BeansInternals, ComponentHealthInternals};
+use corriere_container::observability::{ComponentHealth, HealthIndicator, HealthProbe, HealthStatus};
 use futures_util::future::{BoxFuture, join_all};
 
+use crate::internal::OutboxInternals;
 use crate::outbox::Outbox;
 use crate::saga::SagaStore;
 
@@ -36,7 +38,7 @@ impl DataSources {
 
 impl HealthIndicator for DataSources {
     /// A restart would not end an outage of a database, so only the readiness check asks.
-    fn check(&self, _: Probe<'_>, _: bool) -> Vec<(String, ComponentHealth)> {
+    fn check(&self, _: HealthProbe<'_>, _: bool) -> Vec<(String, ComponentHealth)> {
         Vec::new()
     }
 

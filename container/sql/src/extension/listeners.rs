@@ -3,11 +3,14 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::{AckMode, ConfigError, Configuration};
 use corriere_container::application::{ConfigNotice, PlannedListener};
 use corriere_container::extension::{ListenerPlans, in_definition, vm_name};
+use corriere_container::internal::ConfigNoticeInternals;
 use corriere_container::listener_container::ContainerSettings;
 use corriere_core::RedeliveryOverrides;
+use corriere_core::internal::{ConnectionFactoryInternals, DestinationRoutingInternals};
 
 use crate::inbox::{WatchTransaction, transaction_arguments};
 use crate::saga::{SagaInput, SagaLayer};
@@ -91,8 +94,8 @@ fn argument_conflict(PlannedListener { listener, settings, .. }: &PlannedListene
 /// Detects a listener whose connection factory differs from the factory of the data source behind its `Inbox` argument.
 /// The outbox could then publish the handler's messages to the wrong broker.
 fn factory_conflict(planned: &PlannedListener, plan: &ListenerPlans<'_>) -> Option<Conflict> {
-    let (argument, sources) =
-        (transaction_arguments(&planned.listener).next()?, &plan.configuration.data_sources);
+    let argument = transaction_arguments(&planned.listener).next()?;
+    let sources = &plan.configuration.data_sources;
     let named = argument.bean.or(argument.name).and_then(|name| sources.get(name));
     let only = if sources.names().count() == 1 { sources.values().next() } else { None };
     let name = &named.or(only)?.connection_factory.as_ref()?.value;
@@ -109,7 +112,8 @@ fn saga_conflict(
     plan: &ListenerPlans<'_>,
 ) -> Option<Conflict> {
     // The first argument of a saga's listener selects the data source.
-    let (saga, step) = (listener.saga?, listener.beans.first()?);
+    let saga = listener.saga?;
+    let step = listener.beans.first()?;
     if step.bean.is_none() && plan.configuration.data_sources.names().count() > 1 {
         return Some((
             "a saga in an application with several data sources",
@@ -178,7 +182,8 @@ fn required_source(input: SagaInput, planned: &PlannedListener) -> Option<&'stat
 
 /// Returns whether two listeners would each take some of the same messages.
 fn compete(first: &PlannedListener, second: &PlannedListener) -> bool {
-    let (one, other) = (&first.settings, &second.settings);
+    let one = &first.settings;
+    let other = &second.settings;
     if first.listener.id == second.listener.id || one.factory.url() != other.factory.url() {
         return false;
     }

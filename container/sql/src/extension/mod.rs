@@ -1,4 +1,7 @@
 //! Joins the SQL features to an application.
+//!
+//! This folder may touch the configuration, the beans and the listeners' plans, and it starts and stops the other folders'
+//! components. It leaves the handling of messages to them.
 
 #[cfg(feature = "postgres")]
 mod credentials;
@@ -17,8 +20,8 @@ use async_trait::async_trait;
 use corriere_config::ConfigErrors;
 use corriere_container::application::Error;
 use corriere_container::extension::{
-    DataSourceBean, DataSourcePlan, Draft, Extension, ListenerPlans, Phase, Planning, RunningExtension,
-    Startup,
+    DataSourceBean, DataSourcePlan, Draft, Extension, ListenerPlans, Planning, RunningExtension, Startup,
+    StartupPhase,
 };
 
 #[cfg(feature = "postgres")]
@@ -31,8 +34,8 @@ inventory::submit!(&Sql as &dyn Extension);
 
 #[async_trait]
 impl Extension for Sql {
-    fn phase(&self) -> Phase {
-        Phase::Application
+    fn phase(&self) -> StartupPhase {
+        StartupPhase::Application
     }
 
     fn planning(&self) -> Option<&dyn Planning> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use corriere_container::application::ApplicationBuilder;
 use corriere_container::beans::{Bean, BeanInstance};
 use corriere_container::extension::DataSourcePlan;
+use corriere_container::internal::ApplicationBuilderInternals;
 use corriere_database::{Dialect, SqlError};
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{ConnectOptions, Executor, PgPool};
@@ -20,8 +21,8 @@ const SWEEP_DURATION: Duration = Duration::from_secs(60);
 /// Adds an existing `PgPool` to an [`ApplicationBuilder`]. It is in the prelude.
 pub trait UsePgPool {
     /// Defines the data source `name` in the database of `pool`. `Bean<PgPool>` and `Inbox<Postgres>` then use `pool`.
-    /// Everything else opens its own connections with the pool's connect options, but without its callbacks. They
-    /// follow `set_connect_options`, so a password can rotate.
+    /// Everything else opens its own connections with the pool's connect options, but without its callbacks. Those
+    /// connections follow `set_connect_options`, so a password can rotate.
     #[must_use]
     fn data_source(self, name: &str, pool: PgPool) -> Self;
 }
@@ -44,7 +45,7 @@ impl OwnPool {
         plan.arguments.all::<Self>().find(|own| own.name == plan.name).cloned()
     }
 
-    /// Adds the pool to the data source's bean. Fails if a callback has given the pool a role that cannot use our tables.
+    /// Adds the pool to the data source's bean. Fails if a callback has given the pool a role that cannot use Corriere's tables.
     pub(super) async fn add_to(
         self,
         bean: BeanInstance,

@@ -7,7 +7,9 @@ use async_trait::async_trait;
 use corriere_container::application::{Application, ListenerRegistry};
 use corriere_container::beans::Bean;
 use corriere_container::extension::RunningExtension;
+use corriere_container::internal::{BeansInternals, HealthInternals, ListenerContainerInternals};
 use corriere_container::listener_container::ListenerContainer;
+use corriere_core::internal::ConnectionFactoryInternals;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
@@ -35,7 +37,8 @@ impl Publishers {
 #[async_trait]
 impl RunningExtension for Publishers {
     fn application_started(&self, application: &Application) {
-        let (beans, registry) = (application.beans(), application.listener_registry());
+        let beans = application.beans();
+        let registry = application.listener_registry();
         for outbox in beans.all::<Outbox>() {
             self.spawn(open_when_subscribed(outbox, registry.clone()));
         }
@@ -65,7 +68,8 @@ impl RunningExtension for Publishers {
 async fn open_when_subscribed(outbox: Bean<Outbox>, registry: ListenerRegistry) {
     let mut refused = Vec::new();
     for container in registry.all() {
-        let (listener, settings) = (container.listener().id, container.settings());
+        let listener = container.listener().id;
+        let settings = container.settings();
         if !settings.is_subscriber() || !outbox.connection_factory().is_same(&settings.factory) {
             continue;
         }

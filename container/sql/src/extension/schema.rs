@@ -3,16 +3,19 @@
 use corriere_config::{Configuration, DataSourceConfig};
 use corriere_container::extension::DataSourcePlan;
 use corriere_core::ConnectionFactory;
+use corriere_core::internal::ConnectionFactoryInternals;
+use corriere_database::internal::DialectInternals;
 use corriere_database::{DataSource, Dialect, Namespace};
 
-use crate::outbox::Queues;
+use crate::outbox::DatabaseQueues;
 
 /// Returns whether `url` chooses a schema.
 pub(super) fn is_in_url(url: &str) -> bool {
     url.split(['?', '&']).any(|option| option.starts_with("postgres.schema="))
 }
 
-/// Returns the URL of `table`, with a valid `schema` as an option.
+/// Returns the URL of `table`. If the table has a valid `schema` and its PostgreSQL URL names none, the schema is added as
+/// an option.
 pub(super) fn url_of(table: &DataSourceConfig) -> String {
     let url = &table.url.value.0;
     match &table.schema {
@@ -44,7 +47,8 @@ pub(super) fn check(
     source: &DataSource,
     factory: &ConnectionFactory,
 ) -> Result<(), String> {
-    let (key, url) = (format!("data_sources.{}.schema", plan.name), url_of(plan.table));
+    let key = format!("data_sources.{}.schema", plan.name);
+    let url = url_of(plan.table);
     if let Some(schema) = &plan.table.schema {
         let chosen = Namespace::postgres(&schema.value).map_err(|error| format!("`{key}`: {error}"))?;
         // The test kit replaces the database or the schema.
@@ -55,7 +59,7 @@ pub(super) fn check(
     if plan.is_test || source.dialect() != Dialect::Postgres {
         return Ok(());
     }
-    // The provider knows the options `postgres.*`.
+    // Only the PostgreSQL provider knows the options `postgres.*`, so it validates them.
     let own = ConnectionFactory::from_url(&url).map_err(|error| error.to_string())?;
     own.provider().map_err(|error| error.to_string())?;
 
@@ -67,8 +71,9 @@ pub(super) fn check(
              belongs to"
         ));
     }
-    // If the tables followed the factory, a move to another broker would leave the sagas and the inbox behind.
-    if let Some(queues) = Queues::in_database(factory, source.driver_url())
+    // The tables do not follow the queues' schema by default, because a move to another broker would then leave the sagas
+    // and the inbox behind.
+    if let Some(queues) = DatabaseQueues::in_database(factory, source.driver_url())
         && Some(queues.schema()) != source.namespace().schema()
         && !is_in_url(&url)
     {

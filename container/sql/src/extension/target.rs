@@ -5,12 +5,13 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use corriere_container::extension::{DataSourcePlan, vm_name};
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{ConnectionFactory, ConnectionId};
 use corriere_database::{DataSource, Dialect};
 
 use super::schema::postgres_sources;
 use crate::outbox::relay::broker_record::{BrokerName, EMBEDDED};
-use crate::outbox::{Queues, Target};
+use crate::outbox::{DatabaseQueues, Target};
 
 /// The file in an embedded broker's data directory by which the broker is recognised after a restart.
 const ID_FILE: &str = "broker-id";
@@ -21,13 +22,16 @@ pub(super) fn describe(
     source: DataSource,
     factory: ConnectionFactory,
 ) -> impl FnOnce() -> Target + Send + use<> {
-    let (table, is_test, data_source) = (plan.table.clone(), plan.is_test, plan.name.to_owned());
+    let table = plan.table.clone();
+    let is_test = plan.is_test;
+    let data_source = plan.name.to_owned();
     let provider = plan.configuration.local_provider.clone();
     // A send in the application's transaction could not tell two such databases apart.
     let is_unambiguous = postgres_sources(plan.configuration).count() == 1;
     move || {
         let is_postgres = source.dialect() == Dialect::Postgres;
-        let queues = if is_postgres { Queues::in_database(&factory, source.driver_url()) } else { None };
+        let queues =
+            if is_postgres { DatabaseQueues::in_database(&factory, source.driver_url()) } else { None };
         let name = || match (table.broker_id, &queues, vm_name(factory.url())) {
             (Some(id), ..) => id.value,
             // The address of the database itself changes with a pooler or a failover.

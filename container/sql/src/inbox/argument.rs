@@ -1,6 +1,7 @@
 //! Extracts the [`Inbox`] argument of a handler.
 
 use corriere_container::beans::{BeanArgument, BeanRequest};
+use corriere_container::internal::ListenerErrorInternals;
 use corriere_container::listener::{FromDelivery, Invocation, ListenerDef, ListenerError};
 use sqlx::Pool;
 
@@ -13,7 +14,8 @@ impl<DB: Driver> FromDelivery for Inbox<DB> {
     const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<Pool<DB>>(), BeanRequest::of::<Outbox>()];
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
-        let (pool, outbox) = (invocation.bean::<Pool<DB>>()?, invocation.bean::<Outbox>()?);
+        let pool = invocation.bean::<Pool<DB>>()?;
+        let outbox = invocation.bean::<Outbox>()?;
         if let Some(work) = UnitOfWork::of(invocation) {
             // A saga's method shares the transaction of its step.
             let reason = "a handler can have only one `Inbox` argument, and in a saga it must use the saga's data source";

@@ -1,9 +1,10 @@
 //! Begins a handler's transaction, and keeps the duplicates of its messages out until it ends.
 //!
-//! On MySQL and SQLite, inserting a key does that. On PostgreSQL, a transaction that has written keeps the whole database
-//! from removing dead rows, which slows every queue down. There, an advisory lock stands in for the key until the commit.
-//! The table's primary key still has the last word. The key is looked up in a short transaction before the handler's, which
-//! then neither holds up a migration of the table, nor conflicts with other handlers at a higher isolation level.
+//! On MySQL and SQLite, inserting a message's key keeps its duplicates out. On PostgreSQL, a transaction that has written
+//! keeps the whole database from removing dead rows, which slows every queue down. There, an advisory lock replaces the key
+//! until the commit, and the table's primary key remains the final check. The key is looked up in a short transaction
+//! before the handler's. The handler's transaction then neither holds up a migration of the table, nor conflicts with other
+//! handlers at a higher isolation level.
 //!
 //! If the queues are in the same database, the commit also deletes the messages, and fails if they are gone. A message that
 //! cannot have a duplicate in another row then needs no key.
@@ -25,27 +26,30 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::InboxError;
 use crate::database::begin::BeginStatement;
 use crate::database::{Driver, HandlerTransaction};
+use crate::internal::OutboxInternals;
 use crate::outbox::{Claimed, Outbox, Refusal, keys};
 
-/// How many keys of a batch are locked. The server's lock table has room for 64 locks per connection.
+/// The maximum number of a batch's keys that are locked. The server's lock table has room for 64 locks per connection.
 const MAX_LOCKS: usize = 50;
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// How long a redelivered message waits for its key before it takes the holder for its former consumer.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a redelivered message waits for the lock on its key. After that, the lock's holder is assumed to be the
+/// message's former consumer, and is evicted.
+const FIRST_EVICTION_DELAY: Duration = Duration::from_secs(5);
 const REMEMBERED_EVICTIONS: usize = 1_000;
-/// The time beyond a listener's `timeout` for which its transaction may be idle, so that the timeout comes first.
+/// The time beyond a listener's `timeout` for which the handler's transaction may be idle, so that the listener's timeout
+/// expires first.
 const IDLE_MARGIN: Duration = Duration::from_secs(1);
 
 const BEGIN_LOOKUP: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
-/// The numbers of rows by which the lookup of the keys answers, because the drivers return only their sum.
+/// The lookup of the keys encodes its result as a number of rows, because the drivers return only the sum of a script's rows.
 const LOCKED_ROWS: u64 = 2;
 const DUPLICATE_ROWS: u64 = 3;
-/// The text that fails a cast, because plain SQL has no other way to stop a script before its `COMMIT`.
+/// The text whose failing cast reports a rollback. Plain SQL has no other way to stop a script before its `COMMIT`.
 const ROLLED_BACK: &str = "the handler has rolled back its inbox transaction";
 
-/// The latest locks whose holders this process has ended. The holder can also be a live duplicate, which will return the
-/// favour, so each eviction makes the next one wait longer until one of the two can finish.
+/// The latest locks whose holders this process has evicted. A holder can also be a live duplicate, which will evict this
+/// process in turn. So each eviction makes the next one wait longer, until one of the two handlers can finish.
 static EVICTIONS: Mutex<VecDeque<i64>> = Mutex::new(VecDeque::new());
 
 /// The inbox keys of one handler call.
@@ -53,13 +57,14 @@ static EVICTIONS: Mutex<VecDeque<i64>> = Mutex::new(VecDeque::new());
 pub(crate) struct KeyLock {
     namespace: Namespace,
     listener: String,
-    /// Sorted, because a common lock order prevents deadlocks between overlapping batches.
+    /// The keys, which are sorted, because a common lock order prevents deadlocks between overlapping batches.
     keys: Vec<String>,
-    /// The value of a setting on PostgreSQL, from the lock on. A rollback undoes it.
+    /// A unique value that the transaction stores in the PostgreSQL setting `corriere.inbox` when it begins. A rollback
+    /// undoes the setting, which is how the commit detects the rollback.
     token: ConnectionId,
     /// The rows of the messages, if the queues are in this database.
     claimed: Option<Claimed>,
-    /// Whether deleting those rows takes the place of the keys.
+    /// Whether the commit stores no keys, because deleting the `claimed` rows already keeps duplicates out.
     is_keyless: bool,
 }
 
@@ -67,7 +72,7 @@ enum Attempt<DB: Driver> {
     Locked(HandlerTransaction<DB>),
     Busy(HandlerTransaction<DB>),
     Refused(InboxError),
-    /// The transaction cannot do without keys.
+    /// The transaction cannot delete the messages' rows, so it must be begun again with keys.
     NeedsKeys,
 }
 
@@ -88,7 +93,7 @@ impl KeyLock {
         Ok(Self { namespace, listener, keys, token: ConnectionId::unique(), claimed, is_keyless: false })
     }
 
-    /// Leaves the keys out if deleting the rows of `deliveries` guards all that they would.
+    /// Leaves the keys out if deleting the rows of `deliveries` keeps out every duplicate that the keys would.
     pub(crate) fn omit_needless_keys(&mut self, outbox: &Outbox, deliveries: &[Delivery]) {
         self.is_keyless = self.claimed.as_ref().is_some_and(Claimed::is_complete)
             && !outbox.route().has_strict_isolation.load(Ordering::Relaxed)
@@ -100,7 +105,7 @@ impl KeyLock {
         self.claimed = None;
     }
 
-    /// Begins the transaction for the messages of `invocation`, as soon as no other has one of the keys. Cancel safe.
+    /// Begins the transaction for the messages of `invocation`, as soon as no other transaction has one of the keys. Cancel safe.
     pub(crate) async fn begin<DB: Driver>(
         &mut self,
         outbox: &Outbox,
@@ -127,7 +132,7 @@ impl KeyLock {
                 }
             };
             let waited = busy_since.get_or_insert_with(Instant::now).elapsed();
-            if is_redelivered && waited >= self.patience() {
+            if is_redelivered && waited >= self.eviction_delay() {
                 self.evict_holders::<DB>(&mut transaction).await?;
                 busy_since = None;
             }
@@ -144,7 +149,7 @@ impl KeyLock {
         statement: BeginStatement,
         invocation: &Invocation,
     ) -> sqlx::Result<Attempt<DB>> {
-        // A request may use the reserve, because its callers may be the handlers that hold all the rest.
+        // A request may use the pool's reserve, because its callers may be the handlers that hold all other connections.
         let is_request =
             invocation.deliveries().iter().any(|delivery| requests::is_request(delivery.message()));
         let permit =
@@ -199,8 +204,9 @@ impl KeyLock {
             .join(" AND ");
         let keys = Vec::from_iter(self.keys.iter().map(|key| literal(key))).join(", ");
         let listener = literal(&self.listener);
-        // The first statement fails on a standby, before the handler has run in vain. The lookup needs a snapshot from after
-        // the lock. If it were prepared, it could keep the sequential scan that was planned for an empty table.
+        // The first statement fails on a standby, before the handler has run in vain. The lookup needs a snapshot from
+        // after the lock. If the lookup were a prepared statement, it could keep the sequential scan that was planned for
+        // an empty table.
         let lookup = self.namespace.sql(&format!(
             "DELETE FROM corriere_inbox WHERE false; \
              SELECT 1 WHERE {locks}; \
@@ -217,7 +223,7 @@ impl KeyLock {
     }
 
     /// Makes the keys part of the commit. Fails if the transaction has been rolled back, in which case `COMMIT` would still
-    /// report success. It does not fail if the handler has committed by itself.
+    /// report success. The method succeeds if the handler has committed by itself.
     pub(crate) async fn record<DB: Driver>(&self, connection: &mut DB::Connection) -> Result<(), InboxError> {
         if self.namespace.dialect() == Dialect::Postgres {
             let script = AssertSqlSafe(self.record_script()).into_sql_str();
@@ -266,7 +272,7 @@ impl KeyLock {
         }
     }
 
-    /// Does [`Self::record`] and [`Self::commit`], on PostgreSQL in one round trip.
+    /// Records the keys as [`Self::record`] does, and commits as [`Self::commit`] does. On PostgreSQL, both take one round trip.
     pub(crate) async fn record_and_commit<DB: Driver>(
         &self,
         mut transaction: HandlerTransaction<DB>,
@@ -279,7 +285,7 @@ impl KeyLock {
         self.commit_after(transaction, self.record_script(), recorded_keys).await
     }
 
-    /// Runs `script`, which affects `script_rows`, deletes the messages and commits.
+    /// Runs `script`, deletes the messages' rows and commits. `script_rows` is the number of rows that `script` affects.
     async fn commit_after<DB: Driver>(
         &self,
         transaction: HandlerTransaction<DB>,
@@ -305,7 +311,8 @@ impl KeyLock {
         self.claimed.as_ref()?.on_error(error)
     }
 
-    /// Tells the failures of our statements on PostgreSQL from those of the handler's deferred constraints.
+    /// Converts an error of the commit on PostgreSQL. The failure of an inbox statement gets its own variant, unlike the
+    /// failure of a handler's deferred constraint.
     fn explain(&self, error: sqlx::Error) -> InboxError {
         if matches!(self.refusal(&error), Some(Refusal::LeaseLost)) {
             return InboxError::LeaseLost;
@@ -347,10 +354,10 @@ impl KeyLock {
         Ok(())
     }
 
-    fn patience(&self) -> Duration {
+    fn eviction_delay(&self) -> Duration {
         let own = self.hash(&self.keys[0]);
         let evictions = EVICTIONS.lock().iter().filter(|lock| **lock == own).count();
-        PATIENCE * 4_u32.saturating_pow(evictions as u32)
+        FIRST_EVICTION_DELAY * 4_u32.saturating_pow(evictions as u32)
     }
 
     /// Returns the id of each advisory lock.
@@ -359,7 +366,7 @@ impl KeyLock {
         keys.map(|key| self.hash(key).to_string())
     }
 
-    /// Instances of different releases must agree on this value.
+    /// Returns the id of the advisory lock for `key`. Instances of different releases must compute the same id.
     fn hash(&self, key: &str) -> i64 {
         let schema = self.namespace.schema().unwrap_or_default();
         let digest = Sha256::digest(format!("{schema}\0{}\0{key}", self.listener));
@@ -367,8 +374,8 @@ impl KeyLock {
     }
 }
 
-/// Returns a further column for a `SELECT`, which lets the transaction be idle for `timeout`. It neither shortens the user's
-/// limit, nor sets one if there is none.
+/// Returns a further column for a `SELECT`, which lets the transaction be idle for `timeout`. The column neither shortens
+/// the user's idle limit, nor sets a limit if there is none.
 fn extend_idle_timeout(timeout: Duration) -> String {
     const SETTING: &str = "'idle_in_transaction_session_timeout'";
     let millis = timeout.saturating_add(IDLE_MARGIN).as_millis().min(i32::MAX as u128);
@@ -385,7 +392,8 @@ fn insert_error(error: sqlx::Error) -> InboxError {
     }
 }
 
-/// Quotes untrusted `text` for PostgreSQL. No punctuation remains, so neither does a quote or a token of a portable statement.
+/// Quotes untrusted `text` for PostgreSQL. All punctuation is escaped, so the text can contain neither a quote nor a
+/// placeholder of a portable statement.
 fn literal(text: &str) -> String {
     let mut literal = "E'".to_owned();
     for character in text.chars() {

@@ -1,10 +1,11 @@
-//! Cancels a handler whose transaction can never commit. It may be waiting for a statement on a dead connection.
+//! Cancels a handler whose transaction can never commit. Such a handler may be waiting for a statement on a dead connection.
 
 use std::error::Error as StdError;
 use std::time::Instant;
 
 use async_trait::async_trait;
 use corriere_container::beans::BeanArgument;
+use corriere_container::internal::{BeansInternals, ListenerErrorInternals};
 use corriere_container::listener::{Invocation, ListenerError, Outcome};
 use corriere_container::middleware::{Middleware, Next};
 
@@ -12,7 +13,7 @@ use super::InboxError;
 use super::unit_of_work::is_idle_timeout;
 use crate::outbox::Outbox;
 
-/// The layer of a listener with this argument, which opens a transaction.
+/// The middleware of a listener whose handler opens a transaction. The field is the argument that opens it.
 pub(crate) struct WatchTransaction(pub(crate) &'static BeanArgument);
 
 #[async_trait]
@@ -23,9 +24,9 @@ impl Middleware for WatchTransaction {
             Some(name) => beans.named::<Outbox>(name),
             None => beans.for_argument::<Outbox>(self.0.name),
         };
-        // The argument reports a missing bean.
+        // If the bean is missing, resolving the handler's argument reports the error.
         let Ok(outbox) = outbox else { return next.run(invocation).await };
-        // A listener can be registered at any time.
+        // The renewer detects dead connections. It is pinned here, because a listener can be registered at any time.
         outbox.database().pin_renewer();
         match outbox.database().failover().unless_lost(Instant::now(), next.run(invocation)).await {
             Ok(Outcome::Failed(error)) if has_idled_too_long(&error) => {

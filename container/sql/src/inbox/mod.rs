@@ -1,5 +1,7 @@
-//! The `Inbox` handler argument, which runs each handler call in a database transaction and skips duplicate
-//! messages.
+//! The `Inbox` handler argument, which runs each handler call in a database transaction and skips duplicate messages.
+//!
+//! This folder may touch the handler's transaction and the keys in `corriere_inbox`. It sends messages, and deletes them
+//! from queues in the same database, only through `outbox`.
 
 mod argument;
 mod key_lock;
@@ -26,6 +28,22 @@ use crate::database::{Driver, HandlerTransaction, columns};
 use crate::outbox::{Outbox, Route, keys};
 
 /// A handler argument that applies the handler's database changes exactly once per message.
+///
+/// A broker can deliver a message twice. The inbox records each message in the same transaction as your changes, and
+/// so recognises a repeat, by default for seven days (`inbox_retention`). It uses the database of a
+/// `[data_sources.NAME]` table in the configuration.
+///
+/// ```rust,standalone_crate
+/// // Needs Corriere's `postgres`, `mysql` or `sqlite` feature.
+/// use corriere::prelude::*;
+/// use corriere::sql::sqlx;
+///
+/// #[jms_listener(queue = "orders", send_to = "emails")]
+/// async fn on_order(id: i64, mut inbox: Inbox) -> Result<String, ListenerError> {
+///     sqlx::query("UPDATE stock SET reserved = reserved + 1").execute(&mut *inbox).await?;
+///     Ok(format!("Order {id} is confirmed"))
+/// }
+/// ```
 ///
 /// The argument dereferences to a connection with an open transaction, so pass `&mut *inbox` to `sqlx`. The
 /// transaction has already locked the message. If the handler returns `Ok`, the
@@ -94,7 +112,8 @@ pub(crate) trait InboxTransaction: Debug + Send + Sync {
 }
 
 impl<DB: Driver> Inbox<DB> {
-    /// Begins the transaction for the messages of `invocation`. Waits while another transaction is processing one of their duplicates.
+    /// Begins the transaction for the messages of `invocation`. Waits while another transaction is processing one of their
+    /// duplicates.
     async fn begin(
         pool: &Pool<DB>,
         outbox: &Outbox,

@@ -5,8 +5,10 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use corriere_container::beans::Bean;
+use corriere_container::internal::{InvocationParticipantInternals, ListenerErrorInternals};
 use corriere_container::listener::{Disposition, Invocation, ListenerError, Participant};
 use corriere_core::client::SendCapture;
+use corriere_core::internal::{ConnectionFactoryInternals, SessionCaptureInternals, SessionInternals};
 use corriere_database::{is_read_only, is_shutdown};
 use parking_lot::Mutex;
 
@@ -143,7 +145,7 @@ impl Participant for Slot {
 /// A connection that breaks without a reason counts as an attempt, because a slow handler can be the cause.
 fn commit_error(error: InboxError) -> ListenerError {
     let is_outage = match &error {
-        // The next delivery of a duplicate is skipped.
+        // A duplicate can wait like a message in an outage, because the inbox skips it at its next delivery.
         InboxError::LeaseLost | InboxError::Duplicate => true,
         InboxError::Database(error) if is_idle_timeout(error) => return InboxError::IdleTimeout.into(),
         InboxError::Database(error) => is_read_only(error) || is_shutdown(error) || is_contention(error),
@@ -152,8 +154,8 @@ fn commit_error(error: InboxError) -> ListenerError {
     if is_outage { ListenerError::new(WAIT_FOR_DATABASE, error).into_outage() } else { error.into() }
 }
 
-/// Returns whether one of our statements has met a serialization failure, a deadlock, or the user's limit on the time of a
-/// statement or of the wait for a lock.
+/// Returns whether a statement of the inbox has met a serialization failure, a deadlock, or the user's time limit for a
+/// statement or for the wait for a lock.
 fn is_contention(error: &sqlx::Error) -> bool {
     let Some(error) = error.as_database_error() else { return false };
     matches!(error.code().as_deref(), Some("40001" | "40P01" | "55P03" | "57014" | "70100"))

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals, ScheduleInternals};
 use corriere_core::schedule::{JOB_ID, ORIGINAL_JOB_ID};
 use corriere_core::{Message, Schedule, Timestamp};
 

@@ -11,7 +11,7 @@ use corriere_database::{Dialect, column};
 use super::relay::Relay;
 use super::row::{self, NewRow};
 use super::{delay, keys};
-use crate::database::Transaction;
+use crate::database::OwnTransaction;
 use crate::database::begin::BEGIN_WRITE;
 use crate::database::failover::in_time;
 
@@ -23,7 +23,8 @@ impl DelayStore for Relay {
 
     async fn hold(&self, messages: Vec<Arc<Message>>) -> Result<(), ProviderError> {
         let Some(first) = messages.first() else { return Ok(()) };
-        let (message_id, destination) = (first.original_id().unwrap_or_default(), keys::destination(first));
+        let message_id = first.original_id().unwrap_or_default();
+        let destination = keys::destination(first);
         let reason = |error: sqlx::Error| {
             format!("the outbox in `{}` cannot hold the delayed message: {error}", self.database.source())
         };
@@ -67,7 +68,7 @@ impl DelayStore for Relay {
 impl Relay {
     async fn insert_delayed(
         &self,
-        mut transaction: Transaction<'_>,
+        mut transaction: OwnTransaction<'_>,
         messages: Vec<Arc<Message>>,
     ) -> sqlx::Result<()> {
         let insert = "INSERT INTO corriere_outbox (created_at, due_at, message_key, destination, message_group, headers, body) \

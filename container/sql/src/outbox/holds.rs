@@ -1,6 +1,7 @@
 //! Keeps the relay from publishing rows that a missing subscription would lose.
 
 use corriere_core::Destination;
+use corriere_core::internal::DestinationRoutingInternals;
 use parking_lot::Mutex;
 
 /// The listeners whose subscriptions the broker has refused, with their destinations.

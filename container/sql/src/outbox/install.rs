@@ -14,10 +14,10 @@ pub(super) async fn tables(
     database: &Database,
     queue_schema: Option<&str>,
 ) -> Result<(), Box<dyn StdError + Send + Sync>> {
-    if let Some(obstacle) =
-        find_obstacle(database, queue_schema).await.map_err(database.source().error("connect to"))?
+    if let Some(reason) =
+        reason_not_to_install(database, queue_schema).await.map_err(database.source().error("connect to"))?
     {
-        return Err(obstacle.into());
+        return Err(reason.into());
     }
     match migrate(database).await {
         Err(error) if is_denied(&error) => Err(format!(
@@ -30,7 +30,7 @@ pub(super) async fn tables(
 }
 
 async fn migrate(database: &Database) -> Result<(), SqlError> {
-    // It has the functions that send, whatever the broker is.
+    // The schema of the queues has the SQL functions that send, so it is needed whatever the broker is.
     #[cfg(feature = "postgres")]
     if database.dialect() == corriere_database::Dialect::Postgres {
         database.migrate(&corriere_postgres::SCHEMA).await?;
@@ -43,8 +43,11 @@ fn is_denied(error: &SqlError) -> bool {
     error.code().as_deref() == Some(INSUFFICIENT_PRIVILEGE)
 }
 
-/// Returns the reason why the tables must not be created.
-async fn find_obstacle(database: &Database, queue_schema: Option<&str>) -> sqlx::Result<Option<String>> {
+/// Returns the reason why the tables must not be created, or `None` if they may be.
+async fn reason_not_to_install(
+    database: &Database,
+    queue_schema: Option<&str>,
+) -> sqlx::Result<Option<String>> {
     let source = database.source();
     // PostgreSQL's default `search_path` puts a schema with the name of the user before `public`.
     let hides = "SELECT 1 WHERE current_user::text = $1 AND current_setting('search_path') LIKE '%$user%' \

@@ -13,9 +13,9 @@ pub(crate) fn inbox_key(message: &Message) -> Option<String> {
 
 /// Returns whether no other row of the queues in PostgreSQL can have the identity of `message`.
 ///
-/// Each send has a new id and inserts one row into a queue. Whatever may be sent twice has a key other than that id: the rows
-/// of the outbox, bridged messages, the sends of a `failover:` connection, and those whose sender has set one. A topic's message has a row for each subscription, and
-/// a dead letter for each listener.
+/// Each send has a new id and inserts one row into a queue. A message that may be sent twice has a key other than that id.
+/// This applies to the rows of the outbox, bridged messages, the sends of a `failover:` connection, and messages whose
+/// sender has set a key. A topic's message has a row for each subscription, and a dead letter has a row for each listener.
 pub(crate) fn has_only_one_row(message: &Message) -> bool {
     let headers = message.headers();
     headers.destination.as_ref().is_some_and(|destination| !destination.is_topic())

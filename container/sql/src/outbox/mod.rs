@@ -1,4 +1,7 @@
 //! The transactional outbox.
+//!
+//! This folder may touch the outbox's tables, the queues in the same database, and the broker. It also creates the tables
+//! of the inbox, the jobs and the service, and deletes expired inbox keys. It never calls a handler.
 
 mod delay;
 mod delay_store;
@@ -6,7 +9,7 @@ mod entry;
 mod holds;
 mod install;
 pub(crate) mod keys;
-mod operations;
+pub(crate) mod operations;
 #[cfg_attr(not(feature = "postgres"), path = "no_queues.rs")]
 mod queues;
 pub(crate) mod relay;
@@ -23,9 +26,11 @@ use std::time::Duration;
 
 use corriere_container::application::Error;
 use corriere_core::id::ConnectionId;
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{Clock, ConnectionFactory, Destination};
 use corriere_database::{Dialect, SqlError};
 use corriere_templates::outboxes;
+use easy_ext::ext;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -33,7 +38,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub use self::keys::MESSAGE_KEY;
 pub use self::operations::FailingRow;
-pub(crate) use self::queues::{Claimed, Queues, Refusal};
+pub(crate) use self::queues::{Claimed, DatabaseQueues, Refusal};
 pub(crate) use self::relay::OutboxOptions;
 use self::relay::Relay;
 use self::relay::broker_record::{BrokerName, BrokerRecord};
@@ -53,12 +58,30 @@ const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) struct Target {
     pub(crate) factory: ConnectionFactory,
     /// The queues of `factory`, if transactions insert into them directly.
-    pub(crate) queues: Option<Queues>,
-    /// What the database records about the broker, or `None` under the test kit.
+    pub(crate) queues: Option<DatabaseQueues>,
+    /// The name under which the database records the broker, or `None` under the test kit.
     pub(crate) name: Option<BrokerName>,
 }
 
 /// Publishes the messages that committed transactions have written to a database.
+///
+/// A database and a broker commit separately, so a crash can leave a change without its message. To prevent that,
+/// [`SendInTransaction`](crate::SendInTransaction) stores the message as a row in your own transaction, and the outbox's
+/// *relay* sends it to the broker afterwards. You need this type only to watch or stop the relay:
+///
+/// ```
+/// // Needs Corriere's `postgres`, `mysql` or `sqlite` feature.
+/// use corriere::prelude::*;
+/// use corriere::sql::Outbox;
+///
+/// async fn print_backlog(app: &Application) -> Result<(), Error> {
+///     // The bean has the name of its data source, here `[data_sources.shop]`.
+///     let outbox: Bean<Outbox> = app.bean("shop")?;
+///     let status = outbox.status().await?;
+///     println!("{} messages are waiting, the oldest for {:?}", status.pending, status.lag);
+///     Ok(())
+/// }
+/// ```
 ///
 /// An application creates this bean for each `[data_sources.NAME]` table. Every row is published at least once,
 /// and the rows of a message group are published in order. Any number of processes can share the database.
@@ -84,7 +107,7 @@ impl Outbox {
         options: OutboxOptions,
         clock: Clock,
     ) -> Result<Self, Box<dyn StdError + Send + Sync>> {
-        let queue_schema = target.queues.as_ref().map(Queues::schema);
+        let queue_schema = target.queues.as_ref().map(DatabaseQueues::schema);
         install::tables(&database, queue_schema).await?;
         let source = database.source().clone();
         let tables = Tables {
@@ -122,7 +145,7 @@ impl Outbox {
         Ok(Self { relay, task: Mutex::new(Some(task)) })
     }
 
-    /// Returns the database that has the outbox, in which a handler's transaction runs too.
+    /// Returns the database that has the outbox. The transactions of handlers run in the same database.
     pub(crate) fn database(&self) -> &Database {
         &self.relay.database
     }
@@ -162,38 +185,12 @@ impl Outbox {
         &self.relay.route.factory
     }
 
-    /// Returns the kind of database.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn dialect(&self) -> Dialect {
-        self.database().source().dialect()
-    }
-
-    /// Makes the relay check for rows now. Call this method after a commit to avoid waiting for the next poll.
-    pub fn wake(&self) {
-        self.relay.route.wakeup.notify_one();
-    }
-
     /// Queries the database for the backlog of messages that have not been published yet.
     ///
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn status(&self) -> Result<OutboxStatus, Error> {
         self.relay.tables.status().await.map_err(|error| self.query_error(error))
-    }
-
-    /// Returns the backlog as of the relay's last successful measurement. The relay measures it every 5 s.
-    #[must_use]
-    pub fn last_status(&self) -> OutboxStatus {
-        *self.relay.last_status.lock()
-    }
-
-    /// Returns whether every committed row has been published or is waiting for its due time or a retry.
-    ///
-    /// # Errors
-    /// Fails if the database is unavailable.
-    pub async fn is_idle(&self) -> Result<bool, Error> {
-        Ok(!self.relay.tables.has_due_rows().await.map_err(|error| self.query_error(error))?)
     }
 
     fn query_error(&self, error: sqlx::Error) -> Error {
@@ -228,5 +225,32 @@ impl Outbox {
         if let Some(task) = task {
             _ = task.await;
         }
+    }
+
+    /// Returns whether every committed row has been published or is waiting for its due time or a retry.
+    ///
+    /// # Errors
+    /// Fails if the database is unavailable.
+    pub async fn is_idle(&self) -> Result<bool, Error> {
+        Ok(!self.relay.tables.has_due_rows().await.map_err(|error| self.query_error(error))?)
+    }
+}
+
+/// The methods of [`Outbox`] that only Corriere's own crates call.
+#[ext(OutboxInternals)]
+pub impl Outbox {
+    /// Returns the kind of database.
+    fn dialect(&self) -> Dialect {
+        self.database().source().dialect()
+    }
+
+    /// Makes the relay check for rows now. Call this method after a commit to avoid waiting for the next poll.
+    fn wake(&self) {
+        self.relay.route.wakeup.notify_one();
+    }
+
+    /// Returns the backlog as of the relay's last successful measurement. The relay measures it every 5 s.
+    fn last_status(&self) -> OutboxStatus {
+        *self.relay.last_status.lock()
     }
 }

@@ -9,9 +9,9 @@ use super::entry::Entry;
 use crate::database::Driver;
 
 #[derive(Debug)]
-pub(crate) enum Queues {}
+pub(crate) enum DatabaseQueues {}
 
-impl Queues {
+impl DatabaseQueues {
     pub(crate) fn in_database(_: &ConnectionFactory, _: &str) -> Option<Self> {
         None
     }

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use corriere_core::{DiscardReason, Message};
 use corriere_database::SqlError;
+use easy_ext::ext;
 use sqlx::Row;
 use sqlx::any::AnyRow;
 
 use super::Outbox;
 use super::row::stored;
 use crate::database::columns::{duration, text};
+use crate::internal::OutboxInternals;
 
 const MAX_LISTED_ROWS: usize = 100;
 
@@ -33,10 +35,19 @@ pub struct FailingRow {
 }
 
 /// All methods fail if the database is unavailable.
-#[doc(hidden)]
 impl Outbox {
+    async fn change_row(&self, statement: &str, id: i64) -> Result<bool, SqlError> {
+        let statement = self.database().statement(&format!("{statement} WHERE id = ? AND attempts > 0"));
+        let result = self.database().execute(statement.bind(id)).await;
+        Ok(result.map_err(self.database().source().error("write to"))? > 0)
+    }
+}
+
+/// The methods of [`Outbox`] that only Corriere's own crates call.
+#[ext(OutboxOperationsInternals)]
+pub impl Outbox {
     /// Returns the 100 oldest failing rows.
-    pub async fn failing_rows(&self) -> Result<Vec<FailingRow>, SqlError> {
+    async fn failing_rows(&self) -> Result<Vec<FailingRow>, SqlError> {
         let select = format!(
             "SELECT id, destination, message_group, attempts, COALESCE(last_error, ''), {{now}} - created_at, \
              retry_at - {{now}} FROM corriere_outbox WHERE attempts > 0 ORDER BY id LIMIT {MAX_LISTED_ROWS}"
@@ -47,7 +58,7 @@ impl Outbox {
     }
 
     /// Returns the message of a failing row, or `None` if there is no such row or it is corrupt.
-    pub async fn failing_message(&self, id: i64) -> Result<Option<Message>, SqlError> {
+    async fn failing_message(&self, id: i64) -> Result<Option<Message>, SqlError> {
         let select = self
             .database()
             .statement("SELECT headers, body FROM corriere_outbox WHERE id = ? AND attempts > 0");
@@ -57,7 +68,7 @@ impl Outbox {
     }
 
     /// Makes a failing row due now. Returns `false` if there is no such row.
-    pub async fn retry_row(&self, id: i64) -> Result<bool, SqlError> {
+    async fn retry_row(&self, id: i64) -> Result<bool, SqlError> {
         let is_found = self.change_row("UPDATE corriere_outbox SET retry_at = 0", id).await?;
         self.wake();
         Ok(is_found)
@@ -65,19 +76,13 @@ impl Outbox {
 
     /// Deletes a failing row, which lets the rest of its group pass. A relay that is sending the row at this moment may still
     /// publish it. Returns `false` if there is no such row.
-    pub async fn discard_row(&self, id: i64) -> Result<bool, SqlError> {
+    async fn discard_row(&self, id: i64) -> Result<bool, SqlError> {
         let is_found = self.change_row("DELETE FROM corriere_outbox", id).await?;
         if is_found {
             DiscardReason::Purged.count(1);
             self.wake();
         }
         Ok(is_found)
-    }
-
-    async fn change_row(&self, statement: &str, id: i64) -> Result<bool, SqlError> {
-        let statement = self.database().statement(&format!("{statement} WHERE id = ? AND attempts > 0"));
-        let result = self.database().execute(statement.bind(id)).await;
-        Ok(result.map_err(self.database().source().error("write to"))? > 0)
     }
 }
 

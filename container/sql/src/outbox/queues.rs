@@ -12,16 +12,16 @@ use super::entry::Entry;
 use crate::database::Driver;
 
 #[derive(Debug)]
-pub(crate) struct Queues(corriere_postgres::Queues);
+pub(crate) struct DatabaseQueues(corriere_postgres::Queues);
 
-impl Queues {
+impl DatabaseQueues {
     /// Returns the queues of `factory`, if they are in the PostgreSQL database at `url`.
     pub(crate) fn in_database(factory: &ConnectionFactory, url: &str) -> Option<Self> {
         let queues = corriere_postgres::Queues::of(factory)?;
         if queues.is_in(&url.parse().ok()?) { Some(Self(queues)) } else { None }
     }
 
-    /// Returns the queues of `factory`, wherever they are.
+    /// Returns the PostgreSQL queues of `factory`, whichever database they are in.
     pub(super) fn of(factory: &ConnectionFactory) -> Option<Self> {
         corriere_postgres::Queues::of(factory).map(Self)
     }
@@ -66,7 +66,7 @@ impl Queues {
     }
 }
 
-/// Returns PostgreSQL's text for `bytes`, unless there are none.
+/// Returns `bytes` in PostgreSQL's text format for `bytea`, or `None` if the slice is empty.
 fn bytea(bytes: &[u8]) -> Option<String> {
     (!bytes.is_empty()).then(|| format!("\\x{bytes:02x?}").replace([',', ' ', '[', ']'], ""))
 }

@@ -3,6 +3,7 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{ConnectionFactory, Destination, Message, Value};
 use corriere_database::{Dialect, Namespace};
 use parking_lot::Mutex;
@@ -11,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::holds::Holds;
 use super::keys;
-use super::queues::Queues;
+use super::queues::DatabaseQueues;
 use super::row::{self, NewRow, WITHDRAWAL};
 use crate::database::Driver;
 use crate::database::failover::in_time;
@@ -24,13 +25,14 @@ pub(crate) struct Route {
     pub(crate) namespace: Namespace,
     pub(super) factory: ConnectionFactory,
     /// The queues of `factory`, if they are in this database.
-    pub(crate) queues: Option<Queues>,
-    /// Whether a handler's transaction has turned out not to be read committed, so that it cannot delete its message.
+    pub(crate) queues: Option<DatabaseQueues>,
+    /// Whether a handler's transaction has turned out to have a stricter isolation level than read committed. Such a
+    /// transaction cannot delete its message.
     pub(crate) has_strict_isolation: AtomicBool,
     /// Cancelled when the application's subscriptions exist, so that the relay may begin to publish.
     pub(super) opened: CancellationToken,
     pub(super) holds: Holds,
-    /// Notified when this process is about to write a message, which ends the relay's rest.
+    /// Notified when this process is about to write a message, so that a relay that polls slowly returns to its normal interval.
     pub(super) sending: Notify,
     /// Notified when rows have been committed, which ends the relay's wait for its next poll.
     pub(super) wakeup: Notify,
@@ -40,7 +42,11 @@ pub(crate) struct Route {
 
 impl Route {
     /// Creates a route, which [`Route::running`] lists until it is dropped.
-    pub(super) fn new(namespace: Namespace, factory: ConnectionFactory, queues: Option<Queues>) -> Arc<Self> {
+    pub(super) fn new(
+        namespace: Namespace,
+        factory: ConnectionFactory,
+        queues: Option<DatabaseQueues>,
+    ) -> Arc<Self> {
         let route = Arc::new(Self {
             namespace,
             factory,
@@ -86,8 +92,9 @@ impl Route {
     }
 
     /// Returns the queues if `message` can be inserted into them, and `None` if it belongs in the outbox.
-    pub(crate) fn queues_for(&self, message: &Message) -> Option<&Queues> {
-        let (queues, destination) = (self.queues.as_ref()?, message.headers().destination.as_ref()?);
+    pub(crate) fn queues_for(&self, message: &Message) -> Option<&DatabaseQueues> {
+        let queues = self.queues.as_ref()?;
+        let destination = message.headers().destination.as_ref()?;
         // Only the outbox can keep a message until a subscription exists.
         let must_wait = destination.is_topic()
             && (!self.opened.is_cancelled() || self.holds.listener_for(destination).is_some());

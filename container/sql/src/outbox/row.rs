@@ -3,6 +3,9 @@
 use std::borrow::Cow;
 use std::sync::LazyLock;
 
+use corriere_core::internal::{
+    CapabilitiesInternals, DestinationInternals, MessageErrorInternals, MessageInternals, PropertiesInternals,
+};
 use corriere_core::message::{DUPLICATE_ID, MAX_HEADER_BYTES};
 use corriere_core::provider::{Capabilities, Capability};
 use corriere_core::schedule::ORIGINAL_JOB_ID;
@@ -24,10 +27,11 @@ pub(super) static WITHDRAWAL: LazyLock<String> = LazyLock::new(|| ConnectionId::
 
 /// The property of a row whose destination is the `JMSReplyTo` of a request, which the relay must not create.
 const ANSWER: &str = "corriereAnswer";
-/// The property of a row whose `duplicate_id` was the wish of a previous sender, so that the broker need not support it.
+/// The property of a row whose `duplicate_id` was set by a previous sender of the message, so that the broker need not
+/// support it.
 const INHERITED_ID: &str = "corriereInheritedId";
 
-/// The columns that a message determines.
+/// The columns of an outbox row whose values come from the message.
 pub(super) struct NewRow {
     pub(super) key: String,
     pub(super) destination: String,
@@ -42,7 +46,7 @@ impl NewRow {
         Self::unmarked(&with_marks(message), sender)
     }
 
-    /// Like [`Self::of`], for a message that no relay will read.
+    /// Encodes a message like [`Self::of`], but without the properties that only the relay reads.
     pub(super) fn unmarked(message: &Message, sender: Option<&str>) -> Self {
         Self {
             key: row_key(message),
@@ -77,8 +81,8 @@ fn with_marks(message: &Message) -> Cow<'_, Message> {
     message
 }
 
-/// Makes the destination of a stored answer a reply address again, and drops an inherited `duplicate_id` that the `broker`
-/// would refuse.
+/// Removes the properties that `with_marks` has added for the relay. The destination of a stored reply becomes a reply
+/// address again, and an inherited `duplicate_id` is dropped if the `broker` would refuse it.
 pub(super) fn take_marks(message: &mut Message, broker: Capabilities) {
     if message.properties_mut_unchecked().remove(INHERITED_ID).is_some()
         && !broker.has(Capability::DuplicateIds)
@@ -124,7 +128,7 @@ pub(crate) fn set_key(message: &mut Message, key: &str) -> sqlx::Result<()> {
     Ok(())
 }
 
-/// Reads the column `headers` at `index`, and `body` after it.
+/// Reads a stored message from the column `headers`, which is at `index`, and the column `body`, which follows it.
 pub(crate) fn stored(row: &AnyRow, index: usize) -> sqlx::Result<Stored> {
     Ok(Stored { headers: columns::text(row, index)?, body: columns::blob(row, index + 1)?.into() })
 }

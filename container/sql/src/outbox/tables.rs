@@ -88,7 +88,7 @@ pub(super) struct BatchResult {
 #[derive(Debug)]
 pub(super) struct Tables {
     pub(super) database: Database,
-    /// The clock of due times.
+    /// The application's clock, to which the rows' due times refer.
     pub(super) clock: Clock,
     /// The name under which this process holds the relay lease.
     pub(super) holder: String,
@@ -109,7 +109,7 @@ impl Tables {
     /// Fails if the database cannot be written. Changes no rows.
     pub(super) async fn probe(&self) -> sqlx::Result<()> {
         if self.database.dialect() == Dialect::Sqlite {
-            // A write would wait for the running handler.
+            // On SQLite, a write would wait for the transaction of a running handler.
             return self.has_due_rows().await.map(drop);
         }
         self.run("UPDATE corriere_outbox_lease SET holder = holder WHERE 1 = 0").await
@@ -145,7 +145,8 @@ impl Tables {
             return Ok(None);
         }
         let limit = row_limit(self.average_size.load(Ordering::Relaxed));
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         // Each kind of row has its own limit, so that a backlog of one cannot starve the other.
         for kind in ["due_at > 0", "due_at = 0"] {
             let select = format!(
@@ -271,7 +272,7 @@ impl Tables {
 
     /// Fails if the database user lacks a privilege that the outbox or the inbox needs. Changes no rows.
     pub(super) async fn check_privileges(&self) -> sqlx::Result<()> {
-        // SQLite has only the permissions of its file.
+        // SQLite has only the permissions of its file, so one statement checks them all.
         if self.database.dialect() == Dialect::Sqlite {
             return self.run("DELETE FROM corriere_outbox WHERE 1 = 0").await;
         }

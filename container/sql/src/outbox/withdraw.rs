@@ -3,6 +3,9 @@
 use std::error::Error as StdError;
 use std::time::Duration;
 
+use corriere_core::internal::{
+    ConnectionFactoryInternals, MessageInternals, PropertiesInternals, SessionCaptureInternals,
+};
 use corriere_core::provider::Capability;
 use corriere_core::{
     Body, ConnectionFactory, Destination, Message, Schedule, SendOptions, Session, Timestamp,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::store::{Instance, Place, Status};
+use super::store::{Place, SagaInstance, Status};
 use corriere_core::{Message, Timestamp};
 use corriere_templates::requests;
 
@@ -65,7 +65,7 @@ pub(super) enum Admission {
     WaitForTurn,
 }
 
-pub(super) fn admit(instance: &Instance, route: &SagaRoute, message: &Message) -> Admission {
+pub(super) fn admit(instance: &SagaInstance, route: &SagaRoute, message: &Message) -> Admission {
     let is_timeout = route.has(SagaRole::Timeout);
     if is_timeout && !instance.awaits_timeout(route.name, message) {
         return Admission::DropCancelledTimeout;
@@ -90,7 +90,7 @@ pub(super) fn admit(instance: &Instance, route: &SagaRoute, message: &Message) -
     }
 }
 
-fn admit_to_unstarted(instance: &Instance, route: &SagaRoute, message: &Message) -> Admission {
+fn admit_to_unstarted(instance: &SagaInstance, route: &SagaRoute, message: &Message) -> Admission {
     if let Some(role) = [SagaRole::Start, SagaRole::Missing].into_iter().find(|role| route.has(*role)) {
         return Admission::Call(role);
     }
@@ -109,7 +109,7 @@ fn admit_to_unstarted(instance: &Instance, route: &SagaRoute, message: &Message)
 }
 
 /// Returns when `message` expires. For the copy of a stored message, that is when its original does.
-fn expiration(instance: &Instance, message: &Message) -> Option<Timestamp> {
+fn expiration(instance: &SagaInstance, message: &Message) -> Option<Timestamp> {
     match instance.queued(message) {
         Some(queued) => queued.expires_at.map(Timestamp),
         None => message.headers().expiration,

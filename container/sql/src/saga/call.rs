@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::store::{Envelope, EventKind, Instance, SagaStore, Status, Step, timeout_message};
+use super::store::{Envelope, EventKind, SagaInstance, SagaStep, SagaStore, Status, timeout_message};
 use super::{PendingSend, Saga, SagaState, TimeoutChange};
 use corriere_core::client::set_send_headers;
 use corriere_core::provider::ProviderError;
@@ -24,7 +24,10 @@ use super::state::{check_version, read_state, write_state};
 use crate::inbox::{InboxError, InboxTransaction, UnitOfWork, begin_error};
 use crate::outbox::Outbox;
 use corriere_container::beans::BeanRequest;
+use corriere_container::internal::{InvocationParticipantInternals, ListenerErrorInternals};
 use corriere_container::listener::{BoxFuture, FromDelivery, Invocation, ListenerError, Outcome};
+use corriere_core::internal::{ConnectionFactoryInternals, SessionInternals};
+use corriere_templates::internal::DestinationRefInternals;
 
 /// The time after which a message that reached an outdated program is delivered again.
 const NEWER_PROGRAM_WAIT: Duration = Duration::from_secs(60);
@@ -40,7 +43,7 @@ pub struct SagaCall {
     route: &'static SagaRoute,
     method: &'static str,
     is_start: bool,
-    step: Step,
+    step: SagaStep,
     span: Span,
 }
 
@@ -105,7 +108,8 @@ impl SagaCall {
         let mut call = Self::lock(invocation, S::NAME, route, &canonical_key::<S>(&key)?).await?;
         // A long key has been replaced by its hash, which `Saga::key` must be able to return.
         canonical_key::<S>(call.step.instance.key())?;
-        let (instance, message) = (&mut call.step.instance, invocation.message());
+        let instance = &mut call.step.instance;
+        let message = invocation.message();
         match admit(instance, route, message) {
             Admission::Call(role) => {
                 let Err(reason) = check_version::<S>(instance) else {
@@ -158,11 +162,13 @@ impl SagaCall {
         route: &'static SagaRoute,
         key: &str,
     ) -> Result<Self, ListenerError> {
-        let (store, outbox) = (invocation.bean::<SagaStore>()?, invocation.bean::<Outbox>()?);
+        let store = invocation.bean::<SagaStore>()?;
+        let outbox = invocation.bean::<Outbox>()?;
         UnitOfWork::check(invocation, &outbox)?;
         let (step, inbox) = store.begin(saga, route.name, key, invocation).await.map_err(begin_error)?;
         UnitOfWork::new(invocation, outbox).with_inbox(inbox).join(invocation);
-        let (context, key) = (context(invocation)?, step.instance.key());
+        let context = context(invocation)?;
+        let key = step.instance.key();
         context.target = Some(SagaTarget {
             key: key.to_owned(),
             route: route.name.to_owned(),
@@ -194,7 +200,8 @@ impl SagaCall {
         let instance = &mut self.step.instance;
         instance.consume(self.route.name, invocation.message());
         if role == SagaRole::Restart {
-            (instance.record.ending, instance.record.traceparent) = (None, None);
+            instance.record.ending = None;
+            instance.record.traceparent = None;
         }
         let state =
             if self.is_start || role == SagaRole::Missing { None } else { Some(read_state(instance)?) };
@@ -317,7 +324,8 @@ impl SagaCall {
         method: &str,
         change: TimeoutChange,
     ) -> Result<(), ListenerError> {
-        let (saga, instance) = (self.saga, &mut self.step.instance);
+        let saga = self.saga;
+        let instance = &mut self.step.instance;
         let TimeoutChange::Set { due_at, json } = change else {
             instance.cancel_timeout(method);
             return Ok(());
@@ -381,7 +389,7 @@ fn target(invocation: &mut Invocation) -> Option<&mut SagaTarget> {
 /// A step that is counted when it commits. Middleware can still roll it back, and call the method again.
 #[derive(Debug)]
 struct CountedStep {
-    step: Box<Step>,
+    step: Box<SagaStep>,
     saga: &'static str,
     kind: EventKind,
 }
@@ -418,7 +426,7 @@ fn listener(invocation: &mut Invocation) -> Result<Arc<SagaListener>, ListenerEr
 /// Creates the span of a method. It belongs to the trace of the instance's start, also if the message came from another
 /// trace, to which it then has a link.
 #[cfg_attr(not(feature = "opentelemetry"), expect(unused_variables, reason = "this build exports no traces"))]
-fn start_span(saga: &str, method: &str, instance: &mut Instance, message: &Message) -> Span {
+fn start_span(saga: &str, method: &str, instance: &mut SagaInstance, message: &Message) -> Span {
     let span = info_span!(
         target: SPAN_TARGET,
         "saga",

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use corriere_container::beans::{Bean, BeanArgument, Beans};
+use corriere_container::internal::{BeansInternals, InvocationParticipantInternals};
 use corriere_container::listener::Invocation;
 use corriere_core::{Clock, Destination, Message, RedeliveryPolicy};
 use corriere_templates::DestinationResolver;

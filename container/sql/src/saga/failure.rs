@@ -6,11 +6,12 @@ use async_trait::async_trait;
 use corriere_container::listener::{Custody, Disposition, FailedDelivery, Invocation, Participant};
 use corriere_core::Destination;
 use corriere_core::attempts::Attempts;
+use corriere_core::internal::DeliveryInternals;
 use corriere_core::provider::CauseKind;
 
 use super::call::count;
 use super::context::{SagaContext, SagaListener, SagaTarget};
-use super::store::{Envelope, EventKind, Instance, Place, SagaStore};
+use super::store::{Envelope, EventKind, Place, SagaInstance, SagaStore};
 use crate::inbox::{InboxError, InboxTransaction};
 
 /// A task that the method has spawned may still hold the step's transaction, and with it the lock.
@@ -45,7 +46,8 @@ pub(super) struct FailedStep<'a> {
 impl FailedStep<'_> {
     /// Records the failure in the instance. If that is impossible, the broker keeps the message.
     pub(super) async fn record(&self) -> Custody {
-        let (saga, store) = (self.listener.saga, self.listener.store(self.invocation.beans()));
+        let saga = self.listener.saga;
+        let store = self.listener.store(self.invocation.beans());
         let (Some(store), Some(target)) = (store, self.target()) else { return Custody::Broker };
         let error = match tokio::time::timeout(LOCK_TIMEOUT, self.commit(&store, saga, &target)).await {
             Ok(Ok(custody)) => return custody,
@@ -77,7 +79,9 @@ impl FailedStep<'_> {
         }
         // The instance waits for its own message, also if middleware or the converter has refused it.
         let Envelope { key, method, .. } = Envelope::of(self.invocation.message())?;
-        let (key, route, method) = (key.to_owned(), method.to_owned(), method.to_owned());
+        let key = key.to_owned();
+        let route = method.to_owned();
+        let method = method.to_owned();
         Some(SagaTarget { key, route, method, can_be_first: false, is_rejected: false })
     }
 
@@ -108,7 +112,7 @@ impl FailedStep<'_> {
 
     fn apply(
         &self,
-        instance: &mut Instance,
+        instance: &mut SagaInstance,
         target: &SagaTarget,
         queue: &Destination,
     ) -> sqlx::Result<Custody> {
@@ -139,7 +143,7 @@ impl FailedStep<'_> {
     /// Lets the later messages continue. Keeps a copy for an operator's retry if a method should have taken the message.
     fn give_up(
         &self,
-        instance: &mut Instance,
+        instance: &mut SagaInstance,
         target: &SagaTarget,
         queue: &Destination,
     ) -> sqlx::Result<Custody> {

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_container::internal::InvocationParticipantInternals;
 use corriere_container::listener::{Disposition, FailedDelivery, Invocation, ListenerDef, Outcome};
 use corriere_container::listener_container::ContainerSettings;
 use corriere_container::middleware::{Middleware, Next};
 use corriere_core::RedeliveryPolicy;
+use corriere_core::internal::{ClockInternals, RedeliveryOverridesInternals};
 use corriere_core::provider::CauseKind;
 
 use super::context::{SagaContext, SagaListener};
@@ -57,7 +59,8 @@ impl Middleware for SagaLayer {
         if !has_step && Envelope::of(invocation.message()).is_some() {
             UnitOfWork::discard(invocation);
             let target = invocation.participant::<SagaContext>().and_then(|context| context.target.clone());
-            let (kind, disposition) = (CauseKind::Failure, Disposition::Discard);
+            let kind = CauseKind::Failure;
+            let disposition = Disposition::Discard;
             let failure = FailedDelivery { kind, disposition, text: "middleware dropped the message" };
             FailedStep { listener, target, invocation, failure }.record().await;
         }

@@ -1,5 +1,8 @@
 //! Sagas: listeners that share the stored state of one business process.
 //!
+//! This folder may touch the calls of a saga's listeners. It reaches the saga tables only through `store`, and sends
+//! through the outbox.
+//!
 //! `#[corriere::saga]` generates one listener per destination. Each call is a [`SagaCall`], which is an inbox transaction
 //! that also locks the instance.
 //!
@@ -47,8 +50,8 @@ pub use self::state::{JsonState, SagaState, StartOutput, current_state, upgrade_
 #[cfg(feature = "postgres")]
 pub(crate) use self::store::SCHEMA;
 pub use self::store::{
-    Event, EventKind, Instance, InstanceCount, InstanceSummary, MAX_QUEUED_MESSAGES, Place, Queued, Record,
-    SagaStore, Status, Step,
+    Event, EventKind, InstanceCount, InstanceSummary, MAX_QUEUED_MESSAGES, Place, Queued, SagaInstance,
+    SagaRecord, SagaStep, SagaStore, Status,
 };
 pub use self::timeout::{Deadline, SagaTimeout, TimeoutArgument};
 

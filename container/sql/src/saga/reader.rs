@@ -7,6 +7,7 @@ use super::store::{SagaStore, Status};
 
 use super::state::{SagaState, read_state};
 use corriere_container::beans::{Bean, Beans};
+use corriere_container::internal::BeansInternals;
 
 /// A cloneable handle that reads the instances of the saga `S`, for example in an HTTP handler.
 ///

@@ -2,6 +2,7 @@
 
 use corriere_container::application::ListenerRegistry;
 use corriere_container::beans::Bean;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener_container::{ContainerState, HoldReason, ListenerContainer};
 use corriere_core::Timestamp;
 
@@ -21,7 +22,8 @@ pub(crate) async fn watch_inputs(store: Bean<SagaStore>, registry: ListenerRegis
 fn sample_inputs(store: &SagaStore, containers: &[ListenerContainer]) {
     store.retain_inputs(|id| containers.iter().any(|container| container.listener().id == id));
     for input in containers.iter().filter(|container| can_be_overtaken(container)) {
-        let (status, catch_up) = (input.status(), store.catch_up(input.listener().id));
+        let status = input.status();
+        let catch_up = store.catch_up(input.listener().id);
         let is_connected = status.subscribed > 0 && status.connection_error.is_none();
         let is_held = status.hold.is_some_and(|hold| hold.is_fault || hold.reason == HoldReason::RateLimited);
         if status.state == ContainerState::Running && !is_held && is_connected {

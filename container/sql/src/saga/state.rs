@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use super::store::Instance;
+use super::store::SagaInstance;
 use serde::de::value::Error as ProbeError;
 use serde::de::{DeserializeOwned, Error, Visitor};
 use serde::{Deserializer, Serialize};
@@ -28,7 +28,6 @@ pub trait SagaState: JsonState + Send + 'static {
 
 /// A type that implements `Serialize` and `Deserialize`. They are not supertraits, because the compiler would then
 /// report each missing one separately.
-#[doc(hidden)]
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be stored as the state of a saga",
     label = "add `#[derive(Serialize, Deserialize)]` to this type"
@@ -101,7 +100,7 @@ impl<S, E: IntoListenerError<IS_SEND>, const IS_SEND: bool> StartOutput<S, retur
 }
 
 /// Fails if a newer program has stored the state.
-pub(super) fn check_version<S: SagaState>(instance: &Instance) -> Result<(), String> {
+pub(super) fn check_version<S: SagaState>(instance: &SagaInstance) -> Result<(), String> {
     if instance.version <= S::VERSION {
         return Ok(());
     }
@@ -114,7 +113,7 @@ pub(super) fn check_version<S: SagaState>(instance: &Instance) -> Result<(), Str
 }
 
 /// Returns the state of an instance that has started.
-pub(super) fn read_state<S: SagaState>(instance: &Instance) -> Result<S, ListenerError> {
+pub(super) fn read_state<S: SagaState>(instance: &SagaInstance) -> Result<S, ListenerError> {
     check_version::<S>(instance)?;
     S::read(instance.version, &instance.state).map_err(|error| {
         ListenerError::dead_letter(format!(
@@ -126,7 +125,7 @@ pub(super) fn read_state<S: SagaState>(instance: &Instance) -> Result<S, Listene
     })
 }
 
-pub(super) fn write_state<S: SagaState>(instance: &mut Instance, state: &S) -> Result<(), ListenerError> {
+pub(super) fn write_state<S: SagaState>(instance: &mut SagaInstance, state: &S) -> Result<(), ListenerError> {
     let json = state.state_to_json().map_err(|error| {
         ListenerError::dead_letter(format!("cannot store the state of saga `{}`: {error}", S::NAME))
     })?;

@@ -7,13 +7,16 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
+use corriere_config::internal::DocumentInternals;
 use corriere_core::{Clock, ConnectionFactory};
+use corriere_templates::internal::JmsTemplateInternals;
 use corriere_templates::send_middleware::{SendLayer, SendMiddleware};
 use corriere_templates::{JmsTemplate, MessageConverter};
+use easy_ext::ext;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::extension::{self, Arguments, Draft, Extensions, Phase, Planned, Startup};
+use super::extension::{self, Arguments, Draft, Extensions, Planned, Startup, StartupPhase};
 use super::jobs::JobTasks;
 use super::registrar::Launcher;
 use super::signals::Signals;
@@ -26,6 +29,7 @@ use crate::application::{ConfigNotice, Error, ValidationReport};
 use crate::beans::{Bean, BeanInstance, Beans, Upcast, default_bean_name};
 use crate::config::{ConfigError, ConfigErrors, ConfigValue, Configuration, Document};
 use crate::controls::ServiceStore;
+use crate::internal::{BeanInternals, BeansInternals, HealthInternals};
 use crate::listener::{BoxFuture, ListenerDef};
 use crate::listener_container::{ContainerSet, DeliveryObserver, WeakContainerSet};
 use crate::middleware::{ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware};
@@ -64,7 +68,8 @@ use crate::service::{Membership, RunningService};
 #[must_use = "an application does nothing until `start` is called"]
 pub struct ApplicationBuilder {
     document: Document,
-    /// Whether the file and the environment are still to be read. Until then, `document` has only the keys set in code.
+    /// Whether the configuration file and the environment are still to be read. Until they are, `document` has only the keys
+    /// that were set in code.
     reads_environment: bool,
     factories: Vec<(String, ConnectionFactory)>,
     beans: Vec<ProvidedBean>,
@@ -80,7 +85,6 @@ pub struct ApplicationBuilder {
 }
 
 /// Takes the place of the application's broker and management endpoint, which then do not start.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Harness {
     /// The URL of the test's broker, which an application without a connection factory gets.
@@ -133,13 +137,6 @@ impl ApplicationBuilder {
 
     pub(super) fn reading_environment() -> Self {
         Self { reads_environment: true, ..Self::new(Document::new()) }
-    }
-
-    /// Supplies a value that an extension looks up by its type.
-    #[doc(hidden)]
-    pub fn extension_argument(mut self, argument: impl Any + Send + Sync) -> Self {
-        self.extension_arguments.0.push(Arc::new(argument));
-        self
     }
 
     /// Sets a configuration key. The value overrides the configuration file and environment variables.
@@ -351,34 +348,6 @@ impl ApplicationBuilder {
         self.launch_boxed(CancellationToken::new()).await
     }
 
-    /// Like [`ApplicationBuilder::start`], but returns `None` if the process receives Ctrl-C or SIGTERM while
-    /// the broker is a standby (`broker.standby`).
-    ///
-    /// A standby installs signal handlers, which stay in place after it becomes the master. Call
-    /// [`Application::run_until_shutdown`] or [`Application::run_with`] next, or the process will ignore both
-    /// signals.
-    ///
-    /// # Errors
-    /// Returns [`Error::Signals`] if the signal handlers cannot be installed. See also
-    /// [`ApplicationBuilder::start`].
-    pub async fn start_unless_stopped(self) -> Result<Option<Application>, Error> {
-        let (standby_entered, mut signals) = (CancellationToken::new(), None);
-        let signal = async {
-            standby_entered.cancelled().await;
-            Ok::<_, Error>(signals.insert(Signals::listen()?).next().await)
-        };
-        let app = tokio::select! {
-            biased;
-            signal = signal => {
-                let signal = signal?;
-                tracing::info!("received {signal}; stopping the standby broker");
-                return Ok(None);
-            }
-            started = self.launch_boxed(standby_entered.clone()) => started?,
-        };
-        Ok(Some(Application { signals, ..app }))
-    }
-
     /// The body of an `async fn` is compiled by each crate that awaits it. Boxing compiles the startup code once,
     /// here, instead of in every application and test.
     fn launch_boxed(
@@ -390,7 +359,8 @@ impl ApplicationBuilder {
 
     async fn launch(mut self, standby_entered: CancellationToken) -> Result<Application, Error> {
         logging::finish_bootstrap();
-        (self.document, self.reads_environment) = (self.load()?, false);
+        self.document = self.load()?;
+        self.reads_environment = false;
         if self.document.is_check_requested()? {
             let report = self.check();
             check::record(&report);
@@ -429,7 +399,7 @@ impl ApplicationBuilder {
                 return Err(Error::StartupHook(error));
             }
         }
-        // Every instance must choose the same data source.
+        // Every instance of the service must choose the same data source for the service's store.
         let store = beans
             .all_named::<dyn ServiceStore>()
             .min_by_key(|(name, _)| *name)
@@ -510,7 +480,7 @@ impl ApplicationBuilder {
             standby,
         };
         // The test kit brings its own broker. Tests run in parallel, so they must not bind the configured ports.
-        let first = if self.harness.is_some() { Phase::Application } else { Phase::Management };
+        let first = if self.harness.is_some() { StartupPhase::Application } else { StartupPhase::Management };
         Extensions::start(&startup, first).await
     }
 
@@ -557,9 +527,10 @@ impl ApplicationBuilder {
         }
     }
 
-    /// Returns `document` with the defaults of the extensions, its typed form, and the plan.
+    /// Returns `document` with the extensions' defaults added, the typed form of that document, and the resulting plan.
     fn plan(&self, document: &Document) -> Result<(Document, Configuration, Plan), ConfigError> {
-        let (listeners, listener_ids) = (&self.selected_listeners(), &self.listener_ids());
+        let listeners = &self.selected_listeners();
+        let listener_ids = &self.listener_ids();
         let plannings = &extension::plannings();
         let mut draft = Draft {
             document: document.with_listeners(listeners),
@@ -616,6 +587,45 @@ impl ApplicationBuilder {
             all_errors.add_missing_file(path);
         }
         all_errors.into_result((document, configuration, plan))
+    }
+}
+
+/// The methods of [`ApplicationBuilder`] that only Corriere's own crates call.
+#[ext(ApplicationBuilderInternals)]
+pub impl ApplicationBuilder {
+    /// Supplies a value that an extension looks up by its type.
+    fn extension_argument(mut self, argument: impl Any + Send + Sync) -> Self {
+        self.extension_arguments.0.push(Arc::new(argument));
+        self
+    }
+
+    /// Like [`ApplicationBuilder::start`], but returns `None` if the process receives Ctrl-C or SIGTERM while
+    /// the broker is a standby (`broker.standby`).
+    ///
+    /// A standby installs signal handlers, which stay in place after it becomes the master. Call
+    /// [`Application::run_until_shutdown`] or [`Application::run_with`] next, or the process will ignore both
+    /// signals.
+    ///
+    /// # Errors
+    /// Returns [`Error::Signals`] if the signal handlers cannot be installed. See also
+    /// [`ApplicationBuilder::start`].
+    async fn start_unless_stopped(self) -> Result<Option<Application>, Error> {
+        let standby_entered = CancellationToken::new();
+        let mut signals = None;
+        let signal = async {
+            standby_entered.cancelled().await;
+            Ok::<_, Error>(signals.insert(Signals::listen()?).next().await)
+        };
+        let app = tokio::select! {
+            biased;
+            signal = signal => {
+                let signal = signal?;
+                tracing::info!("received {signal}; stopping the standby broker");
+                return Ok(None);
+            }
+            started = self.launch_boxed(standby_entered.clone()) => started?,
+        };
+        Ok(Some(Application { signals, ..app }))
     }
 }
 

@@ -1,12 +1,13 @@
-//! Names a listener's controls after what it consumes, so that they survive a rename, and services do not share them by accident.
+//! Derives the key under which a listener's pause and limits are stored from what the listener consumes. The controls therefore
+//! survive a rename of the listener, and two services do not share them by accident.
 
 use std::fmt::Write;
 
 use crate::application::plan::PlannedListener;
 use crate::controls::service_of;
 
-/// Returns the name of the controls of `listener` in the store, such as `default queue://orders`. It includes the listener's
-/// id only if one of `others`, which are the listeners of the same service, consumes the same.
+/// Returns the key of the controls of `listener` in the store, such as `default queue://orders`. The key includes the
+/// listener's id only if one of `others`, which are the listeners of the same service, consumes the same messages.
 pub(super) fn key_of(listener: &PlannedListener, others: &[PlannedListener]) -> String {
     let key = consumed_by(listener);
     let id = listener.listener.id;
@@ -14,7 +15,8 @@ pub(super) fn key_of(listener: &PlannedListener, others: &[PlannedListener]) -> 
     if is_ambiguous { key_with_id(listener) } else { key }
 }
 
-/// Returns the key with the listener's id. A listener that is added after startup needs it, because others may follow.
+/// Returns the key of a listener's controls, including the listener's id. A listener that is added after startup needs this
+/// form, because further listeners for the same messages may be added later.
 pub(super) fn key_with_id(listener: &PlannedListener) -> String {
     format!("{} listener={}", consumed_by(listener), listener.listener.id)
 }

@@ -13,6 +13,7 @@ use std::fmt::Debug;
 use std::future::pending;
 
 use async_trait::async_trait;
+use corriere_config::internal::{ConfigErrorInternals, LocationInternals};
 use corriere_core::{Clock, cargo_feature};
 use futures_core::future::BoxFuture;
 use futures_util::FutureExt;
@@ -35,7 +36,7 @@ use crate::observability::Health;
 #[async_trait]
 pub trait Extension: Sync {
     /// Returns the extension's place in the order of startup.
-    fn phase(&self) -> Phase;
+    fn phase(&self) -> StartupPhase;
 
     /// Returns what the extension adds to the plan, if anything.
     fn planning(&self) -> Option<&dyn Planning> {
@@ -61,7 +62,7 @@ inventory::collect!(&'static dyn Extension);
 
 /// The order in which extensions start. All start before the beans, and stop after them in reverse order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Phase {
+pub enum StartupPhase {
     /// Health checks and metrics, which must answer while a provider recovers its messages.
     Management,
     /// A provider that runs inside the application.
@@ -91,18 +92,21 @@ pub trait RunningExtension: Any + Debug + Send + Sync {
 /// The validated settings of an application that has not started.
 #[derive(Debug)]
 pub struct Planned<'a> {
+    /// The application's configuration.
     pub configuration: &'a Configuration,
     /// The factories that the application will connect with. Empty under the test kit, which replaces their URLs.
     pub factories: &'a [NamedFactory],
     /// Whether a connection factory leads to the provider that runs inside the application. The test kit does not
     /// change this.
     pub uses_local_provider: bool,
+    /// What the application has passed to its builder for the extensions.
     pub arguments: &'a Arguments,
 }
 
 /// What an extension gets to start with.
 #[derive(Debug)]
 pub struct Startup<'a> {
+    /// The application's configuration.
     pub configuration: &'a Configuration,
     /// The source of `configuration`, for an extension that reloads its settings.
     pub document: &'a Document,
@@ -110,7 +114,9 @@ pub struct Startup<'a> {
     pub listener_ids: &'a [&'static str],
     /// See [`Planned::uses_local_provider`].
     pub uses_local_provider: bool,
+    /// What the application has passed to its builder for the extensions.
     pub arguments: &'a Arguments,
+    /// The application's clock.
     pub clock: &'a Clock,
     /// Accepts the extension's [`HealthIndicator`](crate::observability::HealthIndicator)s.
     pub health: &'a Health,
@@ -163,7 +169,7 @@ pub(crate) fn check(plan: &Planned<'_>, problems: &mut ConfigErrors) {
         let reason = format!("this key {}", cargo_feature::required("console"));
         problems.push(ConfigError::invalid(console.location.clone(), reason));
     }
-    let is_served = extensions.iter().any(|extension| extension.phase() == Phase::Management);
+    let is_served = extensions.iter().any(|extension| extension.phase() == StartupPhase::Management);
     if !is_served && let Some(listen) = &plan.configuration.management.listen {
         let reason = format!("this key {}", cargo_feature::required("prometheus"));
         problems.push(ConfigError::invalid(listen.location.clone(), reason));
@@ -176,7 +182,7 @@ pub(crate) struct Extensions(pub(crate) Vec<Box<dyn RunningExtension>>);
 
 impl Extensions {
     /// Starts the extensions of the phase `first` and of the later ones.
-    pub(crate) async fn start(startup: &Startup<'_>, first: Phase) -> Result<Self, Error> {
+    pub(crate) async fn start(startup: &Startup<'_>, first: StartupPhase) -> Result<Self, Error> {
         let mut started = Self::default();
         for extension in linked().into_iter().filter(|extension| extension.phase() >= first) {
             if let Some(running) = extension.start(startup).await? {

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::application::Error;
+use crate::internal::ListenerContainerInternals;
 use crate::job::{BrokerStore, Job, JobSettings, JobStore, JobStores};
 use crate::listener_container::{
     ContainerSet, ContainerSettings, ContainerState, ListenerContainer, WeakContainerSet,
@@ -34,7 +35,8 @@ impl JobTasks {
     pub(super) async fn start(&self, container: &ListenerContainer, containers: &ContainerSet) {
         let Some(job) = &container.settings().job else { return };
         // The registry, unlike the container, does not keep the beans alive.
-        let (id, registry) = (container.listener().id, WeakContainerSet::new(containers));
+        let id = container.listener().id;
+        let registry = WeakContainerSet::new(containers);
         let is_active = move || registry.get(id).is_ok_and(|it| it.status().state == ContainerState::Running);
         job.declare().await;
         let task = tokio::spawn(Arc::clone(job).schedule(is_active));

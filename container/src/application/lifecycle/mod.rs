@@ -1,9 +1,8 @@
 //! Starts, runs and stops an application.
 
-mod builder;
+pub(crate) mod builder;
 mod control_keys;
 mod deadline;
-#[doc(hidden)]
 pub mod extension;
 mod jobs;
 mod registrar;
@@ -22,7 +21,9 @@ use futures_core::future::BoxFuture;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
+use corriere_config::internal::DocumentInternals;
 use deadline::Deadline;
+use easy_ext::ext;
 use extension::{Extensions, RunningExtension};
 use registrar::Launcher;
 pub use registrar::ListenerRegistry;
@@ -33,6 +34,7 @@ use super::plan::worker_beans::ConfiguredBean;
 use super::{Error, PlannedListener, ValidationReport};
 use crate::beans::{BeanError, Beans};
 use crate::config::{DEFAULT_TEMPLATE, Destinations, Document, ListenerContainerConfig};
+use crate::internal::{BeansInternals, ListenerContainerInternals};
 use crate::listener_container::{ContainerSet, ListenerContainer, StopReport, WeakContainerSet};
 use crate::observability::{Health, Monitor};
 use crate::sends::SendTable;
@@ -80,7 +82,8 @@ pub struct Application {
     signals: Option<Signals>,
 }
 
-/// Warns if an application is dropped while its listeners run. Its templates may keep working, so nothing else would show it.
+/// A guard that warns if an application is dropped while its listeners run. The application's templates may keep working, so
+/// nothing else would reveal the mistake.
 #[derive(Debug)]
 struct DropWarning {
     is_due: bool,
@@ -275,20 +278,6 @@ impl Application {
         &self.listeners
     }
 
-    /// Returns the extension of type `T`, if it has started.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn extension<T: RunningExtension>(&self) -> Option<&T> {
-        self.extensions.get()
-    }
-
-    /// Returns the destinations that this process has sent to, for the console.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn sends(&self) -> Arc<SendTable> {
-        Arc::clone(&self.launcher.sends)
-    }
-
     /// Returns a handle for liveness and readiness checks.
     #[must_use]
     pub fn health(&self) -> Health {
@@ -403,6 +392,20 @@ impl Application {
         drop(monitor);
         tracing::info!("application stopped");
         report
+    }
+}
+
+/// The methods of [`Application`] that only Corriere's own crates call.
+#[ext(ApplicationInternals)]
+pub impl Application {
+    /// Returns the extension of type `T`, if it has started.
+    fn extension<T: RunningExtension>(&self) -> Option<&T> {
+        self.extensions.get()
+    }
+
+    /// Returns the destinations that this process has sent to, for the console.
+    fn sends(&self) -> Arc<SendTable> {
+        Arc::clone(&self.launcher.sends)
     }
 }
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use corriere_config::internal::DocumentInternals;
 use corriere_core::Clock;
 use corriere_core::provider::Capability;
 use corriere_templates::MessageConverter;
@@ -19,6 +20,7 @@ use crate::application::plan::factories::{NamedFactory, vm_name};
 use crate::application::plan::{PlanInputs, PlannedListener, plan_additional_listeners};
 use crate::beans::Beans;
 use crate::config::{ConfigError, Document};
+use crate::internal::{BeanInternals, ListenerContainerInternals};
 use crate::listener::ListenerDef;
 use crate::listener_container::{
     ContainerError, ContainerSet, DeliveryObserver, ListenerContainer, StopReport, WeakContainerSet,
@@ -197,7 +199,7 @@ impl Launcher {
             settings.converter = self.beans.named::<dyn MessageConverter>(name)?.into_arc();
         }
         self.sends.observe(&settings.send_chain, &settings.factory);
-        self.membership.equip(key, settings);
+        self.membership.apply_controls(key, settings);
         if let Some(job) = &planned.job {
             settings.job = Some(create_job(planned.listener.id, job, settings)?);
         }
@@ -219,14 +221,16 @@ impl Launcher {
     }
 }
 
-/// Waits only for a listener that could miss messages or depends on the kind of broker, and only briefly, because the broker could be down for a long time.
+/// Waits until a listener has subscribed at its remote broker, if the listener could otherwise miss messages or its stored
+/// retries depend on the kind of broker. The wait is short, because the broker could be down for a long time.
 async fn wait_for_remote_subscription(container: &ListenerContainer) -> Result<(), Error> {
-    let (listener, settings) = (container.listener(), container.settings());
-    if !settings.is_subscriber() && !container.needs_long_wait_check() {
+    let listener = container.listener();
+    let settings = container.settings();
+    if !settings.is_subscriber() && !container.needs_stored_retry_check() {
         return Ok(());
     }
     tokio::select! {
-        () = container.ready() => return Ok(container.check_long_waits()?),
+        () = container.ready() => return Ok(container.check_stored_retries()?),
         () = tokio::time::sleep(REMOTE_SUBSCRIPTION_WAIT) => return Ok(()),
         _ = container.wait_for_failure() => {}
     }
@@ -234,7 +238,8 @@ async fn wait_for_remote_subscription(container: &ListenerContainer) -> Result<(
         && settings.subscription.is_shared()
         && container.broker_lacks(Capability::SharedSubscriptions)
     {
-        let (listener, destination) = (listener.id.to_owned(), settings.destination.clone());
+        let listener = listener.id.to_owned();
+        let destination = settings.destination.clone();
         return Err(ContainerError::SagaNeedsVirtualTopic { listener, destination }.into());
     }
     Ok(())

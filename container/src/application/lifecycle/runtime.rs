@@ -6,6 +6,7 @@ use std::process::{ExitCode, Termination};
 use std::time::Duration;
 
 use crate::application::plan::check;
+use crate::internal::LogWriterInternals;
 use crate::observability::{LogWriter, logging};
 
 /// Sets up logging to standard error and runs an async `main` on a multi-threaded runtime. If

@@ -104,7 +104,8 @@ mod tests {
 
     #[test]
     fn duplicate_signals_within_the_debounce_window_are_ignored() {
-        let (mut requests, start) = (Requests::default(), Instant::now());
+        let mut requests = Requests::default();
+        let start = Instant::now();
         assert!(requests.is_new("SIGTERM", start));
         assert!(!requests.is_new("SIGTERM", start));
         assert!(!requests.is_new("SIGTERM", start + DEBOUNCE_WINDOW - ONE_MILLI));
@@ -114,7 +115,8 @@ mod tests {
 
     #[test]
     fn sigint_right_after_sigterm_is_treated_as_a_second_shutdown_request() {
-        let (mut requests, start) = (Requests::default(), Instant::now());
+        let mut requests = Requests::default();
+        let start = Instant::now();
         assert!(requests.is_new("SIGTERM", start));
         assert!(requests.is_new("SIGINT", start + ONE_MILLI));
     }

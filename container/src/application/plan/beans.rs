@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use corriere_config::internal::{ConfigErrorInternals, LocationInternals};
 use corriere_core::nearest::nearest;
 use corriere_core::{ConnectionFactory, cargo_feature};
 use corriere_templates::{
@@ -20,6 +21,7 @@ use crate::beans::{
 use crate::config::{
     BeanConfig, ConfigError, ConfigErrors, DataSourceConfig, Location, MessageConverterConfig, Setting,
 };
+use crate::internal::BeanInternals;
 
 /// A bean instance registered through the application builder.
 #[derive(Clone, Debug)]

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use corriere_config::internal::ConfigErrorInternals;
+use corriere_core::internal::{ConnectionFactoryInternals, DestinationRoutingInternals};
 use corriere_core::provider::StartPosition;
 use corriere_core::{Destination, Timestamp, dead_letter};
 
@@ -83,7 +85,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Warns of the queues' listeners that share a group on a broker whose queues are logs.
+    /// Warns about queue listeners that share a consumer group on a broker whose queues are logs, such as Kafka.
     pub(super) fn note_shared_groups(&mut self, listeners: &[PlannedListener]) {
         let mut groups: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
         for PlannedListener { listener, settings, .. } in listeners {
@@ -138,8 +140,8 @@ impl Planner<'_> {
     }
 }
 
-/// Returns one queue for the dead letters of all topics that a wildcard matches, if the broker could not read a queue for
-/// each of them with a wildcard.
+/// Returns a common dead-letter queue for all topics that the listener's wildcard matches, if the broker could not read
+/// separate dead-letter queues through a wildcard.
 fn common_dead_letter_queue(settings: &ContainerSettings) -> Option<Destination> {
     let ContainerSettings { factory, destination, .. } = settings;
     if !destination.is_topic() || !destination.is_wildcard() {

@@ -100,7 +100,8 @@ mod tests {
 
     #[test]
     fn overall_result_is_an_error_if_any_validation_failed() {
-        let (success, failure) = (Ok::<_, &str>(()), Err::<(), _>("wrong"));
+        let success = Ok::<_, &str>(());
+        let failure = Err::<(), _>("wrong");
         let mut checks = CheckResults::default();
         assert_eq!(checks.outcome(), None);
         checks.record(&success);

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use corriere_config::internal::ConfigErrorInternals;
 use corriere_core::Properties;
+use corriere_core::internal::PropertiesInternals;
 use corriere_templates::{MessageConverter, TypeIdConverter, TypeIds};
 use serde::Deserialize;
 

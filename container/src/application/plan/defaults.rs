@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use corriere_config::internal::{DocumentInternals, LocationInternals};
 use corriere_templates::{JmsTemplate, JsonConverter};
 
 use super::beans::{PlannedConverter, PlannedTemplate};
@@ -30,7 +31,7 @@ pub(in crate::application) fn memory_notice(
     } else if document.contains(&["broker"]) {
         Some(ConfigNotice::DatabaseUrlBesideBroker)
     } else {
-        // With the feature, the URL would have defined a data source, which would have the queues.
+        // With the `postgres` feature, `DATABASE_URL` would have defined a data source, and the queues would be there.
         Some(ConfigNotice::DatabaseUrlWithoutFeature)
     }
 }

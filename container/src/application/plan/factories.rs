@@ -3,9 +3,13 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use corriere_config::internal::{
+    ConfigErrorInternals, EffectiveConfigInternals, LocationErrorInternals, LocationInternals,
+};
 use corriere_core::broker_url::{partition_options, split_options};
 use corriere_core::client::has_bounded_extension;
 use corriere_core::error::UrlError;
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::{ProviderScheme, missing_feature, provider_for};
 use corriere_core::url_option::UrlOptionError;
 use corriere_core::{ConnectionFactory, JmsError};
@@ -50,7 +54,10 @@ impl NamedFactory {
     /// embedded broker's `preset` overrides a default.
     pub(crate) fn update_defaults(&self, listing: &mut EffectiveConfig, configuration: &Configuration) {
         let table = configuration.connection_factories.get(&self.name);
-        let Some(table) = table.filter(|_| self.location.is_some()) else { return };
+        let Some(table) = table else { return };
+        if self.location.is_none() {
+            return;
+        }
         let (address, options) = split_options(&table.url.value);
         let preset = preset_of(address, configuration);
         let prefetch = |scheme: &str| {
@@ -163,8 +170,8 @@ pub(crate) fn factories(
             None => {}
         }
     }
-    // A check of the configuration needs no runtime. A fault test ends the runtime to simulate a crash, which the test's
-    // templates must outlast.
+    // A check of the configuration needs no runtime. A fault test ends the runtime to simulate a crash, and the test's
+    // templates must keep working after that.
     if inputs.stand_in.is_none()
         && let Ok(runtime) = tokio::runtime::Handle::try_current()
     {
@@ -345,6 +352,8 @@ impl fmt::Display for PlannedFactory {
 
 #[cfg(test)]
 mod tests {
+    use corriere_config::internal::DocumentInternals;
+
     use super::*;
     use crate::config::Document;
 

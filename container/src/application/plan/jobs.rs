@@ -1,5 +1,6 @@
 //! Validates the listeners that are recurring jobs.
 
+use corriere_config::internal::ConfigErrorInternals;
 use corriere_core::Destination;
 
 use super::factories::{NamedFactory, vm_name};
@@ -41,8 +42,8 @@ impl Planner<'_> {
             self.reject_option(&table.location, found, expected);
             return None;
         }
-        let (recurrence, data_source) =
-            (self.recurrence(table), self.job_data_source(listener, table, factory));
+        let recurrence = self.recurrence(table);
+        let data_source = self.job_data_source(listener, table, factory);
         let allow_overlap = table.allow_overlap.unwrap_or(false);
         Some(Some(JobSettings { recurrence: recurrence?, allow_overlap, data_source: data_source? }))
     }

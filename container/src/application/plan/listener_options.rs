@@ -1,5 +1,7 @@
 //! Checks a listener's lifecycle, batching and failure handling options.
 
+use corriere_config::internal::{ConfigErrorInternals, LocationInternals};
+
 use super::{Planner, planning};
 use crate::beans::{BeanRequest, Dependency, InjectionPoint};
 use crate::config::{ConfigError, ListenerConfig, Location, Setting};
@@ -57,7 +59,8 @@ impl Planner<'_> {
     }
 
     pub(super) fn reject_option(&mut self, location: &Location, found: &str, expected: &str) {
-        let (found, expected) = (found.to_owned(), expected.to_owned());
+        let found = found.to_owned();
+        let expected = expected.to_owned();
         self.problems.push(ConfigError::value(location.clone(), found, expected));
     }
 }

@@ -6,10 +6,13 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
 
+use corriere_config::internal::{ConfigErrorInternals, LocationErrorInternals, LocationInternals};
+use corriere_core::internal::{ConnectionFactoryInternals, DestinationInternals, SelectorInternals};
 use corriere_core::nearest::nearest;
 use corriere_core::provider::{CauseKind, SubscriptionKind};
 use corriere_core::{Destination, Selector};
 use corriere_templates::MessageConverter;
+use easy_ext::ext;
 
 use super::beans::{PlannedConverter, converter_dependency};
 use super::converter_stub::ConverterStub;
@@ -22,7 +25,7 @@ use crate::config::{ConfigError, DEFAULT_CONTAINER, ListenerConfig, Setting, kno
 use crate::job::JobSettings;
 use crate::listener::{Concurrency, ListenerDef};
 use crate::listener_container::ContainerSettings;
-use crate::stored_retries::{needs_retry_table, stores_retries};
+use crate::stored_retries::{needs_retry_store, stores_retries};
 
 /// A listener with its effective settings.
 ///
@@ -46,11 +49,11 @@ pub struct PlannedListener {
     pub(crate) job: Option<JobSettings>,
 }
 
-impl PlannedListener {
+/// The methods of [`PlannedListener`] that only Corriere's own crates call.
+#[ext(PlannedListenerInternals)]
+pub impl PlannedListener {
     /// Returns whether the listener is a recurring job.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_job(&self) -> bool {
+    fn is_job(&self) -> bool {
         self.job.is_some()
     }
 }
@@ -145,7 +148,8 @@ impl Planner<'_> {
     /// Resolves the settings of all enabled listeners. Returns two lists: the bean dependencies of those
     /// listeners, and the listeners that passed validation.
     pub(super) fn listeners(&mut self) -> (Vec<Dependent>, Vec<PlannedListener>) {
-        let (mut dependents, mut listeners) = (Vec::new(), Vec::new());
+        let mut dependents = Vec::new();
+        let mut listeners = Vec::new();
         let tables: HashMap<&str, &ListenerConfig> = self.configuration.listeners.iter().collect();
         // Stands in for an invalid table, which has been reported.
         let default = ListenerConfig::default();
@@ -159,7 +163,7 @@ impl Planner<'_> {
         (dependents, listeners)
     }
 
-    /// Returns the data source in which the listener's long retries wait, and whether it accepts further ones.
+    /// Returns the name of the data source that has the listener's stored retries, and whether it accepts new ones.
     fn retry_data_source(&self, planned: &PlannedListener) -> Option<(String, bool)> {
         let PlannedListener { listener, settings, connection_factory, .. } = planned;
         // Only a message that is still unacknowledged can be rejected to an exchange.
@@ -167,7 +171,7 @@ impl Planner<'_> {
         {
             return None;
         }
-        // Any instance runs a stored retry, also one that is only standing by.
+        // Any instance may run a stored retry, even a standby, which would break the exclusive consumer's guarantee.
         if settings.destination.consumer_exclusive() {
             return None;
         }
@@ -178,7 +182,7 @@ impl Planner<'_> {
             }
             // The test kit may have replaced the database with SQLite.
             let may_store_in_production = self.inputs.url.is_some() && source.store_retries != Some(false);
-            let has_table = needs_retry_table(&settings.factory);
+            let has_table = needs_retry_store(&settings.factory);
             if may_store_in_production || (has_table && stores_retries(source)) {
                 return Some((name.to_owned(), true));
             }
@@ -197,7 +201,8 @@ impl Planner<'_> {
         let Ok(provider) = factory.provider() else { return };
         let policy = planned.settings.redelivery_policy();
         let is_stored = planned.settings.stores_retries && !policy.blocks_consumer(CauseKind::Failure, false);
-        // A saga's failed messages wait in its database too.
+        // The provider's limits on redelivery do not apply to stored retries, or to a saga, whose failed messages wait in its
+        // database.
         if !is_stored
             && planned.listener.saga.is_none()
             && let Err(reason) = provider.check_redelivery(&policy.for_message(false))
@@ -329,7 +334,8 @@ impl Planner<'_> {
     fn send_to(&mut self, listener: &ListenerDef, table: &ListenerConfig) -> Option<Option<Destination>> {
         let Some(send_to) = &table.send_to else { return Some(None) };
         if listener.replies {
-            let (destinations, name) = (&self.configuration.destinations, &send_to.value);
+            let destinations = &self.configuration.destinations;
+            let name = &send_to.value;
             let is_topic = table.settings.reply.topic == Some(true);
             let found = if is_topic { destinations.topic(name) } else { destinations.resolve(name) };
             return self.check_destination(&send_to.location, found).map(Some);
@@ -410,9 +416,11 @@ impl Planner<'_> {
     /// Checks that listeners with the same client id can share one connection, and that their subscriptions
     /// have different names.
     pub(super) fn check_client_ids(&mut self, listeners: &[PlannedListener]) {
-        let (mut first_of_client, mut subscribers) = (HashMap::new(), HashMap::new());
+        let mut first_of_client = HashMap::new();
+        let mut subscribers = HashMap::new();
         for PlannedListener { listener, settings, .. } in listeners {
-            let (factory, subscription) = (&settings.factory, &settings.subscription);
+            let factory = &settings.factory;
+            let subscription = &settings.subscription;
             let Some(client_id) = factory.client_id() else { continue };
             let client = (factory.url(), client_id);
             let (first, first_factory) = *first_of_client.entry(client).or_insert((listener.id, factory));

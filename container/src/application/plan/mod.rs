@@ -11,8 +11,8 @@ pub(super) mod defaults;
 pub(super) mod factories;
 mod jobs;
 mod listener_options;
-mod listeners;
-mod notice;
+pub(crate) mod listeners;
+pub(crate) mod notice;
 pub(super) mod planning;
 mod send_chain;
 mod subscriptions;
@@ -23,7 +23,10 @@ pub(super) mod worker_beans;
 
 use std::sync::Arc;
 
+use corriere_config::internal::{ConfigErrorInternals, LocationErrorInternals, LocationInternals};
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{Clock, ConnectionFactory, Destination, SendOptions};
+use corriere_templates::internal::JmsTemplateBuilderInternals;
 use corriere_templates::{ConverterType, JmsTemplate, JmsTemplateBuilder, JsonConverter, MessageConverter};
 pub use listeners::PlannedListener;
 pub use notice::ConfigNotice;
@@ -102,7 +105,8 @@ pub(super) fn plan_additional_listeners(
     inputs: &PlanInputs<'_>,
     factories: Vec<NamedFactory>,
 ) -> Result<Vec<PlannedListener>, ConfigError> {
-    let (mut problems, mut beans) = (ConfigErrors::default(), BeanPlan::default());
+    let mut problems = ConfigErrors::default();
+    let mut beans = BeanPlan::default();
     for bean in inputs.beans {
         beans.add_provided(bean);
     }
@@ -195,8 +199,8 @@ impl Planner<'_> {
 
     fn data_sources(&mut self) {
         for (name, table) in self.configuration.data_sources.iter() {
-            let (dependent, key) =
-                (format!("data source `{name}`"), format!("data_sources.{name}.connection_factory"));
+            let dependent = format!("data source `{name}`");
+            let key = format!("data_sources.{name}.connection_factory");
             let factory = self.factory(table.connection_factory.as_ref(), &dependent, &key);
             let Some(planning) = self.inputs.plannings.first() else {
                 self.beans.add_unsupported_data_source(name, table, self.problems);
@@ -239,7 +243,8 @@ impl Planner<'_> {
             _ => true,
         });
         if self.configuration.application.send_only {
-            // The console still decodes the listeners' messages, so only their converters are needed.
+            // The console still decodes the listeners' messages, so the listeners' converters are needed, but no other beans of
+            // theirs.
             for dependent in &mut dependents {
                 dependent.dependencies.retain(|it| it.request == BeanRequest::of::<dyn MessageConverter>());
             }

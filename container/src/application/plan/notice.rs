@@ -3,6 +3,7 @@
 use std::fmt;
 
 use corriere_core::cargo_feature;
+use easy_ext::ext;
 
 use crate::config::Location;
 
@@ -63,18 +64,6 @@ pub enum ConfigNotice {
 }
 
 impl ConfigNotice {
-    #[doc(hidden)]
-    #[must_use]
-    pub fn inbox_without_durable_subscription(listener: &'static str) -> Self {
-        Self::InboxWithoutDurableSubscription { listener }
-    }
-
-    #[doc(hidden)]
-    #[must_use]
-    pub fn default_saga_database(url: String) -> Self {
-        Self::DefaultSagaDatabase { url }
-    }
-
     pub(in super::super) fn log(&self) {
         match self {
             Self::ListenerDisabled { .. } | Self::SendOnly { .. } | Self::DefaultSagaDatabase { .. } => {
@@ -87,6 +76,20 @@ impl ConfigNotice {
             | Self::DividedTopic { .. }
             | Self::InboxWithoutDurableSubscription { .. } => tracing::warn!("{self}"),
         }
+    }
+}
+
+/// The methods of [`ConfigNotice`] that only Corriere's own crates call.
+#[ext(ConfigNoticeInternals)]
+pub impl ConfigNotice {
+    /// Creates the notice that a listener with an `Inbox` misses the messages of its topic while it is down.
+    fn inbox_without_durable_subscription(listener: &'static str) -> Self {
+        Self::InboxWithoutDurableSubscription { listener }
+    }
+
+    /// Creates the notice that sagas use the default database at `url`.
+    fn default_saga_database(url: String) -> Self {
+        Self::DefaultSagaDatabase { url }
     }
 }
 

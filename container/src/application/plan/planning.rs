@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::sync::Arc;
 
+use corriere_config::internal::{ConfigErrorInternals, LocationInternals};
 use corriere_core::{Clock, ConnectionFactory};
 
 use super::data_source::DataSourceBean;

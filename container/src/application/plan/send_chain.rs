@@ -1,5 +1,6 @@
 //! Assembles the send middleware that an application's templates and listeners share.
 
+use corriere_config::internal::{ConfigErrorInternals, LocationInternals};
 use corriere_templates::send_middleware::{PropagateHeaders, SendChain, SendLayer};
 
 use super::Planner;

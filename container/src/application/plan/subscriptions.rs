@@ -1,5 +1,6 @@
 //! Resolves each listener's durable or shared subscription, including its client id.
 
+use corriere_config::internal::ConfigErrorInternals;
 use corriere_core::Destination;
 use corriere_core::client::validate_name;
 use corriere_core::provider::SubscriptionKind;
@@ -31,8 +32,10 @@ impl Planner<'_> {
         destination: &Destination,
         factory: &NamedFactory,
     ) -> Option<Option<NamedSubscription>> {
-        let (durable, client_id) = (&table.durable, table.client_id.clone());
-        let (mut shared, mut subscription) = (table.shared.clone(), table.subscription.clone());
+        let durable = &table.durable;
+        let client_id = table.client_id.clone();
+        let mut shared = table.shared.clone();
+        let mut subscription = table.subscription.clone();
         if destination.is_topic()
             && let Some(saga) = sharing_saga(listener, table)
         {
@@ -43,7 +46,9 @@ impl Planner<'_> {
         }
         let shared = shared.as_ref().filter(|shared| shared.value);
         // The listener id is not a safe default, because unrelated applications can have the same listener ids.
-        if let Some(shared) = shared.filter(|_| subscription.is_none()) {
+        if let Some(shared) = shared
+            && subscription.is_none()
+        {
             self.problems.push(ConfigError::value(
                 shared.location.clone(),
                 "set without `subscription`".to_owned(),
@@ -97,7 +102,8 @@ impl Planner<'_> {
         }
         let factory_client_id = || factory.factory.client_id().map(str::to_owned);
         let Some(client_id) = client_id.map(|configured| configured.value).or_else(factory_client_id) else {
-            let (id, factory) = (listener.id, &factory.name);
+            let id = listener.id;
+            let factory = &factory.name;
             let expected = format!(
                 "a client id: set `client_id` in the attribute or in `[listeners.{id}]`, or in \
                  `[connection_factories.{factory}]`"

@@ -6,8 +6,10 @@ use std::time::Duration;
 use corriere_broker::BrokerConfig;
 use corriere_broker_host::config::EmbeddedBrokerConfig;
 use corriere_broker_host::{broker_settings, journal_options};
-use corriere_config::schema::{KeySchema, Kind, Shape, TABLES, TableSchema};
+use corriere_config::internal::DocumentInternals;
+use corriere_config::schema::{KeyKind, KeySchema, Shape, TABLES, TableSchema};
 use corriere_core::client::has_bounded_extension;
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_journal::JournalOptions;
 
 use super::*;
@@ -20,7 +22,8 @@ fn on_order() -> ListenerDef {
 fn plan_of(text: &str, listener: ListenerDef) -> Result<(Configuration, Plan), String> {
     let document = Document::from_text("config.toml", text).map_err(|error| error.to_string())?;
     let (mut configuration, mut problems) = document.with_listeners([&listener]).read_partial(&["on_order"]);
-    let (clock, listeners) = (Clock::system(), [listener]);
+    let clock = Clock::system();
+    let listeners = [listener];
     let inputs = PlanInputs {
         factories: &[],
         beans: &[],
@@ -56,7 +59,8 @@ fn effective_settings(text: &str) -> String {
     let quotas = network.quotas.map(|it| it.value.quotas().limits).unwrap_or_default();
     let limits =
         corriere_core::quota::Resource::ALL.map(|it| quotas.get(&it).map_or(it.default_limit(), |it| *it));
-    let (oidc, ldap) = (network.login.oidc.map(|it| it.value), network.login.ldap.map(|it| it.value));
+    let oidc = network.login.oidc.map(|it| it.value);
+    let ldap = network.login.ldap.map(|it| it.value);
     effective_settings.push(format!("{limits:?} {oidc:?} {ldap:?} {:?}", network.tls.map(|it| it.value)));
     effective_settings.push(broker.update_cluster_clients.to_string());
     effective_settings.push(broker.admin.is_some().to_string());
@@ -81,9 +85,11 @@ fn effective_settings(text: &str) -> String {
     }
     for NamedFactory { name, factory, .. } in plan.factories {
         let [queue, topic] = ["queue://q", "topic://t"].map(|name| name.parse().expect("valid destination"));
-        let (queue, topic) = (factory.prefetch(&queue), factory.prefetch(&topic));
+        let queue = factory.prefetch(&queue);
+        let topic = factory.prefetch(&topic);
         effective_settings.push(format!("{name} {queue} {topic} {}", has_bounded_extension(&factory)));
-        let (durable, browser) = (factory.durable_prefetch(), factory.browser_prefetch());
+        let durable = factory.durable_prefetch();
+        let browser = factory.browser_prefetch();
         effective_settings.push(format!("{durable} {browser} {}", factory.optimizes_acknowledge()));
     }
     let runtime =
@@ -91,7 +97,8 @@ fn effective_settings(text: &str) -> String {
     let beans = runtime.block_on(plan.beans.instantiate(Duration::ZERO)).expect("beans should be created");
     for (name, table) in configuration.templates.iter() {
         let template: JmsTemplate = beans.cloned(name).expect("template is a bean");
-        let (mode, priority) = (table.delivery_mode.unwrap_or_default(), table.priority.unwrap_or_default());
+        let mode = table.delivery_mode.unwrap_or_default();
+        let priority = table.priority.unwrap_or_default();
         let time_to_live = table.time_to_live.unwrap_or_default();
         let delay = table.delivery_delay.unwrap_or_default();
         effective_settings.push(format!("{name} {mode:?} {priority:?} {time_to_live:?} {delay:?}"));
@@ -120,7 +127,7 @@ fn keys() -> Vec<Key> {
     for table in TABLES {
         for schema in table.keys {
             keys.push(Key { table, inner: None, schema: *schema });
-            if let Kind::Table(_) = schema.kind {
+            if let KeyKind::Table(_) = schema.kind {
                 keys.extend(schema.nested_keys().into_iter().map(|key| Key {
                     table,
                     inner: Some(schema.name),
@@ -138,7 +145,8 @@ fn keys() -> Vec<Key> {
 /// Builds a TOML configuration that sets every required key, and every other key for which `value_for`
 /// returns a value.
 fn config_text(value_for: impl Fn(Key) -> Option<String>) -> String {
-    let (mut text, mut header) = (String::new(), String::new());
+    let mut text = String::new();
+    let mut header = String::new();
     // TOML requires a table's own keys to precede its nested tables.
     let mut keys = keys();
     keys.sort_by_key(|key| (key.table.name, key.inner));
@@ -167,23 +175,24 @@ fn same_key(key: Key, other: Key) -> bool {
 }
 
 /// Returns valid values for a key of this kind, of which at least one is not the key's default.
-fn valid_values(kind: Kind) -> Vec<String> {
+fn valid_values(kind: KeyKind) -> Vec<String> {
     match kind {
-        Kind::Boolean => vec!["true".to_owned(), "false".to_owned()],
-        Kind::Integer { min, max } => vec![min.to_string(), max.to_string()],
-        Kind::Size { min, .. } => vec![min.to_string()],
-        Kind::Factor | Kind::Concurrency => vec!["5".to_owned()],
-        Kind::Duration { .. } | Kind::DurationOrMilliseconds { .. } => vec!["\"7s\"".to_owned()],
-        Kind::OneOf(words) => words.iter().map(|word| format!("\"{word}\"")).collect(),
-        Kind::Text(_) | Kind::Name(_) => vec!["\"text\"".to_owned()],
-        Kind::List(_) => vec!["[\"a\"]".to_owned()],
-        Kind::Map | Kind::Table(_) | Kind::Tables(_) => Vec::new(),
+        KeyKind::Boolean => vec!["true".to_owned(), "false".to_owned()],
+        KeyKind::Integer { min, max } => vec![min.to_string(), max.to_string()],
+        KeyKind::Size { min, .. } => vec![min.to_string()],
+        KeyKind::Factor | KeyKind::Concurrency => vec!["5".to_owned()],
+        KeyKind::Duration { .. } | KeyKind::DurationOrMilliseconds { .. } => vec!["\"7s\"".to_owned()],
+        KeyKind::OneOf(words) => words.iter().map(|word| format!("\"{word}\"")).collect(),
+        KeyKind::Text(_) | KeyKind::Name(_) => vec!["\"text\"".to_owned()],
+        KeyKind::List(_) => vec!["[\"a\"]".to_owned()],
+        KeyKind::Map | KeyKind::Table(_) | KeyKind::Tables(_) => Vec::new(),
     }
 }
 
 #[test]
 fn broker_has_the_same_defaults_with_and_without_a_configuration() {
-    let (table, directory) = (EmbeddedBrokerConfig::default(), Path::new("data"));
+    let table = EmbeddedBrokerConfig::default();
+    let directory = Path::new("data");
     assert_eq!(broker_settings(&table), BrokerConfig::default());
     assert_eq!(
         format!("{:?}", journal_options(&table, directory)),
@@ -280,7 +289,8 @@ fn factory_registered_in_code_cannot_reuse_the_name_of_a_configured_factory() {
     let document = Document::from_text("config.toml", FACTORY).expect("valid TOML");
     let configuration = document.read(&[]).expect("valid configuration");
     let factory = ConnectionFactory::from_url("vm://other").expect("valid URL");
-    let (clock, factories) = (Clock::system(), [("main".to_owned(), factory)]);
+    let clock = Clock::system();
+    let factories = [("main".to_owned(), factory)];
     let inputs = PlanInputs {
         factories: &factories,
         beans: &[],

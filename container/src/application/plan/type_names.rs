@@ -1,5 +1,6 @@
 //! Resolves the bean and converter type names used in the configuration.
 
+use corriere_config::internal::{ConfigErrorInternals, LocationErrorInternals};
 use corriere_templates::ConverterType;
 
 use crate::beans::BeanType;

@@ -1,4 +1,4 @@
-//! Finds the configured beans that only listeners take, which a process that only sends does not create.
+//! Finds the configured beans that only listeners take as arguments. A send-only process does not create these beans.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,6 @@
 use std::collections::HashSet;
 
+use corriere_config::internal::LocationInternals;
 use corriere_core::ConnectionFactory;
 use corriere_templates::{JmsTemplate, MessageConverter};
 use proptest::prelude::*;

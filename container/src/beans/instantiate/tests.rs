@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::Mutex;
 use std::task::{Context, Waker};
 
+use corriere_config::internal::LocationInternals;
 use proptest::prelude::*;
 
 use super::*;
@@ -36,7 +37,8 @@ enum Behaviour {
 }
 
 fn definition(name: &str, behaviour: Behaviour, log: &Log) -> BeanDefinition {
-    let (bean_name, log) = (name.to_owned(), Arc::clone(log));
+    let bean_name = name.to_owned();
+    let log = Arc::clone(log);
     let constructor: BeanConstructor = Box::new(move |needed| {
         Box::pin(async move {
             log.lock().unwrap().push(format!("make {bean_name}"));

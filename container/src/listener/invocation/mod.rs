@@ -1,6 +1,6 @@
 //! The context of one handler call.
 
-mod participant;
+pub(crate) mod participant;
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 pub use self::participant::{FailedDelivery, Participant};
 use super::{BoxFuture, ListenerError, ListenerThread, Shutdown, ShuttingDown};
 use crate::beans::{Bean, BeanArgument, BeanError, Beans};
+use crate::internal::BeansInternals;
 
 /// The context of one handler call, from which the arguments are extracted.
 #[derive(Debug)]
@@ -30,7 +31,7 @@ pub struct Invocation {
     pub(crate) was_duplicate: bool,
     /// Whether the message is a dead letter that an operator retries.
     pub(crate) is_dead_letter: bool,
-    /// The listener's `timeout`, once its time has begun to run.
+    /// The listener's `timeout`, which is set when the timeout starts to run.
     pub(crate) timeout: Option<Duration>,
     converter: Arc<dyn MessageConverter>,
     beans: Arc<Beans>,
@@ -75,13 +76,6 @@ impl Invocation {
     #[must_use]
     pub fn timeout(&self) -> Option<Duration> {
         self.timeout
-    }
-
-    /// Selects the handler argument to extract next.
-    #[doc(hidden)]
-    pub fn for_argument(&mut self, argument: &BeanArgument) -> &mut Self {
-        self.argument = *argument;
-        self
     }
 
     pub(super) fn thread(&self) -> Arc<ListenerThread> {
@@ -166,12 +160,6 @@ impl Invocation {
         &self.converter
     }
 
-    /// Makes the following arguments use `converter`, and returns the previous one.
-    #[doc(hidden)]
-    pub fn replace_converter(&mut self, converter: Arc<dyn MessageConverter>) -> Arc<dyn MessageConverter> {
-        std::mem::replace(&mut self.converter, converter)
-    }
-
     /// Returns the bean of type `T` for the handler argument that is being extracted.
     ///
     /// If the argument has a `#[bean("name")]` attribute, returns the named bean. Otherwise, looks up the
@@ -191,6 +179,19 @@ impl Invocation {
     #[must_use]
     pub fn beans(&self) -> &Beans {
         &self.beans
+    }
+
+    /// Selects the handler argument to extract next.
+    #[doc(hidden)]
+    pub fn for_argument(&mut self, argument: &BeanArgument) -> &mut Self {
+        self.argument = *argument;
+        self
+    }
+
+    /// Makes the following arguments use `converter`, and returns the previous one.
+    #[doc(hidden)]
+    pub fn replace_converter(&mut self, converter: Arc<dyn MessageConverter>) -> Arc<dyn MessageConverter> {
+        std::mem::replace(&mut self.converter, converter)
     }
 }
 

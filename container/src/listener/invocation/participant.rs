@@ -5,6 +5,7 @@ use std::fmt::Debug;
 
 use async_trait::async_trait;
 use corriere_core::provider::CauseKind;
+use easy_ext::ext;
 
 use super::Invocation;
 use crate::listener::ListenerError;
@@ -56,21 +57,6 @@ pub struct FailedDelivery<'a> {
 }
 
 impl Invocation {
-    /// Adds a participant to this call, in place of any other of its type.
-    #[doc(hidden)]
-    pub fn join<P: Participant>(&mut self, participant: P) {
-        self.participants.retain(|other| !(&**other as &dyn Any).is::<P>());
-        self.participants.push(Box::new(participant));
-    }
-
-    /// Returns the participant of type `P`, if one has joined.
-    #[doc(hidden)]
-    pub fn participant<P: Participant>(&mut self) -> Option<&mut P> {
-        self.participants
-            .iter_mut()
-            .find_map(|participant| (&mut **participant as &mut dyn Any).downcast_mut())
-    }
-
     pub(crate) fn has_participant(&self) -> bool {
         !self.participants.is_empty()
     }
@@ -96,7 +82,7 @@ impl Invocation {
         result
     }
 
-    /// Offers the failed message to each participant, until one decides its fate.
+    /// Offers the failed message to each participant, until one decides what happens to it.
     pub(crate) async fn offer_failure(&mut self, failure: FailedDelivery<'_>) -> Custody {
         for mut participant in std::mem::take(&mut self.participants) {
             let custody = participant.take_over(self, failure).await;
@@ -105,5 +91,22 @@ impl Invocation {
             }
         }
         Custody::Broker
+    }
+}
+
+/// The methods of [`Invocation`] that only Corriere's own crates call.
+#[ext(InvocationParticipantInternals)]
+pub impl Invocation {
+    /// Adds a participant to this call, in place of any other of its type.
+    fn join<P: Participant>(&mut self, participant: P) {
+        self.participants.retain(|other| !(&**other as &dyn Any).is::<P>());
+        self.participants.push(Box::new(participant));
+    }
+
+    /// Returns the participant of type `P`, if one has joined.
+    fn participant<P: Participant>(&mut self) -> Option<&mut P> {
+        self.participants
+            .iter_mut()
+            .find_map(|participant| (&mut **participant as &mut dyn Any).downcast_mut())
     }
 }

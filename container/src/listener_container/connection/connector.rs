@@ -11,7 +11,7 @@ use tokio::sync::{Mutex as AsyncMutex, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::source::ConnectionSource;
-use super::worker_connections::Lanes;
+use super::worker_connections::WorkerConnections;
 use crate::listener_container::ContainerSettings;
 
 /// Opens the container's connection and reopens it after a failure.
@@ -28,7 +28,7 @@ pub(crate) struct Connector {
     connection: AsyncMutex<Option<Arc<Connection>>>,
     /// A weak reference to `connection`, so that status checks need not wait for a worker that is connecting.
     observed: Mutex<Weak<Connection>>,
-    lanes: Lanes,
+    worker_connections: WorkerConnections,
     failure: watch::Sender<Option<String>>,
     /// The number of failures since a worker last subscribed.
     failure_count: AtomicU32,
@@ -44,7 +44,7 @@ impl Connector {
             backoff: Backoff::new(settings.recovery_interval, settings.maximum_recovery_interval),
             connection: AsyncMutex::new(None),
             observed: Mutex::default(),
-            lanes: Lanes::new(settings),
+            worker_connections: WorkerConnections::new(settings),
             failure: watch::Sender::new(None),
             failure_count: AtomicU32::new(0),
             refused: CancellationToken::new(),
@@ -68,7 +68,7 @@ impl Connector {
     /// the next caller takes over reconnecting. `on_error` is called for each failed attempt.
     pub(crate) async fn connection(&self, worker: u64, on_error: impl Fn(&JmsError)) -> Connection {
         let main = self.main_connection(on_error).await;
-        self.lanes.choose(worker, main, &self.source).await
+        self.worker_connections.choose(worker, main, &self.source).await
     }
 
     async fn main_connection(&self, on_error: impl Fn(&JmsError)) -> Connection {
@@ -137,7 +137,7 @@ impl Connector {
     /// Returns the error that currently prevents the container from receiving messages, if any.
     pub(crate) fn failure(&self) -> Option<String> {
         if self.observed.lock().upgrade().is_some_and(|connection| connection.is_interrupted())
-            || self.lanes.connections().any(|connection| connection.is_interrupted())
+            || self.worker_connections.connections().any(|connection| connection.is_interrupted())
         {
             return Some("the connection to the broker was interrupted; reconnecting".to_owned());
         }
@@ -147,7 +147,7 @@ impl Connector {
     /// Returns the connections that the workers use.
     pub(crate) fn connections(&self) -> Vec<Connection> {
         let main = self.observed.lock().upgrade();
-        main.into_iter().chain(self.lanes.connections()).map(Arc::unwrap_or_clone).collect()
+        main.into_iter().chain(self.worker_connections.connections()).map(Arc::unwrap_or_clone).collect()
     }
 
     /// Returns the capabilities of the current connection, if there is one.
@@ -167,11 +167,11 @@ impl Connector {
         &self.refused
     }
 
-    /// Removes and returns the connections so that the caller can close them. Omits one that a worker is still
+    /// Removes and returns the connections so that the caller can close them. Omits a connection that a worker is still
     /// opening, or that another container still uses.
     pub(crate) fn take(&self) -> Vec<Connection> {
         let main = self.connection.try_lock().ok().and_then(|mut main| main.take()).and_then(Arc::into_inner);
-        self.lanes.take().chain(main).collect()
+        self.worker_connections.take().chain(main).collect()
     }
 
     fn set_failure(&self, failure: Option<String>) {

@@ -6,6 +6,7 @@
 
 use std::sync::{Arc, Weak};
 
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{Connection, ConnectionFactory, Destination, JmsError, SlowConsumer};
 use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;

@@ -1,7 +1,7 @@
-//! Finds what holds a listener back. The status, and through it the log, the health, the console and the metrics, have no
-//! other source.
+//! Finds what holds a listener back. This module is the only source of holds for the listener's status, and through the status
+//! for the log, the health report, the console and the metrics.
 //!
-//! This folder only reads the container's `state`.
+//! This folder reads the container's `state`, and changes nothing. `watchdog` logs holds and stalled handlers.
 
 pub(super) mod watchdog;
 
@@ -22,7 +22,8 @@ use crate::display;
 use crate::hold::{Hold, HoldReason};
 use crate::middleware::Pause;
 
-/// How long a send must be unanswered until the status reports back pressure. Flow control does not tell the client.
+/// How long a send must be unanswered before the status reports back pressure. A broker's flow control does not notify the
+/// client.
 const BLOCKED_SEND_THRESHOLD: Duration = Duration::from_secs(1);
 /// How long a healthy listener may wait for the broker to answer a request. A provider reports its own trouble only to open
 /// consumers, and a waiting worker may have none.
@@ -74,7 +75,7 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
             || format!("the broker has not opened the listener's consumer within {MAX_ANSWER_TIME:?}");
         status.connection_error.get_or_insert_with(silence);
     }
-    status.stuck = status.stuck.or_else(|| shared.chain().long_waits.as_ref()?.problem());
+    status.stuck = status.stuck.or_else(|| shared.chain().stored_retries.as_ref()?.problem());
     let holds = holds(shared, &status, &windows);
     status.hold = holds.iter().find(|hold| hold.is_fault).or(holds.first()).cloned();
     status

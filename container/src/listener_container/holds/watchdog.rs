@@ -1,4 +1,4 @@
-//! Logs the handlers that do not return, and whatever holds a listener back without having logged that itself.
+//! Logs the handlers that do not return, and the holds that no other code logs.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +14,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time after which the same kind of hold is logged again. A listener can be at its limit all day.
 const REPEAT_INTERVAL: Duration = Duration::from_mins(10);
 
-/// Returns when the container stops. It looks at intervals, so that a message needs no timer of its own.
+/// Logs stalled handlers and holds until the container stops. This task checks at intervals, so that a message needs no timer
+/// of its own.
 pub(crate) async fn watch(shared: Arc<Shared>) {
     let interval = CHECK_INTERVAL.min(shared.settings.options.stall_threshold);
     let mut previous_check = Instant::now();
@@ -55,7 +56,7 @@ fn has_own_line(hold: &Hold) -> bool {
         HoldReason::Paused | HoldReason::Disconnected | HoldReason::CircuitBreaker | HoldReason::Stalled => {
             true
         }
-        // The line about the message does not say that its hold has become a fault.
+        // The log line about the failed message does not say that the hold has since become a fault.
         HoldReason::BlockingRetry | HoldReason::RateLimited => !hold.is_fault,
         _ => false,
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::{AckKind, Capability, CauseKind};
 use corriere_core::{Delivery, RedeliveryOverrides, RedeliveryPolicy};
 
@@ -16,9 +17,10 @@ pub(crate) struct FailedAttempt {
     pub(crate) number: u32,
     /// The number of attempts that the policy allows, or `None` if there is no limit.
     pub(crate) limit: Option<u32>,
-    /// `None` if the message gets no further attempt.
+    /// The next attempt, or `None` if the message gets no further attempt.
     pub(crate) next: Option<NextAttempt>,
-    /// Whether a Corriere server may apply another limit and other delays than these, which are the listener's or the default.
+    /// Whether a Corriere server may override the limit and the delays in this value, which come from the listener's policy or
+    /// the default one.
     pub(crate) may_server_override: bool,
 }
 
@@ -27,7 +29,7 @@ pub(crate) struct NextAttempt {
     pub(crate) cause: CauseKind,
     /// The delay without jitter.
     pub(crate) delay: Duration,
-    /// Whether the delay is the handler's or the listener's own, or the client knows the broker's policy.
+    /// Whether `delay` is certain, because the handler or the listener has set it, or the client knows the broker's policy.
     pub(crate) is_delay_known: bool,
     /// Whether the worker receives nothing else until the message comes back.
     pub(crate) blocks_worker: bool,

@@ -1,12 +1,13 @@
 //! A connection on which a message from this process looks like one from the broker.
 //!
-//! A handler needs a real session for its sends, its reply and its transaction. This connection forwards those to the
-//! broker. It keeps only the commands for its own subscriptions, each of which delivers one message once.
+//! A handler needs a real session for its sends, its reply and its transaction. This connection forwards those commands to the
+//! broker. It answers only the commands for its own subscriptions, each of which delivers its messages once.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_core::internal::{ConnectionFactoryConnectionInternals, ConnectionFactoryInternals};
 use corriere_core::provider::{
     Ack, AckKind, Capabilities, Command, Confirmation, ConnectOptions, DeliverySink, Dispatch, Event,
     Provider, ProviderConnection, ProviderError, Receipt, Subscribe,
@@ -27,10 +28,10 @@ pub(crate) struct Attempt {
     pub(crate) message: Arc<Message>,
     pub(crate) delivery_count: u32,
     pub(crate) is_last: bool,
-    /// The lease on a stored retry. Its loss reaches the handler like that of a message which the broker takes back.
+    /// The lease on a stored retry. The handler sees the loss of the lease as if the broker had taken the message back.
     pub(crate) lease: Option<Arc<dyn Lease>>,
-    /// Gets the ack that settles the delivery. It is dropped if the session ends first.
-    pub(crate) verdict: oneshot::Sender<AckKind>,
+    /// The channel for the ack that settles the delivery. The sender is dropped if the session ends first.
+    pub(crate) ack_sender: oneshot::Sender<AckKind>,
 }
 
 #[derive(Clone, Debug)]
@@ -41,7 +42,7 @@ pub(crate) struct Loopback {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The attempts whose consumers are being opened, by the queue that each will ask for.
+    /// The attempts whose consumers are being opened, by the name of the queue that each consumer will subscribe to.
     expected: HashMap<Destination, Vec<Attempt>>,
     subscriptions: HashMap<SubscriptionId, Local>,
 }
@@ -56,8 +57,8 @@ struct Local {
 
 #[derive(Debug)]
 struct Pending {
-    /// `None` once the delivery is settled.
-    verdict: Option<oneshot::Sender<AckKind>>,
+    /// The channel for the ack that settles the delivery, or `None` once the delivery is settled.
+    ack_sender: Option<oneshot::Sender<AckKind>>,
     /// The open transaction that has acknowledged the delivery.
     transaction: Option<TransactionId>,
 }
@@ -72,7 +73,7 @@ impl Loopback {
         Ok(Self { connection, state })
     }
 
-    /// Opens a consumer whose buffer holds the messages of `attempts`. The broker never learns of its queue.
+    /// Opens a consumer whose buffer holds the messages of `attempts`. The broker never learns of the consumer's queue.
     pub(crate) async fn consumer(
         &self,
         session: &Session,
@@ -151,17 +152,19 @@ impl ProviderConnection for LoopbackConnection {
 }
 
 impl LoopbackConnection {
-    /// Delivers the messages that `subscribe` asks for. Returns `false` if it asks for a queue of the broker.
+    /// Opens a local subscription, and delivers the messages that `subscribe` asks for. Returns `false` if `subscribe` names a
+    /// queue of the broker.
     fn open(&self, subscribe: &Subscribe) -> bool {
         let Subscribe { subscription, session, .. } = *subscribe;
         let mut state = self.state.lock();
         let Some(attempts) = state.expected.remove(&subscribe.destination) else { return false };
         let lease = attempts.first().and_then(|attempt| attempt.lease.clone());
         let loss_watch = lease.map(|lease| self.revoke_when_lost(lease, subscription, attempts.len() as u64));
-        let (mut deliveries, mut dispatches) = (Vec::new(), Vec::new());
+        let mut deliveries = Vec::new();
+        let mut dispatches = Vec::new();
         for (number, attempt) in (1..).zip(attempts) {
-            let Attempt { message, delivery_count, is_last: is_last_attempt, verdict, .. } = attempt;
-            deliveries.push(Pending { verdict: Some(verdict), transaction: None });
+            let Attempt { message, delivery_count, is_last: is_last_attempt, ack_sender, .. } = attempt;
+            deliveries.push(Pending { ack_sender: Some(ack_sender), transaction: None });
             dispatches.push(Dispatch {
                 subscription,
                 number,
@@ -190,13 +193,14 @@ impl LoopbackConnection {
         }))
     }
 
-    /// Commits the sends of a transaction, and only then lets its ack count.
+    /// Commits the sends of a transaction at the broker, and settles the `acknowledged` deliveries only if that succeeds.
     fn commit(&self, command: Command, acknowledged: Vec<(SubscriptionId, usize)>) -> Receipt {
         let committed = self.broker.submit(command);
         if acknowledged.is_empty() {
             return committed;
         }
-        let (state, (confirmer, receipt)) = (Arc::clone(&self.state), Receipt::pending());
+        let state = Arc::clone(&self.state);
+        let (confirmer, receipt) = Receipt::pending();
         tokio::spawn(async move {
             let outcome = committed.await;
             for (subscription, index) in acknowledged {
@@ -213,7 +217,7 @@ impl LoopbackConnection {
 }
 
 impl State {
-    /// Returns `false` if `ack` is for a subscription of the broker.
+    /// Applies `ack` to the deliveries of a local subscription. Returns `false` if `ack` is for a subscription of the broker.
     fn acknowledge(&mut self, ack: &Ack) -> bool {
         let Some(local) = self.subscriptions.get_mut(&ack.subscription) else { return false };
         for (number, delivery) in (1..).zip(&mut local.deliveries) {
@@ -243,9 +247,9 @@ impl State {
 
 impl Pending {
     fn settle(&mut self, kind: AckKind) {
-        if let Some(verdict) = self.verdict.take() {
-            // The retry may have been given up, and then keeps the dead letter.
-            _ = verdict.send(kind);
+        if let Some(ack_sender) = self.ack_sender.take() {
+            // The receiver is gone if the retry was abandoned. The dead letter then stays where it is.
+            _ = ack_sender.send(kind);
         }
     }
 }

@@ -1,6 +1,8 @@
-//! When a failed message is tried again, and the retries that wait outside the broker: in the data source, or as dead letters.
+//! Predicts when a failed message is tried again, and holds the retries that wait outside the broker: stored retries, and dead
+//! letters that an operator retries.
 //!
-//! This folder may use the settings and the data source. It never calls a handler; a worker takes what is `pending`.
+//! This folder may use the settings, the data source and, in `loopback`, a connection of its own.
+//! It never calls a handler; a worker takes what is `pending`.
 
 pub(super) mod attempt;
 pub(super) mod loopback;

@@ -8,19 +8,20 @@ use tokio::sync::Notify;
 
 use super::loopback::{Attempt, Loopback};
 
-/// Hands dead letters to the workers, and keeps one from running beside another message of its group.
+/// Hands retried dead letters and due stored retries to the workers, and keeps a dead letter from running beside another
+/// message of its group.
 ///
-/// The broker keeps a group's messages apart, but knows nothing of a retried one. During a retry, the workers therefore
-/// [enter](Self::enter) the group of each message. A letter with a group waits until all of them do that.
+/// The broker keeps a group's messages apart, but knows nothing of a retried one. While dead letters are retried, the workers
+/// therefore [enter](Self::enter) the group of each message. A dead letter with a group waits until all workers do so.
 #[derive(Debug, Default)]
-pub(crate) struct Offers {
+pub(crate) struct PendingRetries {
     state: Mutex<State>,
     group_left: Notify,
 }
 
-/// The messages of one handler call.
+/// The retried messages for one handler call.
 #[derive(Debug)]
-pub(crate) struct Offer {
+pub(crate) struct PendingRetry {
     pub(crate) loopback: Loopback,
     pub(crate) attempts: Vec<Attempt>,
     pub(crate) is_dead_letter: bool,
@@ -28,18 +29,18 @@ pub(crate) struct Offer {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The due retries from the data source, which have no groups.
-    stored: VecDeque<Offer>,
-    /// The connection of the running retry.
+    /// The stored retries that are due. Stored retries have no groups.
+    stored: VecDeque<PendingRetry>,
+    /// The connection of the running retry of dead letters, if there is one.
     loopback: Option<Loopback>,
     waiting: VecDeque<Attempt>,
-    /// The workers that have learnt of the running retry.
+    /// The ids of the workers that have learnt of the running retry of dead letters.
     aware: HashSet<u64>,
     /// The groups that have a message in a handler.
     entered: HashSet<String>,
 }
 
-impl Offers {
+impl PendingRetries {
     pub(crate) fn begin(&self, loopback: Loopback) {
         self.state.lock().loopback = Some(loopback);
     }
@@ -55,19 +56,19 @@ impl Offers {
         self.state.lock().waiting.push_back(attempt);
     }
 
-    /// Drops the attempts that no worker has taken.
+    /// Drops the attempts of dead letters that no worker has taken.
     pub(crate) fn withdraw(&self) {
         self.state.lock().waiting.clear();
     }
 
-    pub(crate) fn add_stored(&self, offer: Offer) {
-        self.state.lock().stored.push_back(offer);
+    pub(crate) fn add_stored(&self, pending_retry: PendingRetry) {
+        self.state.lock().stored.push_back(pending_retry);
     }
 
     /// Drops the stored retries that no worker has taken.
     pub(crate) fn withdraw_stored(&self) {
         let withdrawn = std::mem::take(&mut self.state.lock().stored);
-        // An offer can have the last handle of its connection, which must not close under the lock.
+        // A pending retry can have the last handle of its connection, which must not close under the lock.
         drop(withdrawn);
     }
 
@@ -76,7 +77,7 @@ impl Offers {
         !state.waiting.is_empty() || !state.stored.is_empty()
     }
 
-    /// Returns whether there can be offers. If so, `worker` must enter the group of each message from now on.
+    /// Returns whether there can be pending retries. If so, `worker` must enter the group of each message from now on.
     pub(crate) fn inform(&self, worker: u64) -> bool {
         let mut state = self.state.lock();
         let is_running = state.loopback.is_some();
@@ -86,16 +87,17 @@ impl Offers {
         is_running || !state.stored.is_empty()
     }
 
-    /// Takes the oldest attempt that can start, and enters its group. `workers` are those that have a session.
-    pub(crate) fn take(&self, workers: &[u64]) -> Option<(Offer, Entered<'_>)> {
+    /// Takes the oldest retry that can start, and enters its group. Dead letters come before stored retries. `workers` are the
+    /// ids of the workers that have a session.
+    pub(crate) fn take(&self, workers: &[u64]) -> Option<(PendingRetry, Entered<'_>)> {
         if let Some(letter) = self.take_letter(workers) {
             return Some(letter);
         }
-        let offer = self.state.lock().stored.pop_front()?;
-        Some((offer, Entered { offers: self, groups: Vec::new() }))
+        let pending_retry = self.state.lock().stored.pop_front()?;
+        Some((pending_retry, Entered { pending_retries: self, groups: Vec::new() }))
     }
 
-    fn take_letter(&self, workers: &[u64]) -> Option<(Offer, Entered<'_>)> {
+    fn take_letter(&self, workers: &[u64]) -> Option<(PendingRetry, Entered<'_>)> {
         let mut state = self.state.lock();
         let loopback = state.loopback.clone()?;
         let are_aware = workers.iter().all(|worker| state.aware.contains(worker));
@@ -107,12 +109,12 @@ impl Offers {
         let groups = Vec::from_iter(attempt.message.group_id().map(str::to_owned));
         state.entered.extend(groups.iter().cloned());
         Some((
-            Offer { loopback, attempts: vec![attempt], is_dead_letter: true },
-            Entered { offers: self, groups },
+            PendingRetry { loopback, attempts: vec![attempt], is_dead_letter: true },
+            Entered { pending_retries: self, groups },
         ))
     }
 
-    /// Waits until no handler has a message of the groups of `deliveries`. Cancel safe.
+    /// Waits until no handler has a message of the groups of `deliveries`, and then enters these groups. Cancel safe.
     pub(crate) async fn enter(&self, deliveries: &[Delivery]) -> Entered<'_> {
         let groups: Vec<_> = deliveries.iter().filter_map(|it| it.group_id()).map(str::to_owned).collect();
         loop {
@@ -121,7 +123,7 @@ impl Offers {
                 let mut state = self.state.lock();
                 if !groups.iter().any(|group| state.entered.contains(group)) {
                     state.entered.extend(groups.iter().cloned());
-                    return Entered { offers: self, groups };
+                    return Entered { pending_retries: self, groups };
                 }
             }
             left.await;
@@ -129,18 +131,18 @@ impl Offers {
     }
 }
 
-/// The groups of a running handler, which it leaves when this value is dropped.
+/// The groups that a running handler has entered. The handler leaves them when this value is dropped.
 pub(crate) struct Entered<'a> {
-    offers: &'a Offers,
+    pending_retries: &'a PendingRetries,
     groups: Vec<String>,
 }
 
 impl Drop for Entered<'_> {
     fn drop(&mut self) {
-        let mut state = self.offers.state.lock();
+        let mut state = self.pending_retries.state.lock();
         for group in &self.groups {
             state.entered.remove(group);
         }
-        self.offers.group_left.notify_waiters();
+        self.pending_retries.group_left.notify_waiters();
     }
 }

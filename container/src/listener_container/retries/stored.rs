@@ -1,7 +1,8 @@
-//! Moves messages that must wait for a long time from their broker to the data source.
+//! Stores retries: moves a message that must wait for a long time from its broker to the data source.
 //!
-//! Most brokers cannot delay a redelivery, so the message would stay unacknowledged in this process, which bounds their
-//! number and forgets their delays. The row commits before the acknowledgement. `due_retries` takes it from there.
+//! Most brokers cannot delay a redelivery, so the message would stay unacknowledged in this process. That limits the number of
+//! waiting messages, and a restart forgets their delays. The row commits before the message is acknowledged. The module
+//! `due_retries` hands the message back to a worker when it is due.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
@@ -11,57 +12,62 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use corriere_core::attempts::Attempts;
+use corriere_core::internal::{ConnectionFactoryInternals, DeliveryInternals, DestinationInternals};
 use corriere_core::message::must_stay_in_broker;
 use corriere_core::provider::{Capability, Cause, CauseKind};
 use corriere_core::{Clock, Delivery, Destination, Message, RedeliveryPolicy};
 use parking_lot::Mutex;
 
 use crate::beans::Beans;
+use crate::internal::BeanInternals;
 use crate::listener::AckMode;
 use crate::listener_container::ContainerSettings;
-use crate::stored_retries::{RetryTable, Wait};
+use crate::stored_retries::{RetryStore, Wait};
 
-/// How long a message waits in the process, in all. ActiveMQ's six quick retries fit, but no delay of `patient`.
+/// The longest total time for which a message waits in the process instead of being stored. ActiveMQ's six quick retries fit
+/// into this time, but no delay of the `patient` policy does.
 const MAX_LOCAL_WAIT: Duration = Duration::from_secs(8);
-/// Keeps a statement below every database's limit on parameters.
+/// The maximum number of messages in one insert, which keeps the statement below every database's limit on parameters.
 const MAX_INSERTED_MESSAGES: usize = 1_000;
-/// Bounds [`LongWaits::failed_once`], which never learns of a success.
+/// The maximum size of [`StoredRetries::failed_once`], from which a message that succeeds is never removed.
 const MAX_REMEMBERED_IDS: usize = 10_000;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the workers leave the database alone after it has failed, so that it does not slow them down.
+/// How long the workers store no retries after a request has failed, so that a failing database does not slow them down.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(15);
 
 /// A listener's access to its stored retries.
 #[derive(Debug)]
-pub(crate) struct LongWaits {
-    pub(crate) table: Arc<dyn RetryTable>,
+pub(crate) struct StoredRetries {
+    pub(crate) table: Arc<dyn RetryStore>,
     pub(crate) owner: String,
     pub(crate) policy: RedeliveryPolicy,
-    /// Whether the data source accepts further retries.
+    /// Whether the data source accepts new retries.
     is_enabled: bool,
-    /// What keeps the listener's retries in the process, unless the broker turns out to store them itself.
-    obstacle: Option<Obstacle>,
+    /// The conflict that keeps the listener's retries in the process, unless the broker turns out to store them itself.
+    conflict: Option<StoredRetryConflict>,
     is_job: bool,
     has_warned: AtomicBool,
     clock: Clock,
-    /// The ids of the messages in the process with one failure. Their delivery count is that of one which is only flagged.
+    /// The ids of the messages that have failed once and wait in the process. The delivery count cannot tell them from messages
+    /// that are flagged as redelivered without having failed.
     failed_once: Mutex<HashSet<String>>,
-    /// When and why the latest request has failed.
+    /// The time and the description of the latest failed request.
     outage: Mutex<Option<(Instant, String)>>,
-    /// Why a row has found no way to its dead-letter queue, and until when that counts as a problem.
+    /// Until when a failure to dead-letter a stored retry counts as a problem, and the description of that failure.
     stuck_letter: Mutex<Option<(Instant, String)>>,
 }
 
 /// A guarantee that a listener would lose if its retries waited in a data source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Obstacle {
-    /// The broker commits the sends together with the acknowledgement, but could not with the deletion of a row.
+pub(crate) enum StoredRetryConflict {
+    /// The broker commits the listener's sends atomically with the acknowledgement, but could not commit them atomically with
+    /// the deletion of a row.
     AtomicCommit,
-    /// Only the broker knows the dead-letter queue, and it moves only the messages that it has.
+    /// Only the broker knows the dead-letter queue, and the broker can dead-letter only the messages that it still has.
     UnknownDeadLetterQueue,
 }
 
-impl Obstacle {
+impl StoredRetryConflict {
     fn of(settings: &ContainerSettings) -> Option<Self> {
         let profile = settings.factory.profile();
         if profile.has_atomic_transactions && settings.acknowledge == AckMode::Transacted {
@@ -73,7 +79,7 @@ impl Obstacle {
         }
     }
 
-    /// Describes the consequence, and the settings that change it.
+    /// Describes the consequence of the conflict, and the settings that resolve it.
     pub(crate) fn advice(self) -> &'static str {
         match self {
             Self::AtomicCommit => {
@@ -94,11 +100,12 @@ fn total_delay(policy: &RedeliveryPolicy) -> Duration {
     retries.map(|failures| policy.delay_after(failures)).fold(Duration::ZERO, Duration::saturating_add)
 }
 
-impl LongWaits {
-    /// Returns `None` if there is no table, as under the test kit, whose broker keeps the retries.
+impl StoredRetries {
+    /// Returns the listener's access to its retry store. Returns `None` if there is no store, as under the test kit, whose
+    /// broker keeps the retries.
     pub(crate) fn of(settings: &ContainerSettings, beans: &Beans) -> Option<Self> {
-        let table = beans.named::<dyn RetryTable>(settings.retry_data_source.as_ref()?).ok()?.into_arc();
-        // The listener's id is no part of it, so that renaming a function strands nothing.
+        let table = beans.named::<dyn RetryStore>(settings.retry_data_source.as_ref()?).ok()?.into_arc();
+        // The owner name omits the listener's id, so that renaming the listener's function strands no retries.
         let mut owner = vec![settings.destination.to_string()];
         owner.extend(settings.subscriber().properties().map(|(_, value)| value.to_owned()));
         owner.extend(settings.selector.as_ref().map(ToString::to_string));
@@ -107,7 +114,7 @@ impl LongWaits {
             owner: owner.join(" "),
             policy: settings.redelivery_policy(),
             is_enabled: settings.stores_retries,
-            obstacle: Obstacle::of(settings),
+            conflict: StoredRetryConflict::of(settings),
             is_job: settings.job.is_some(),
             has_warned: AtomicBool::new(false),
             clock: settings.clock.clone(),
@@ -117,30 +124,31 @@ impl LongWaits {
         })
     }
 
-    /// Returns the obstacle if the listener has asked for longer waits than the default, and expects them to be stored.
-    pub(crate) fn obstacle_to_long_retries(&self) -> Option<Obstacle> {
+    /// Returns the conflict that prevents stored retries, if the listener has asked for longer delays than the default and
+    /// expects its retries to be stored.
+    pub(crate) fn conflict_with_long_delays(&self) -> Option<StoredRetryConflict> {
         let default = total_delay(&RedeliveryPolicy::default().with_default_backoff());
         let is_long = total_delay(&self.policy.for_message(false)) > default;
         let would_store = self.is_enabled && !self.policy.blocks_consumer(CauseKind::Failure, false);
         // A job has only inherited its policy, and its next occurrence makes up for a retry that ends early.
-        if is_long && would_store && !self.is_job { self.obstacle } else { None }
+        if is_long && would_store && !self.is_job { self.conflict } else { None }
     }
 
     /// Warns once if a listener's long retries stay in the process.
-    pub(crate) fn warn_about_obstacle(&self) {
+    pub(crate) fn warn_about_conflict(&self) {
         if !self.has_warned.swap(true, Ordering::Relaxed)
-            && let Some(obstacle) = self.obstacle_to_long_retries()
+            && let Some(conflict) = self.conflict_with_long_delays()
         {
             tracing::warn!(
                 source = self.owner.as_str(),
                 "the listener's redelivery policy is longer than the default, but {}",
-                obstacle.advice()
+                conflict.advice()
             );
         }
     }
 
-    /// Stores those of `deliveries` that should not wait in the process, and returns them. The caller acknowledges these,
-    /// and releases the others.
+    /// Stores those of `deliveries` that should not wait in the process, and returns them. The caller acknowledges the returned
+    /// deliveries, and releases the others.
     pub(crate) async fn store<'a>(
         &self,
         deliveries: &'a [Delivery],
@@ -149,9 +157,10 @@ impl LongWaits {
     ) -> Vec<&'a Delivery> {
         let mut stored = Vec::new();
         for deliveries in deliveries.chunks(MAX_INSERTED_MESSAGES) {
-            let (mut chosen, mut rows) = (Vec::new(), Vec::<(&Message, Wait)>::new());
+            let mut chosen = Vec::new();
+            let mut rows = Vec::<(&Message, Wait)>::new();
             for delivery in deliveries {
-                if let Some(wait) = self.long_wait(delivery, delay, cause) {
+                if let Some(wait) = self.stored_retry_wait(delivery, delay, cause) {
                     chosen.push(delivery);
                     rows.push((delivery.message(), wait));
                 }
@@ -167,20 +176,20 @@ impl LongWaits {
         stored
     }
 
-    /// Returns the next wait of `delivery`, unless that stays in the process.
-    fn long_wait(&self, delivery: &Delivery, delay: Option<Duration>, cause: &Cause) -> Option<Wait> {
+    /// Returns the next wait of `delivery` if the message should be stored, or `None` if it stays in the process.
+    fn stored_retry_wait(&self, delivery: &Delivery, delay: Option<Duration>, cause: &Cause) -> Option<Wait> {
         if !self.may_store(delivery, cause.kind) {
             return None;
         }
         let id = delivery.headers().jms_message_id();
         let mut failed_once = self.failed_once.lock();
         let failures = match delivery.delivery_count() {
-            // In doubt, the message gets one attempt more instead of one fewer.
+            // If the first failure is not remembered, the message gets one attempt more instead of one fewer.
             2 => u32::from(id.as_ref().is_some_and(|id| failed_once.remove(id))),
             count => count.saturating_sub(1),
         };
         let wait = self.next_wait(delivery, failures, delay, cause).ok()?;
-        // Its earlier delays count too, because RabbitMQ limits how long it stays unacknowledged.
+        // The message's earlier delays count too, because RabbitMQ limits how long a message stays unacknowledged.
         if wait.delay.saturating_mul(wait.failures.max(1)) > MAX_LOCAL_WAIT && self.outage().is_none() {
             return Some(wait);
         }
@@ -197,13 +206,14 @@ impl LongWaits {
         let must_wait = match cause {
             CauseKind::Postponed => true,
             CauseKind::Failure => !delivery.is_last_attempt(),
-            // The first such failure is retried at once.
+            // The first conversion failure is retried at once.
             CauseKind::Conversion => delivery.delivery_count() > 1 && !delivery.is_last_attempt(),
             _ => false,
         };
         let capabilities = delivery.session().connection().capabilities();
         let is_grouped = delivery.group_id().is_some() && capabilities.has(Capability::MessageGroups);
-        // The provider can find that the queue has one active consumer. A standby would run a stored retry too.
+        // The provider may have found that the queue has a single active consumer. Its retries are not stored, because a
+        // standby would run them too.
         let is_exclusive =
             delivery.headers().destination.as_ref().is_some_and(Destination::consumer_exclusive);
         let holds_back = is_grouped || is_exclusive || self.policy.blocks_consumer(cause, false);
@@ -211,11 +221,12 @@ impl LongWaits {
         {
             return false;
         }
-        self.warn_about_obstacle();
-        self.is_enabled && self.obstacle.is_none() && !must_stay_in_broker(delivery)
+        self.warn_about_conflict();
+        self.is_enabled && self.conflict.is_none() && !must_stay_in_broker(delivery)
     }
 
-    /// Records that a request has failed. Messages wait in the process until none has for a while.
+    /// Records that a request to the retry store has failed. Failed messages wait in the process until no request has failed
+    /// for `OUTAGE_PAUSE`.
     pub(crate) fn report_outage(&self, error: &anyhow::Error) {
         let problem = format!("cannot store or run the retries in the data source: {error}");
         if self.outage().is_none() {
@@ -224,7 +235,8 @@ impl LongWaits {
         *self.outage.lock() = Some((Instant::now(), problem));
     }
 
-    /// Records that the broker has refused the letter of a row. That degrades the listener's health for `duration`.
+    /// Records that the broker has refused the dead letter of a stored retry. The refusal degrades the listener's health for
+    /// `duration`.
     pub(crate) fn report_stuck_letter(&self, error: &anyhow::Error, duration: Duration) {
         let problem =
             format!("a stored retry has used up its attempts, but cannot be dead-lettered: {error}");
@@ -242,7 +254,8 @@ impl LongWaits {
         (failed_at.elapsed() < OUTAGE_PAUSE).then_some(problem)
     }
 
-    /// Returns the wait after another attempt of a message with earlier `failures`, or their final number if it was the last.
+    /// Returns the wait that follows another attempt of a message that had `failures` earlier failures. If the attempt was the
+    /// last, returns the final number of failures as the error.
     pub(crate) fn next_wait(
         &self,
         message: &Message,
@@ -250,7 +263,7 @@ impl LongWaits {
         delay: Option<Duration>,
         cause: &Cause,
     ) -> Result<Wait, u32> {
-        // A row does not record the one conversion failure that is free, so each counts.
+        // A row does not record whether the message has had its one free conversion failure, so every such failure counts.
         let mut attempts = Attempts::resume(failures, true, false);
         let seed = RandomState::new().hash_one(failures);
         let outcome = attempts.record_failure(cause.kind, delay, &self.policy.for_message(false), seed);
@@ -265,7 +278,7 @@ impl LongWaits {
     }
 }
 
-/// Fails if a request to the database or the broker hangs.
+/// Awaits a request to the database or the broker, and fails if that takes longer than `REQUEST_TIMEOUT`.
 pub(crate) async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
     let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
     response.map_err(|_| anyhow!("no response within {REQUEST_TIMEOUT:?}"))?

@@ -4,10 +4,12 @@ use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 
 use corriere_core::client::{Output, OwnedSession};
+use corriere_core::internal::{ConnectionFactoryInternals, MessageInternals, PropertiesInternals};
 use corriere_core::message::GROUP_ID;
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::Capability;
 use corriere_core::{Delivery, Destination, DiscardReason, Message, Session};
+use corriere_templates::internal::DestinationRefInternals;
 use corriere_templates::telemetry::SendObservation;
 
 use crate::listener::{ListenerError, OutgoingReply};
@@ -61,7 +63,7 @@ pub(crate) fn prepare(
         headers.correlation_id.take().or_else(|| request.correlation_id.clone()).or_else(request_id);
     let is_answer = request.reply_to.as_ref() == Some(destination);
     if is_answer && !is_addressable(session.session(), destination) {
-        // The caller has chosen the address, so running the handler again would not help.
+        // The request's sender has chosen the reply address, so running the handler again would not help.
         DiscardReason::UnroutableReply.count(1);
         tracing::warn!(listener = shared.listener.id, %destination, "dropping reply: the broker cannot send to the request's JMSReplyTo");
         return Ok(None);
@@ -84,7 +86,7 @@ pub(crate) fn prepare(
     }
 }
 
-/// Returns `false` if every send to `reply_to` would be refused for its name.
+/// Returns `false` if the broker would refuse every send to `reply_to` because of the destination's name.
 fn is_addressable(session: &Session, reply_to: &Destination) -> bool {
     if reply_to.is_temporary() && !reply_to.is_composite() {
         return true;

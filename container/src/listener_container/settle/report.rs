@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Capability, CauseKind, RetryDelays};
 use corriere_core::{DiscardReason, Session};
@@ -83,12 +84,14 @@ fn end_call(call: Call, report: &Report) {
 }
 
 fn report_requeued(shared: &Shared, job: &Job, failure: Option<&Failure>) {
-    let (listener, outcome) = (shared.listener.id, DeliveryOutcome::Redelivered);
+    let listener = shared.listener.id;
+    let outcome = DeliveryOutcome::Redelivered;
     let _entered = job.span.enter();
     match failure {
         Some(failure) if !failure.is_interrupted => {
             span::record(&job.span, outcome, Some(&failure.text), failure.panicked);
-            let (size, error) = (job.deliveries().len(), &failure.text);
+            let size = job.deliveries().len();
+            let error = &failure.text;
             tracing::warn!(listener, size, error, "batch failed; retrying in smaller batches");
         }
         Some(failure) => {
@@ -120,7 +123,7 @@ fn notify_each(shared: &Shared, job: &Job, outcome: DeliveryOutcome, failure: Op
     }
 }
 
-/// Writes the one line about a failed or postponed message, which says what happens next.
+/// Writes the only log line about a failed or postponed message. The line says what happens to the message next.
 fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str) {
     let listener = shared.listener.id;
     let message_id = job.delivery.headers().jms_message_id();
@@ -201,7 +204,7 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
 }
 
 /// Tells the pool that the worker has released the message of `job`. The broker may send the worker nothing during the
-/// redelivery delay, so it cannot see a backlog build up.
+/// redelivery delay, so the worker cannot see a backlog build up.
 pub(crate) fn await_redelivery(shared: &Arc<Shared>, worker: u64, job: &Job, error: &str) {
     let blocker = match job.failed_attempt.as_ref().and_then(|attempt| attempt.next) {
         Some(next) if next.blocks_worker => {
@@ -213,9 +216,9 @@ pub(crate) fn await_redelivery(shared: &Arc<Shared>, worker: u64, job: &Job, err
     shared.grow();
 }
 
-/// Returns whether each consumer redelivers by itself, as on ActiveMQ. Closing it then ends its delays, and puts its
-/// messages behind those that were returned before. Our broker keeps delays and places itself, and the provider kit keeps
-/// them for all workers together.
+/// Returns whether each consumer redelivers its own failed messages, as on ActiveMQ. Closing such a consumer ends their delays,
+/// and puts its messages behind those that were returned before. The Corriere broker keeps delays and queue positions itself,
+/// and the provider kit keeps them for all workers together.
 pub(crate) fn redelivers_in_consumer(shared: &Shared, session: &Session) -> bool {
     !session.connection().capabilities().has(Capability::BrokerRedelivery)
         && shared.settings.factory.profile().retry_delays == RetryDelays::HeldByConsumer

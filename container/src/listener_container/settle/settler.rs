@@ -12,6 +12,7 @@ use std::task::Context;
 use std::time::Duration;
 
 use corriere_core::client::{Output, OwnedSession, Rejected, Rejection, run_handler};
+use corriere_core::internal::{ClockInternals, ConnectionFactoryInternals, DeliveryInternals};
 use corriere_core::panic::catch_panic;
 use corriere_core::provider::{AckKind, Capability, Cause, CauseKind};
 use corriere_core::{Clock, Delivery, JmsError, Session};
@@ -24,14 +25,14 @@ use crate::listener::{BoxFuture, ListenerError};
 use crate::listener_container::ContainerState;
 use crate::listener_container::failure::{self, ReplyError};
 use crate::listener_container::retries::attempt::FailedAttempt;
-use crate::listener_container::retries::stored::LongWaits;
+use crate::listener_container::retries::stored::StoredRetries;
 use crate::listener_container::state::Shared;
 use crate::listener_container::state::chain::Chain;
 use crate::listener_container::state::window::{Call, Job, Window, WorkerMachine};
 use crate::middleware::HandlerPanic;
 use crate::settlement::{
-    self, Action, Custody, DeliveryOutcome, Disposition, Ending, Release, Remedy, Report, Resolution, Run,
-    Setup, Step, Transaction,
+    self, Action, Custody, DeliveryOutcome, Disposition, Ending, OutputTransaction, Release, Remedy, Report,
+    Resolution, SettlementRun, Setup, Step,
 };
 
 pub(crate) struct Settler<'a> {
@@ -39,7 +40,7 @@ pub(crate) struct Settler<'a> {
     chain: &'a Chain,
     pub(crate) worker: u64,
     pub(crate) window: Arc<Window>,
-    pub(crate) long_waits: Option<&'a LongWaits>,
+    pub(crate) stored_retries: Option<&'a StoredRetries>,
     clock: Clock,
     /// Whether the pool may take the worker to be waiting for a redelivery.
     has_released: AtomicBool,
@@ -56,7 +57,7 @@ impl<'a> Settler<'a> {
             chain,
             worker,
             window,
-            long_waits: chain.long_waits.as_deref(),
+            stored_retries: chain.stored_retries.as_deref(),
             clock: session.connection().clock().clone(),
             // The worker's previous session may have released one.
             has_released: AtomicBool::new(true),
@@ -140,7 +141,8 @@ impl<'a> Settler<'a> {
         while let Some(action) = machine.next_action() {
             match action {
                 Action::Acknowledge(len) => {
-                    let (first, last) = (machine.message(0), machine.message(len - 1));
+                    let first = machine.message(0);
+                    let last = machine.message(len - 1);
                     let result = self.session().acknowledge(&first.delivery, last.last_delivery());
                     machine.on_acknowledged(result.map(|is_flushed| has_acks_to_transmit |= is_flushed));
                 }
@@ -189,7 +191,7 @@ impl<'a> Settler<'a> {
             *step = Some(match next {
                 Some(Step::Send(run)) => Box::pin(self.send(run)),
                 Some(Step::Prepare) => Box::pin(self.prepare()),
-                Some(Step::Commit(run)) if run.transaction == Transaction::Session => {
+                Some(Step::Commit(run)) if run.transaction == OutputTransaction::Session => {
                     Box::pin(self.commit_session())
                 }
                 Some(Step::Commit(run)) => Box::pin(self.commit(run)),
@@ -203,16 +205,16 @@ impl<'a> Settler<'a> {
         }
     }
 
-    async fn send(&self, run: Run) {
+    async fn send(&self, run: SettlementRun) {
         let session = self.session();
         let mut sending = session.sending();
         {
             let mut machine = self.window.lock();
-            let shared = (run.transaction == Transaction::Shared).then(|| session.begin());
+            let shared = (run.transaction == OutputTransaction::Shared).then(|| session.begin());
             for (position, (job, outputs)) in machine.oldest(run.len).enumerate() {
                 if let Some(transaction) = &shared {
                     sending.submit_in(transaction, 0, outputs, run.len == 1);
-                } else if run.transaction == Transaction::Each {
+                } else if run.transaction == OutputTransaction::Each {
                     let own = job.transaction.insert(Box::new(session.begin()));
                     sending.submit_in(own, position, outputs, true);
                 } else {
@@ -246,11 +248,11 @@ impl<'a> Settler<'a> {
         self.return_call(call).on_prepared(has_committed);
     }
 
-    async fn commit(&self, run: Run) {
+    async fn commit(&self, run: SettlementRun) {
         let session = self.session();
         let acks_each = match run.transaction {
             _ if !session.session().is_transacted() => 0,
-            Transaction::Each => 1,
+            OutputTransaction::Each => 1,
             _ => run.len,
         };
         let commits: Vec<_> = {
@@ -328,13 +330,13 @@ impl<'a> Settler<'a> {
         self.return_call(call).on_resolved(resolution);
     }
 
-    /// Records what becomes of the oldest message, which is about to be released with `ack`.
+    /// Records what happens next to the oldest message, which is about to be released with `ack`.
     fn note_release(&self, ack: &AckKind) {
         let custody = |job: &Job| job.call.as_ref().map_or(Custody::Broker, |call| call.custody);
         let Some((delivery, custody)) = self.with_oldest(|job| (job.delivery.clone(), custody(job))) else {
             return;
         };
-        // This may ask the broker for its policy, which must not happen under the machine's lock.
+        // `FailedAttempt::new` may ask the broker for its policy, which must not happen under the machine's lock.
         let attempt = FailedAttempt::new(&self.shared.settings, &delivery, ack, custody);
         match (ack, attempt.next) {
             (AckKind::Redelivered { cause, .. }, Some(next)) => {
@@ -349,11 +351,12 @@ impl<'a> Settler<'a> {
         self.with_oldest(|job| job.failed_attempt = Some(Box::new(attempt)));
     }
 
-    /// Returns those of `deliveries` that now wait in the data source, and need an ack instead of the `release`.
+    /// Stores those of `deliveries` whose retries should wait in the data source, and returns them. The returned deliveries
+    /// need an ack instead of the `release`.
     async fn store<'d>(&self, deliveries: &'d [Delivery], release: &AckKind) -> Vec<&'d Delivery> {
-        let stored = match (self.long_waits, release) {
-            (Some(waits), AckKind::Redelivered { delay, cause }) => {
-                waits.store(deliveries, *delay, cause).await
+        let stored = match (self.stored_retries, release) {
+            (Some(retries), AckKind::Redelivered { delay, cause }) => {
+                retries.store(deliveries, *delay, cause).await
             }
             _ => Vec::new(),
         };
@@ -367,7 +370,8 @@ impl<'a> Settler<'a> {
     }
 
     async fn back_off(&self, delay: Duration, error: Box<JmsError>) {
-        let (listener, error) = (self.shared.listener.id, error.to_string());
+        let listener = self.shared.listener.id;
+        let error = error.to_string();
         tracing::warn!(listener, error, ?delay, "an output does not fit; retrying");
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
@@ -422,7 +426,7 @@ impl<'a> Settler<'a> {
     /// Waits for the broker's answer to a step of `run`. Returns `None` if the machine has given up on it.
     async fn await_broker(
         &self,
-        run: Run,
+        run: SettlementRun,
         answer: Pin<&mut impl Future<Output = Vec<Rejection>>>,
     ) -> Option<Vec<Rejection>> {
         let given_up = pin!(async {

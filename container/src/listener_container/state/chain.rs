@@ -7,8 +7,9 @@ use corriere_core::Clock;
 use corriere_core::panic::catch_panic_sync;
 
 use crate::beans::{Bean, BeanError, Beans};
+use crate::internal::{BeanInternals, BeansInternals};
 use crate::listener_container::ContainerSettings;
-use crate::listener_container::retries::stored::LongWaits;
+use crate::listener_container::retries::stored::StoredRetries;
 use crate::middleware::{
     ApplicationMiddleware, CircuitBreaker, DEFAULT_ERROR_HANDLER, ErrorHandler, FetchSchemas,
     IdempotentConsumer, KeyStore, MemoryKeyStore, Middleware, Pause, RateLimit, RateLimited, Timeout,
@@ -22,7 +23,7 @@ pub(crate) struct Chain {
     pub(crate) layers: Vec<Arc<dyn Middleware>>,
     pub(crate) error_handler: Option<Bean<dyn ErrorHandler>>,
     pub(crate) rate_limited: Arc<RateLimited>,
-    pub(crate) long_waits: Option<Arc<LongWaits>>,
+    pub(crate) stored_retries: Option<Arc<StoredRetries>>,
 }
 
 impl Chain {
@@ -46,7 +47,8 @@ impl Chain {
         }
         let rate_limited = Arc::new(RateLimited::new(clock.clone()));
         if is_batch || options.rate_limit.is_some() {
-            // These listeners can keep a message waiting for a long time between taking it and calling the handler.
+            // A batch listener or a listener with a rate limit can keep a message waiting for a long time between taking it and
+            // calling the handler.
             layers.push(Arc::clone(&rate_limited) as _);
         }
         layers.extend(beans.all::<ApplicationMiddleware>().map(|bean| Arc::clone(&bean.0)));
@@ -72,13 +74,14 @@ impl Chain {
             Err(BeanError::NoSuchName { .. }) if options.error_handler.is_none() => None,
             result => Some(result?),
         };
-        let long_waits = LongWaits::of(settings, &beans).map(Arc::new);
-        Ok(Self { beans, layers, error_handler, rate_limited, long_waits })
+        let stored_retries = StoredRetries::of(settings, &beans).map(Arc::new);
+        Ok(Self { beans, layers, error_handler, rate_limited, stored_retries })
     }
 
-    /// Returns the chain of a listener that never runs in this process, which may lack the beans of its middleware.
+    /// Returns a chain without middleware, for a listener that never runs in this process. The process may lack the
+    /// middleware's beans.
     pub(crate) fn without_middleware(settings: &ContainerSettings, beans: Arc<Beans>) -> Self {
-        Self { long_waits: LongWaits::of(settings, &beans).map(Arc::new), beans, ..Self::default() }
+        Self { stored_retries: StoredRetries::of(settings, &beans).map(Arc::new), beans, ..Self::default() }
     }
 
     /// Returns the pause that the middleware or a rate-limited handler requests, if any. If several layers request a pause, a

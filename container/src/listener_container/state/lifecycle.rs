@@ -1,4 +1,4 @@
-//! Whether a container runs, and how it is stopped.
+//! Tracks whether a container runs, and coordinates its stop.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,11 +12,11 @@ use crate::hold::Hold;
 use crate::listener::Shutdown;
 use crate::listener_container::{ContainerState, StopReport};
 
-/// The state of a container, and what must last until it has stopped.
+/// The state of a container, and the signals and tasks that must last until the container has stopped.
 #[derive(Debug)]
 pub(crate) struct Lifecycle {
     state: watch::Sender<ContainerState>,
-    /// The service's pause of the listener, which also applies when a stopped container starts.
+    /// The pause that was set through the `Service`. The pause also applies when a stopped container starts.
     pause: Mutex<Option<Hold>>,
     /// The channel that publishes the `StopReport` when the container has stopped. A restart creates a new
     /// channel instead of resetting this one, so that tasks still waiting for the previous report receive it.
@@ -25,7 +25,7 @@ pub(crate) struct Lifecycle {
     shutdown: Mutex<Shutdown>,
     /// Whether the container has been stopped permanently and cannot be restarted.
     is_closed: AtomicBool,
-    /// The task that offers the stored retries, while the container runs.
+    /// The task that hands due stored retries to the workers, while the container runs.
     pub(crate) stored_retry_task: Mutex<Option<AbortOnDropHandle<()>>>,
     /// The sessions of stopped `manual` workers. The application can acknowledge their messages until the connection
     /// closes.
@@ -60,7 +60,7 @@ impl Lifecycle {
         self.state.send_modify(|_| {});
     }
 
-    /// Lets `change` modify the state. It returns whether it has, and so does this method.
+    /// Lets `change` modify the state. `change` returns whether it has modified the state, and this method returns that result.
     pub(crate) fn change_state(&self, change: impl FnOnce(&mut ContainerState) -> bool) -> bool {
         self.state.send_if_modified(change)
     }
@@ -87,7 +87,7 @@ impl Lifecycle {
         self.report.lock().subscribe()
     }
 
-    /// Begins a run, unless one is under way or the container is closed. Returns whether it has.
+    /// Starts the container, unless it has not stopped yet or is closed. Returns whether the container was started.
     pub(crate) fn start(&self) -> bool {
         self.state.send_if_modified(|state| {
             let can_start = *state == ContainerState::Stopped && !self.is_closed();
@@ -121,7 +121,7 @@ impl Lifecycle {
         self.state.send_replace(ContainerState::Stopping);
     }
 
-    /// Ends a run. `clean_up` runs when the state has changed, and before anybody gets the `report`.
+    /// Marks the container as stopped. `clean_up` runs after the state has changed, and before anybody gets the `report`.
     pub(crate) fn finish(&self, report: StopReport, clean_up: impl FnOnce()) {
         // Take the channel first, because a restart replaces it as soon as the state changes.
         let channel = self.report.lock().clone();

@@ -1,4 +1,4 @@
-//! What a listener remembers about the messages that it has lost during their handlers.
+//! Remembers the messages that the broker has taken back from a listener while their handlers were running.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -7,14 +7,15 @@ use corriere_core::Delivery;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// How long a loss is remembered beyond twice the handler's running time. Another process may finish the message.
+/// How long a loss is remembered beyond twice the handler's running time. A record must expire, because another process may
+/// finish the message.
 const RETENTION: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(crate) struct LossRecord {
-    /// By message id.
+    /// The losses of each message, by message id.
     messages: Mutex<HashMap<String, Losses>>,
-    /// Has a receiver for each handler that is in its grace period.
+    /// A channel that has one receiver for each handler that is in its grace period.
     stopping: watch::Sender<()>,
 }
 
@@ -25,10 +26,11 @@ struct Losses {
 }
 
 impl LossRecord {
-    /// Counts a loss. The handler's grace period lasts until the result is dropped.
+    /// Counts a loss of `delivery`. The handler's grace period lasts until the returned receiver is dropped.
     pub(crate) fn add(&self, delivery: &Delivery, running_for: Duration) -> watch::Receiver<()> {
         if let Some(id) = delivery.headers().jms_message_id() {
-            let (mut messages, now) = (self.messages.lock(), Instant::now());
+            let mut messages = self.messages.lock();
+            let now = Instant::now();
             messages.retain(|_, losses| now < losses.forget_at);
             let count = messages.get(&id).map_or(1, |losses| losses.count.saturating_add(1));
             messages.insert(id, Losses { count, forget_at: now + 2 * running_for + RETENTION });
@@ -52,7 +54,8 @@ impl LossRecord {
 
     /// Describes a message that keeps getting lost, if there is one.
     pub(crate) fn problem(&self) -> Option<String> {
-        let (messages, now) = (self.messages.lock(), Instant::now());
+        let messages = self.messages.lock();
+        let now = Instant::now();
         let (id, losses) = messages.iter().find(|(_, losses)| losses.count > 1 && now < losses.forget_at)?;
         Some(format!(
             "the broker has taken message {id} back {} times while its handler was running; check the connection, and \

@@ -1,6 +1,7 @@
-//! What a container's handles, workers and background tasks share.
+//! The state that a container's handles, workers and background tasks share.
 //!
-//! Each component owns its locks. This folder may use `connection` and `retries`, and calls neither a handler nor the broker.
+//! Each component owns its locks. This folder may use `connection` and `retries`, and never calls a listener's handler.
+//! Only `window` uses a session, to submit retained sends and to requeue messages.
 
 pub(super) mod chain;
 mod lifecycle;
@@ -25,7 +26,7 @@ use self::lifecycle::Lifecycle;
 use self::statistics::Statistics;
 use self::workers::Workers;
 use super::connection::connector::Connector;
-use super::retries::pending::Offers;
+use super::retries::pending::PendingRetries;
 use super::{ContainerSettings, ContainerState};
 use crate::listener::ListenerDef;
 use crate::listener::current::ContainerId;
@@ -39,7 +40,7 @@ pub(super) struct Shared {
     pub(super) lifecycle: Lifecycle,
     pub(super) workers: Workers,
     pub(super) connector: Connector,
-    pub(super) offers: Offers,
+    pub(super) pending_retries: PendingRetries,
     pub(super) statistics: Statistics,
     runtime: Handle,
     /// The beans and middleware. They are released at shutdown, so that a container handle that outlives the
@@ -60,7 +61,7 @@ impl Shared {
             lifecycle: Lifecycle::new(settings.pause.clone()),
             workers: Workers::new(settings.concurrency),
             connector: Connector::new(listener.id, &settings),
-            offers: Offers::default(),
+            pending_retries: PendingRetries::default(),
             statistics: Statistics::new(listener.id, settings.clock.clone()),
             runtime,
             chain: Mutex::new(Arc::new(chain)),

@@ -20,7 +20,7 @@ pub(crate) struct Pool {
     concurrency: Concurrency,
     last_id: u64,
     workers: BTreeMap<u64, Entry>,
-    /// The totals of `workers`. A pool can have thousands, so a change must not count them again.
+    /// The totals over `workers`. A pool can have thousands of workers, so a change updates the totals instead of recounting.
     summary: Summary,
 }
 
@@ -30,7 +30,7 @@ pub(crate) enum Occupancy {
     /// The worker is starting, paused, or waiting for a message or a limit.
     #[default]
     Free,
-    /// The worker has waited for a message for so long that the others should return what they have prefetched.
+    /// The worker has waited for a message for so long that the other workers should return their prefetched messages.
     Idle,
     /// The worker is handling messages.
     Occupied,
@@ -41,9 +41,9 @@ pub(crate) enum Occupancy {
 struct Entry {
     subscribed: bool,
     occupancy: Occupancy,
-    /// When the worker asked the broker for a consumer, until it has an answer.
+    /// The time at which the worker asked the broker for a consumer, or `None` once the broker has answered.
     subscribing_since: Option<Instant>,
-    /// Whether the worker only finishes the handler of a lost message. It does not count towards the concurrency.
+    /// Whether the worker only finishes the handler of a lost message. Such a worker does not count towards the concurrency.
     is_replaced: bool,
     /// The unsettled messages of the worker's session, if it has one.
     window: Option<Arc<Window>>,
@@ -66,7 +66,7 @@ pub(crate) struct BlockingRetry {
     expiration: Option<Timestamp>,
     /// The steady time of the next attempt, or `None` if only the broker knows it.
     pub(crate) due_at: Option<Timestamp>,
-    /// The delay without jitter. Jitter can at most double it.
+    /// The redelivery delay without jitter. Jitter can at most double the delay.
     delay: Duration,
     pub(crate) cause: CauseKind,
     /// The error of the latest attempt.
@@ -90,7 +90,7 @@ impl BlockingRetry {
 }
 
 impl Entry {
-    /// Returns the retry that holds up this worker, unless it has expired or has gone to another consumer.
+    /// Returns the retry that blocks this worker, unless the message has expired or has gone to another consumer.
     fn blocking_retry(&self, clock: &Clock) -> Option<&BlockingRetry> {
         let retry = self.blocking_retry.as_ref()?;
         let has_expired = retry.expiration.is_some_and(|expiration| expiration <= clock.now());
@@ -121,7 +121,7 @@ pub(crate) struct Summary {
 }
 
 impl Summary {
-    /// Applies `operation`, an addition or a subtraction, to each count and to what `worker` contributes to it.
+    /// Adds `worker` to each count or subtracts it, depending on `operation`.
     fn apply(&mut self, worker: &Entry, operation: fn(usize, usize) -> usize) {
         let is_handling = worker.occupancy == Occupancy::Occupied && !worker.is_replaced;
         for (count, includes_worker) in [
@@ -160,7 +160,7 @@ impl Pool {
         self.summary.idle > 0 || self.size() < self.concurrency.upper()
     }
 
-    /// Changes a worker in a way that the summary shows.
+    /// Applies `change` to the worker `id`, and keeps the summary up to date.
     fn change(&mut self, id: u64, change: impl FnOnce(&mut Entry)) {
         let Some(worker) = self.workers.get_mut(&id) else { return };
         self.summary.apply(worker, usize::sub);
@@ -215,7 +215,8 @@ impl Pool {
         self.summary.workers - self.summary.replaced
     }
 
-    /// Returns `false` once replaced workers could double the concurrency. A flapping connection would pile them up.
+    /// Returns whether another worker may be replaced. Returns `false` once the replaced workers could double the concurrency,
+    /// because a flapping connection would pile them up.
     pub(crate) fn may_replace(&self) -> bool {
         self.summary.replaced < self.concurrency.upper()
     }
@@ -315,7 +316,7 @@ impl Pool {
         }
     }
 
-    /// Returns whether the pool had the worker.
+    /// Removes the worker `id`, and returns whether the pool had it.
     pub(crate) fn remove(&mut self, id: u64) -> bool {
         let Some(worker) = self.workers.remove(&id) else { return false };
         self.summary.apply(&worker, usize::sub);

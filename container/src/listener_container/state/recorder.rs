@@ -16,7 +16,8 @@ use crate::settlement::DeliveryOutcome;
 const MAX_FAILURES: usize = 50;
 const MAX_RETRIES: usize = 200;
 const MAX_ERROR_BYTES: usize = 2_000;
-/// The number of latencies to aim for in each [`SAMPLING_INTERVAL`]. Twice as many are taken if the rate rises.
+/// The number of latency samples to aim for in each [`SAMPLING_INTERVAL`]. Up to twice as many are taken if the message rate
+/// rises.
 const SAMPLES: usize = 128;
 const SAMPLING_INTERVAL: Duration = Duration::from_millis(900);
 const MAX_KEPT_SAMPLES: usize = 512;
@@ -44,7 +45,7 @@ pub struct RecentFailure {
 
 /// A message that this process has returned to the broker for another attempt, and has not seen since.
 #[derive(Clone, Debug)]
-pub struct PendingRetry {
+pub struct ScheduledRetry {
     /// The time of the failure.
     pub failed_at: Timestamp,
     /// The `JMSMessageID`.
@@ -55,7 +56,7 @@ pub struct PendingRetry {
     pub error: String,
     /// The time of the next attempt, without jitter, or `None` if the broker's own policy decides.
     pub due_at: Option<Timestamp>,
-    /// The group that waits for the message.
+    /// The message's group, whose later messages wait for it.
     pub group: Option<String>,
 }
 
@@ -66,15 +67,15 @@ pub struct Measurement {
     pub handled: u64,
     /// The number of attempts that have failed since the start.
     pub failed: u64,
-    /// The end and the duration of evenly spaced calls that have succeeded, oldest first.
+    /// The end time and the duration of evenly spaced calls that have succeeded, oldest first.
     latencies: Vec<(Instant, Duration)>,
     /// The end and the duration of the latest sampled call.
     pub last_success: Option<(Timestamp, Duration)>,
 }
 
 impl Measurement {
-    /// Returns the median and the 99th percentile of the time to handle and settle a message. They describe the latest 512
-    /// samples, or those of them `since` a time.
+    /// Returns the median and the 99th percentile of the time to handle and settle a message. The percentiles describe the
+    /// latest 512 samples, or only those of them that were taken after `since`.
     #[must_use]
     pub fn percentiles(&self, since: Option<Instant>) -> Option<[Duration; 2]> {
         let recent = self.latencies.iter().filter(|(ended_at, _)| Some(*ended_at) >= since);
@@ -100,9 +101,9 @@ struct Samples {
     last_success: Option<(Timestamp, Duration)>,
     /// The number of messages from one sample to the next.
     stride: u64,
-    /// The time at which the stride was set, and the number of handled messages then.
+    /// The time at which `stride` was set, and the number of handled messages at that time.
     spaced_at: Option<(Instant, u64)>,
-    /// The number of samples since then.
+    /// The number of samples taken since `spaced_at`.
     taken: usize,
 }
 
@@ -111,12 +112,13 @@ struct Failures {
     /// Oldest first.
     recent: VecDeque<RecentFailure>,
     /// In the order of their latest failures.
-    retries: LinkedHashMap<MessageId, PendingRetry>,
+    retries: LinkedHashMap<MessageId, ScheduledRetry>,
 }
 
 impl Recorder {
     pub(crate) fn new(clock: Clock) -> Self {
-        let (samples, failures) = Default::default();
+        let samples = Mutex::default();
+        let failures = Mutex::default();
         Self { next_sample: AtomicU64::new(u64::MAX), samples, failures, clock }
     }
 
@@ -154,7 +156,7 @@ impl Recorder {
         }
     }
 
-    /// Returns the samples, and spaces the next ones by the recent rate.
+    /// Returns the samples, and adapts the distance between the next samples to the recent message rate.
     pub(crate) fn collect(&self, handled: u64, failed: u64) -> Measurement {
         let mut samples = self.samples.lock();
         if samples.spaced_at.is_none_or(|(time, _)| time.elapsed() >= SAMPLING_INTERVAL) {
@@ -173,7 +175,7 @@ impl Recorder {
     pub(crate) fn on_retry(&self, delivery: &Delivery, error: &str, delay: Option<Duration>) {
         let Some(id) = delivery.headers().message_id.clone() else { return };
         let failed_at = self.clock.now();
-        let retry = PendingRetry {
+        let retry = ScheduledRetry {
             failed_at,
             message_id: delivery.headers().jms_message_id(),
             attempt: delivery.delivery_count(),
@@ -216,9 +218,9 @@ impl Recorder {
     }
 
     /// Returns the retries that are probably still waiting, in the order of their failures.
-    pub(crate) fn retries(&self) -> Vec<PendingRetry> {
+    pub(crate) fn retries(&self) -> Vec<ScheduledRetry> {
         let now = self.clock.now();
-        let is_current = |retry: &&PendingRetry| match retry.due_at {
+        let is_current = |retry: &&ScheduledRetry| match retry.due_at {
             Some(due_at) => now.since(due_at) < DUE_RETRY_LIFETIME,
             None => now.since(retry.failed_at) < UNDATED_RETRY_LIFETIME,
         };

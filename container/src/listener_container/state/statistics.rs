@@ -1,4 +1,4 @@
-//! What a container has seen of its messages.
+//! The counters and the recent events of a container.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -19,7 +19,7 @@ pub(crate) struct Statistics {
     pub(crate) metrics: ListenerMetrics,
     /// Whether a worker has received a message with a group.
     pub(crate) has_groups: AtomicBool,
-    /// Whether the log has the one warning about a reply without a destination.
+    /// Whether the warning about a reply without a destination has been logged. That warning is logged only once.
     pub(crate) has_warned_about_reply: AtomicBool,
 }
 

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use corriere_core::client::{
     Access, BlockedTime, LossWatch, Output, OwnedSession, RunTransaction, SessionOwner,
 };
+use corriere_core::internal::{ClockInternals, JmsErrorInternals};
 use corriere_core::provider::ConsumerProblem;
 use corriere_core::{Delivery, JmsError, MessageId, Session};
 use corriere_templates::telemetry::SendObservation;
@@ -40,7 +41,7 @@ pub(crate) struct Job {
     pub(crate) delivery: Delivery,
     pub(crate) batch: Gathered,
     pub(crate) started_at: Instant,
-    /// Whether an operator has asked for the end of the handler.
+    /// Whether an operator has asked to cancel the handler.
     pub(crate) is_cancelled: bool,
     pub(crate) span: Span,
     /// Tracks whether a blocking handler is still running. `None` for an asynchronous handler.
@@ -49,7 +50,7 @@ pub(crate) struct Job {
     pub(crate) call: Option<Box<Call>>,
     /// The open transaction of the run that begins with this message.
     pub(crate) transaction: Option<Box<RunTransaction>>,
-    /// Set when the message is released after a failure.
+    /// The failed attempt, which is set when the message is released after a failure.
     pub(crate) failed_attempt: Option<Box<FailedAttempt>>,
 }
 
@@ -218,7 +219,8 @@ impl Window {
         self.wait_until(|machine| !machine.has_earlier()).await;
     }
 
-    /// Asks the worker to cancel its handler, if that has the message `id`. Returns whether it has.
+    /// Asks the worker to cancel its handler, if the handler is running for the message `id`. Returns whether it was running
+    /// for that message, or why it cannot be cancelled.
     pub(crate) fn cancel(&self, id: &str) -> Result<bool, &'static str> {
         let mut machine = self.lock();
         let is_running = machine.unsettled().any(|it| it.is_current && !it.has_succeeded);
@@ -243,7 +245,7 @@ impl Window {
     pub(crate) async fn cancellation(&self) {
         loop {
             self.cancelled.notified().await;
-            // The request may have come too late for an earlier message.
+            // The notification may be left over from an earlier message, whose handler had already returned.
             if self.lock().newest().is_some_and(|job| job.is_cancelled) {
                 return;
             }
@@ -275,7 +277,7 @@ impl Window {
             .unwrap_or_default()
     }
 
-    /// Returns whether an output has been refused for space, and is being sent again.
+    /// Returns whether the broker has refused an output because its destination is full, and the output is being sent again.
     pub(crate) fn is_resending(&self) -> bool {
         self.machine.try_lock_for(STATUS_TIMEOUT).is_some_and(|machine| machine.is_resending())
     }
@@ -297,7 +299,7 @@ impl Window {
     /// Returns what the provider reports about the health of the worker's consumer.
     pub(crate) fn problem(&self) -> Option<ConsumerProblem> {
         let mut machine = self.machine.try_lock_for(STATUS_TIMEOUT)?;
-        // A worker that waits for something else, such as the commit of an inbox, has not noticed this yet.
+        // A worker that waits for something else, such as the commit of an inbox, has not yet noticed a lost connection.
         let watch = machine.newest().map(|job| LossWatch::new(&job.delivery, job.last_delivery()));
         if watch.is_some_and(|watch| watch.is_disconnected()) {
             return Some(ConsumerProblem::Down("the connection to the broker was lost".into()));

@@ -3,29 +3,32 @@
 use std::time::Duration;
 
 use corriere_core::client::OwnedSession;
+use corriere_core::internal::DeliveryInternals;
 use corriere_core::provider::Dispatch;
 use corriere_core::{Consumer, Delivery};
 use tokio::time::{Instant, timeout};
 
 use crate::config::ListenerOptions;
 
-/// How long a batch with a redelivered message waits for each further one, unless retries are expected. A provider may hold
-/// back all others until that message is settled, for example because it suspects it of a crash.
+/// How long a batch with a redelivered message waits for each further message, unless retries are expected. A provider may hold
+/// back all other messages until the redelivered one is settled, for example because it suspects that message of a crash.
 const REDELIVERY_LINGER: Duration = Duration::from_millis(50);
 
 /// Collects messages into batches for one worker, and isolates a bad message in a batch of one, where redelivery and
 /// dead-lettering apply as usual.
 ///
-/// A message that makes its batch fail is found by halving the batches. One that crashes the process is found by starting
-/// small: each start handles the messages before it in growing batches, until it is the first.
+/// A message that makes its batch fail is found by halving the batches. A message that crashes the process is found by starting
+/// small: after each restart, the messages before it are handled in growing batches, until it is the first message.
 pub(crate) struct Batcher {
     size: usize,
     linger: Duration,
-    /// The most messages in the next batch. A failure halves it, and a success doubles it.
+    /// The maximum number of messages in the next batch. A failure halves the limit, and a success doubles it.
     limit: usize,
-    /// The most messages in a batch with a redelivered one. It starts at 1, and only the success of such a batch raises it.
+    /// The maximum size of a batch that has a redelivered message. The limit starts at 1, and only the success of such a batch
+    /// raises it.
     redelivery_limit: usize,
-    /// Whether messages have failed, whose retries come due one by one. It ends when a batch has waited for them in vain.
+    /// Whether messages have failed, so that their retries will come due one by one. The flag is cleared when a batch has
+    /// waited for further retries in vain.
     expects_retries: bool,
 }
 
@@ -39,7 +42,8 @@ impl Batcher {
     /// already contain its first message. Cancel safe.
     pub(crate) async fn fill(&self, batch: &mut Vec<Delivery>, session: &OwnedSession, consumer: &Consumer) {
         let mut has_redelivered = batch[0].delivery_count() > 1;
-        // A crash counts against every redelivered message of its batch, and must not dead-letter an innocent one.
+        // A crash counts against every redelivered message of its batch. A message on its last attempt therefore runs alone, so
+        // that another message's crash cannot dead-letter it.
         if has_redelivered && batch[0].is_last_attempt() {
             return;
         }

@@ -35,7 +35,7 @@ pub(crate) struct Admitted {
     pub(crate) is_dead_letter: bool,
     span: Span,
     pub(crate) thread: Option<Arc<ListenerThread>>,
-    /// The call's share of `shared_concurrency`.
+    /// The permit that the call holds under `shared_concurrency`.
     permit: Option<Permit>,
 }
 
@@ -109,7 +109,8 @@ pub(crate) async fn handle(
     let can_return = shared.settings.outlives_connection() && !admitted.is_dead_letter;
     let shutdown = shutdown.watching(can_return.then(|| watch.clone()));
     let mut invocation = Invocation::new(shared.listener.id, delivery, converter, Arc::clone(&chain.beans));
-    (invocation.thread, invocation.shutdown) = (admitted.thread.clone(), Some(shutdown));
+    invocation.thread = admitted.thread.clone();
+    invocation.shutdown = Some(shutdown);
     invocation.is_dead_letter = admitted.is_dead_letter;
     if let Some(batch) = batch {
         invocation.set_deliveries(batch.to_vec());

@@ -5,8 +5,8 @@
 //!                                          └── otherwise ──→ it may finish, and a new worker takes its place
 //! ```
 //!
-//! A message that will not come again, because it is settled or its subscription has ended, is not lost. Its handler is left
-//! alone, but its worker is replaced too if the connection has failed.
+//! A message that will not be delivered again, because it is settled or its subscription has ended, does not count as lost. Its
+//! handler keeps running, but its worker is still replaced if the connection has failed.
 
 use std::future::{pending, poll_fn};
 use std::pin::{Pin, pin};
@@ -16,8 +16,10 @@ use std::time::{Duration, Instant};
 
 use corriere_core::Delivery;
 use corriere_core::client::LossWatch;
+use corriere_core::internal::DestinationInternals;
 
 use crate::controls::Permit;
+use crate::internal::ListenerErrorInternals;
 use crate::listener::{ListenerError, Outcome};
 use crate::listener_container::failure::Cancelled;
 use crate::listener_container::settle::settler::Settler;
@@ -47,7 +49,8 @@ impl RunningCall<'_> {
         poll_fn(|context| {
             let polled = handler.as_mut().poll(context);
             has_suspended |= polled.is_pending();
-            // Most handlers never suspend. One that has just stopped on request must still have its loss counted.
+            // Most handlers never suspend, and need no supervision. If a handler has just stopped on request, the supervision
+            // is still polled, so that the loss of its message is counted.
             if has_suspended
                 && let Poll::Ready(error) = supervision.as_mut().poll(context)
                 && polled.is_pending()
@@ -59,7 +62,7 @@ impl RunningCall<'_> {
         .await
     }
 
-    /// Returns when the handler must be cancelled, with the reason.
+    /// Waits until the handler must be cancelled, and returns the reason.
     async fn supervise(&self) -> ListenerError {
         let message_lost = async {
             self.watch.wait_until(|watch| self.is_lost() || watch.is_disconnected()).await;
@@ -89,7 +92,8 @@ impl RunningCall<'_> {
             settler.window.lock().newest().map(|job| job.deliveries().to_vec()).unwrap_or_default();
         // A shutdown may have abandoned the worker.
         let Some(first) = deliveries.first() else { return pending().await };
-        let (listener, message_id) = (shared.listener.id, first.headers().jms_message_id());
+        let listener = shared.listener.id;
+        let message_id = first.headers().jms_message_id();
         let grace = self.is_lost().then(|| shared.statistics.losses.add(first, self.started_at.elapsed()));
         tokio::time::sleep(GRACE_PERIOD).await;
         if self.is_lost() && self.must_cancel(&deliveries) {
@@ -106,10 +110,11 @@ impl RunningCall<'_> {
             message_id,
             "the message can no longer be acknowledged; its handler may finish"
         );
-        // On a connection that still works, the consumer would keep prefetched messages from the new worker.
+        // Close the consumer. If its connection still works, it would keep its prefetched messages from the new worker.
         settler.window.flush().await;
         settler.window.session.close_consumer(first);
-        // A handler that cannot be cancelled must not add a worker with each lost connection either.
+        // Wait until the pool allows a replacement, so that handlers that cannot be cancelled do not add a worker with each
+        // lost connection.
         while !shared.workers.pool().may_replace() {
             tokio::time::sleep(GRACE_PERIOD).await;
         }
@@ -119,7 +124,7 @@ impl RunningCall<'_> {
 
     fn must_cancel(&self, deliveries: &[Delivery]) -> bool {
         if self.shared.listener.blocking {
-            // Its thread would run on, and a shutdown would no longer wait for it.
+            // The thread of a blocking handler would keep running, and a shutdown would no longer wait for it.
             return false;
         }
         deliveries.iter().any(|delivery| delivery.group_id().is_some())

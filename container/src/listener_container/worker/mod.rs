@@ -1,6 +1,6 @@
 //! The workers. Each has its own session and consumer, receives messages and calls the handler.
 //!
-//! This is the only folder that receives or runs handlers. It passes their results to `settle`.
+//! This is the only folder that receives messages or runs handlers. It passes the handlers' results to `settle`.
 
 mod batcher;
 mod dispatch;
@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use corriere_core::client::pipeline_acks;
+use corriere_core::internal::{ConnectionFactoryInternals, ConsumerInternals, DestinationInternals};
 use corriere_core::provider::{SubscriptionKind, SubscriptionOptions};
 use corriere_core::{Consumer, ConsumerOptions, JmsError, Session, with_session};
 
@@ -29,10 +30,11 @@ use super::state::window::Window;
 use super::{ContainerState, drain};
 use crate::listener::AckMode;
 
-/// How long a backlog lasts before the pool first grows, a worker waits before it counts as idle, and a handler runs before
-/// its worker may return prefetched messages. A shorter burst usually ends before another worker could help.
+/// The time that a backlog must last before the pool first grows. A worker also counts as idle after waiting for this time, and
+/// may return prefetched messages after its handler has run for this time. A shorter burst usually ends before another worker
+/// could help.
 const BACKLOG_THRESHOLD: Duration = Duration::from_millis(50);
-/// How long a handler runs before its worker also returns prefetched messages for a worker that is only briefly free. Under
+/// How long a handler runs before its worker returns prefetched messages even for a worker that is free but not idle. Under
 /// steady traffic, no worker becomes idle.
 const SLOW_HANDLER_THRESHOLD: Duration = Duration::from_millis(250);
 /// How long a handler may keep its worker's prefetched messages from other processes, if returning them costs nothing.
@@ -85,7 +87,7 @@ impl Worker {
         if *reported == occupancy {
             return;
         }
-        // Only idleness concerns the other workers, and the other changes can happen for each message.
+        // Only a change to or from `Idle` concerns the other workers. The other changes can happen for each message.
         if std::mem::replace(reported, occupancy) == Occupancy::Idle || occupancy == Occupancy::Idle {
             self.shared.workers.update(|pool| pool.set_occupancy(self.id, occupancy));
         } else {
@@ -147,7 +149,7 @@ impl Worker {
         !self.would_reorder(window) && !self.shared.workers.pool().has_local_delay(self.id)
     }
 
-    /// Returns whether closing the consumer could break an order that the listener has been promised.
+    /// Returns whether closing the consumer could break a message order that the listener is guaranteed.
     fn would_reorder(&self, window: &Window) -> bool {
         if !report::redelivers_in_consumer(&self.shared, window.session.session()) {
             return false;
@@ -155,7 +157,8 @@ impl Worker {
         self.has_groups(window) || self.shared.settings.keeps_queue_order()
     }
 
-    /// An operator's pause has no end, so only the order of a group is worth withholding messages for.
+    /// Returns whether a paused worker keeps its prefetched messages. An operator's pause has no time limit, so only the order
+    /// of a group justifies withholding messages from other consumers.
     fn keeps_groups_in_pause(&self, window: &Window) -> bool {
         self.would_reorder(window) && self.has_groups(window)
     }
@@ -174,7 +177,7 @@ impl Worker {
             ContainerState::Paused => can_release && !self.keeps_groups_in_pause(window),
             ContainerState::Stopping | ContainerState::Stopped => true,
         });
-        // A sleeping handler is woken only if messages wait behind it, and then ever more rarely.
+        // While its handler is suspended, the worker wakes only if messages wait behind the handler, and then ever more rarely.
         let others = async {
             let started_at = tokio::time::Instant::now();
             let mut pause = BACKLOG_THRESHOLD;
@@ -307,8 +310,8 @@ impl Worker {
             && !destination.consumer_exclusive()
     }
 
-    /// Starts more workers if the pool needs them. Returns whether one could take the messages behind a handler that has
-    /// been running for `elapsed`.
+    /// Starts more workers if the pool needs them. Returns whether another worker could take the messages that wait behind a
+    /// handler that has been running for `elapsed`.
     fn find_or_start_worker(&self, elapsed: Duration) -> bool {
         if self.shared.grow() {
             return true;
@@ -365,6 +368,7 @@ mod tests {
     use super::*;
     use crate::listener::ListenerDef;
     use crate::listener_container::ContainerSettings;
+    use crate::listener_container::state::chain::Chain;
     use crate::listener_container::state::pool::Pool;
 
     fn shared() -> Arc<Shared> {

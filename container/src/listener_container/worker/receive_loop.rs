@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use corriere_core::internal::{ClockInternals, ConsumerInternals, DeliveryInternals, DestinationInternals};
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{AcknowledgeMode, Delivery, JmsError, Session};
 use futures_util::future::{Either, select};
@@ -47,7 +48,7 @@ enum State<'a> {
     Paused(Option<Pause>),
     Subscribing,
     Receiving,
-    /// There is a message or an offer. The worker takes neither until these shared limits let its handler start.
+    /// A message or a pending retry is available. The worker takes neither until these shared limits let its handler start.
     AwaitingAdmission(&'a Controls),
     /// Adds further messages to the batch that begins with this one.
     Gathering(Delivery),
@@ -74,7 +75,7 @@ pub(super) struct ReceiveLoop<'a> {
     /// The consumer. Only the settler may close it while there are earlier messages, so use `close_consumer`.
     consumer: Option<ActiveConsumer>,
     backlog: Backlog,
-    /// What the pool has been told last.
+    /// The occupancy that the worker has last reported to the pool.
     occupancy: Occupancy,
     /// Changes when the container's state or concurrency does. Only `review` marks a change as seen.
     container_state: watch::Receiver<ContainerState>,
@@ -82,21 +83,22 @@ pub(super) struct ReceiveLoop<'a> {
     is_container_paused: bool,
     /// Whether the pool could shrink at the last review.
     is_pool_elastic: bool,
-    /// Whether the pool could have other workers at the last review.
+    /// Whether the pool could have other workers when the worker was last in `State::Reviewing`.
     may_have_peers: bool,
-    /// Whether dead letters or stored retries were on offer at the last review.
+    /// Whether dead letters or stored retries could be pending when the worker last checked.
     is_retrying: bool,
-    /// Offers and new messages take turns, so that neither backlog stops the other.
-    turn: Turn,
+    /// The source that the worker prefers next. Pending retries and new messages take turns, so that neither backlog stops the
+    /// other.
+    next_source: NextSource,
     /// The listener's controls, if they have a limit.
     limits: Option<&'a Controls>,
-    /// What `limits` have granted for the message or offer that the worker is about to take.
+    /// The admission that `limits` have granted for the message or the pending retry that the worker is about to take.
     admission: Option<Admission>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Turn {
-    Offer,
+enum NextSource {
+    PendingRetry,
     Consumer,
 }
 
@@ -132,7 +134,7 @@ impl<'a> ReceiveLoop<'a> {
             is_pool_elastic: false,
             may_have_peers: false,
             is_retrying: false,
-            turn: Turn::Offer,
+            next_source: NextSource::PendingRetry,
             limits: worker.shared.settings.controls.as_deref().filter(|controls| controls.has_limits()),
             admission: None,
         }
@@ -143,10 +145,10 @@ impl<'a> ReceiveLoop<'a> {
         let mut state = State::Reviewing;
         loop {
             match state {
-                // A worker with a backlog passes through these between its messages.
+                // A worker with a backlog passes through these states between two messages, so its occupancy stays as it is.
                 State::Reviewing | State::Deciding => {}
                 State::Handling(..) | State::Retrying => {
-                    self.worker.report(&mut self.occupancy, Occupancy::Occupied)
+                    self.worker.report(&mut self.occupancy, Occupancy::Occupied);
                 }
                 _ => self.worker.report(&mut self.occupancy, Occupancy::Free),
             }
@@ -204,7 +206,7 @@ impl<'a> ReceiveLoop<'a> {
         let concurrency = shared.workers.pool().concurrency();
         self.is_pool_elastic = concurrency.lower() < concurrency.upper();
         self.may_have_peers = concurrency.upper() > 1;
-        self.is_retrying = shared.offers.inform(*id);
+        self.is_retrying = shared.pending_retries.inform(*id);
         State::Deciding
     }
 
@@ -222,7 +224,7 @@ impl<'a> ReceiveLoop<'a> {
         match &self.consumer {
             // A paused topic listener still subscribes, so that it misses no messages.
             None if is_paused && !shared.settings.can_release_prefetch() => State::Subscribing,
-            // A consumer would take the oldest message away from the worker whose turn it is.
+            // Under slow limits, subscribing now would take the oldest message away from the worker that is admitted next.
             None if !is_paused => self.slow_limits().map_or(State::Subscribing, State::AwaitingAdmission),
             Some(open)
                 if !is_paused
@@ -234,7 +236,7 @@ impl<'a> ReceiveLoop<'a> {
             Some(open)
                 if self.is_retrying
                     && !is_paused
-                    && (self.turn == Turn::Offer || !open.consumer.has_buffered()) =>
+                    && (self.next_source == NextSource::PendingRetry || !open.consumer.has_buffered()) =>
             {
                 State::Retrying
             }
@@ -338,7 +340,7 @@ impl<'a> ReceiveLoop<'a> {
         }
     }
 
-    /// Waits until the shared limits let a handler start, and then takes a message or an offer for it.
+    /// Waits until the shared limits let a handler start, and then takes a message or a pending retry for that handler.
     async fn await_admission(&mut self, limits: &Controls) -> State<'a> {
         let shared = &self.worker.shared;
         let messages = if shared.listener.batch { shared.settings.options.batch.size } else { 1 };
@@ -360,8 +362,8 @@ impl<'a> ReceiveLoop<'a> {
         if is_paused || self.has_lost_admission() {
             return self.give_admission_back(State::Deciding);
         }
-        let has_offer = self.is_retrying && shared.offers.has_waiting();
-        if has_offer && self.turn == Turn::Offer {
+        let has_pending_retry = self.is_retrying && shared.pending_retries.has_waiting();
+        if has_pending_retry && self.next_source == NextSource::PendingRetry {
             return State::Retrying;
         }
         let received = if must_subscribe {
@@ -371,7 +373,7 @@ impl<'a> ReceiveLoop<'a> {
         };
         match received {
             Ok(Some(delivery)) => self.take(delivery),
-            Ok(None) if has_offer => State::Retrying,
+            Ok(None) if has_pending_retry => State::Retrying,
             // The message has expired or gone elsewhere, or it is a redelivery that waits for earlier acks.
             Ok(None) => {
                 self.window.flush().await;
@@ -382,7 +384,7 @@ impl<'a> ReceiveLoop<'a> {
         }
     }
 
-    /// Runs while the worker waits for `limits`, and returns only if the connection is lost.
+    /// Watches the consumer while the worker waits for `limits`. Returns only if the connection is lost.
     async fn watch_consumer(&mut self, limits: &Controls) -> JmsError {
         let asked_at = Instant::now();
         while self.session.connection().is_open() {
@@ -394,14 +396,14 @@ impl<'a> ReceiveLoop<'a> {
         ProviderError::ConnectionLost.into()
     }
 
-    /// Returns the listener's limits if they are so slow that a worker has a consumer only to take one message or batch. The
-    /// other messages stay in their queue, where they expire, are overtaken or deleted, and are free for other instances.
+    /// Returns the listener's limits if they are so slow that a worker opens a consumer only to take one message or batch. The
+    /// other messages stay in their queue, where they can expire, be overtaken or deleted, or go to other instances.
     #[inline]
     fn slow_limits(&self) -> Option<&'a Controls> {
         self.limits.filter(|limits| limits.is_slow() && self.can_close_freely())
     }
 
-    /// Returns whether closing the consumer costs its prefetched messages nothing.
+    /// Returns whether the consumer can close without costing its prefetched messages an attempt or their place in the queue.
     fn can_close_freely(&self) -> bool {
         let settings = &self.worker.shared.settings;
         let broker_redelivers = self.session.connection().capabilities().has(Capability::BrokerRedelivery);
@@ -423,8 +425,8 @@ impl<'a> ReceiveLoop<'a> {
 
     async fn retry(&mut self) -> State<'a> {
         let Worker { shared, id } = self.worker;
-        if !shared.offers.has_waiting() {
-            self.is_retrying = shared.offers.inform(*id);
+        if !shared.pending_retries.has_waiting() {
+            self.is_retrying = shared.pending_retries.inform(*id);
             return self.give_admission_back(State::Receiving);
         }
         if let Some(limits) = self.limits
@@ -432,7 +434,7 @@ impl<'a> ReceiveLoop<'a> {
         {
             return State::AwaitingAdmission(limits);
         }
-        self.turn = Turn::Consumer;
+        self.next_source = NextSource::Consumer;
         // The pool knows one window for each worker, and the letter needs its own.
         self.window.flush().await;
         if self.slow_limits().is_some() {
@@ -442,11 +444,13 @@ impl<'a> ReceiveLoop<'a> {
             return self.give_admission_back(State::Deciding);
         }
         let workers: Vec<_> = shared.workers.pool().windows().into_iter().map(|(worker, _)| worker).collect();
-        let Some((offer, _entered)) = shared.offers.take(&workers) else {
+        let Some((pending_retry, _entered)) = shared.pending_retries.take(&workers) else {
             return self.give_admission_back(State::Receiving);
         };
         let admission = self.admission.take();
-        if let Err(error) = retry::handle(shared, self.chain, &self.shutdown, *id, offer, admission).await {
+        if let Err(error) =
+            retry::handle(shared, self.chain, &self.shutdown, *id, pending_retry, admission).await
+        {
             tracing::warn!(listener = shared.listener.id, %error, "cannot give a retried message to its listener");
         }
         shared.workers.pool().set_window(*id, Some(Arc::clone(&self.settler.window)));
@@ -505,9 +509,9 @@ impl<'a> ReceiveLoop<'a> {
         let Worker { shared, id } = self.worker;
         // The worker has not suspended since it received the message, so no earlier one can have gone back unnoticed.
         let mut admitted = dispatch::admit(shared, self.window, &delivery, &batch, self.admission.take());
-        self.turn = Turn::Offer;
+        self.next_source = NextSource::PendingRetry;
         let _entered = if self.is_retrying {
-            Some(Box::pin(shared.offers.enter(deliveries_of(&delivery, &batch))).await)
+            Some(Box::pin(shared.pending_retries.enter(deliveries_of(&delivery, &batch))).await)
         } else {
             None
         };

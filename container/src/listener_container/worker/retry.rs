@@ -9,6 +9,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use corriere_core::internal::{ConsumerInternals, DeliveryInternals};
 use corriere_core::provider::AckKind;
 use corriere_core::{Delivery, JmsError, Message, with_session};
 use tokio::sync::oneshot;
@@ -17,7 +18,7 @@ use super::dispatch;
 use crate::controls::Admission;
 use crate::listener::Shutdown;
 use crate::listener_container::retries::loopback::{Attempt, Loopback};
-use crate::listener_container::retries::pending::Offer;
+use crate::listener_container::retries::pending::PendingRetry;
 use crate::listener_container::settle::settler::Settler;
 use crate::listener_container::state::Shared;
 use crate::listener_container::state::chain::Chain;
@@ -36,7 +37,7 @@ impl Retry {
         let shared = Arc::clone(container.shared());
         drop(container);
         let loopback = Loopback::connect(&shared.settings.factory).await?;
-        shared.offers.begin(loopback.clone());
+        shared.pending_retries.begin(loopback.clone());
         Ok(Self { shared, loopback })
     }
 
@@ -47,13 +48,13 @@ impl Retry {
         delivery_count: u32,
         is_last: bool,
     ) -> Option<AckKind> {
-        let (verdict, settled) = oneshot::channel();
-        self.shared.offers.add(Attempt {
+        let (ack_sender, settled) = oneshot::channel();
+        self.shared.pending_retries.add(Attempt {
             message: Arc::clone(message),
             delivery_count,
             is_last,
             lease: None,
-            verdict,
+            ack_sender,
         });
         self.wake_workers();
         settled.await.ok()
@@ -61,14 +62,14 @@ impl Retry {
 
     /// Makes idle workers look for attempts. Call it regularly, because one can become free to start at any time.
     pub(crate) fn wake_workers(&self) {
-        if self.shared.offers.has_waiting() {
+        if self.shared.pending_retries.has_waiting() {
             self.shared.lifecycle.wake_workers();
         }
     }
 
     /// Ends the attempts that no worker has taken.
     pub(crate) fn withdraw(&self) {
-        self.shared.offers.withdraw();
+        self.shared.pending_retries.withdraw();
     }
 
     pub(crate) fn is_listener_running(&self) -> bool {
@@ -86,21 +87,21 @@ impl Retry {
 
 impl Drop for Retry {
     fn drop(&mut self) {
-        self.shared.offers.end();
+        self.shared.pending_retries.end();
         self.shared.lifecycle.wake_workers();
     }
 }
 
-/// Handles an offer as `worker`, whose own window is empty. The caller must give that window back to the pool.
+/// Handles a pending retry as `worker`, whose own window is empty. The caller must give that window back to the pool.
 pub(crate) async fn handle(
     shared: &Arc<Shared>,
     chain: &Chain,
     shutdown: &Shutdown,
     worker: u64,
-    Offer { loopback, attempts, is_dead_letter }: Offer,
+    PendingRetry { loopback, attempts, is_dead_letter }: PendingRetry,
     admission: Option<Admission>,
 ) -> Result<(), JmsError> {
-    // Another instance may have the rows by now.
+    // If the lease is in doubt, another instance may have claimed the stored retries by now.
     if attempts.iter().flat_map(|attempt| &attempt.lease).any(|lease| lease.is_in_doubt()) {
         return Ok(());
     }
@@ -111,12 +112,12 @@ pub(crate) async fn handle(
     let Some(delivery) = deliveries.first().cloned() else { return Ok(()) };
     let batch = (deliveries.len() > 1).then(|| Arc::new(deliveries));
     let mut settler = Settler::new(shared, chain, worker, &session);
-    // Whoever has made the offer keeps the message for its next attempt.
-    settler.long_waits = None;
+    // A failed retry is not stored again, because the code that has added it keeps the message for its next attempt.
+    settler.stored_retries = None;
     let handled = async {
         let mut admitted = dispatch::admit(shared, &settler.window, &delivery, &batch, admission);
         admitted.is_dead_letter = is_dead_letter;
-        if shared.offers.has_waiting() {
+        if shared.pending_retries.has_waiting() {
             shared.grow();
         }
         dispatch::handle(shared, chain, &settler, shutdown, &mut admitted, delivery, batch).await;

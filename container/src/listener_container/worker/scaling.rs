@@ -19,7 +19,8 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Creates the state of a worker that is added for a backlog. If it meets that too, the pool grows again at once.
+    /// Creates the state of a worker that is added because of a backlog. If the new worker finds a backlog too, the pool grows
+    /// again at once.
     fn sustained() -> Self {
         Self { sustained_at: Some(Instant::now()), peers: 0 }
     }
@@ -54,7 +55,7 @@ impl Shared {
         }
     }
 
-    /// Starts more workers if the pool is busy and below its maximum size. Returns `true` if it has started any.
+    /// Starts more workers if the pool is busy and below its maximum size. Returns `true` if any worker was started.
     pub(crate) fn grow(self: &Arc<Self>) -> bool {
         if self.lifecycle.is_stopping() || !self.workers.pool().may_grow() {
             return false;
@@ -66,11 +67,11 @@ impl Shared {
         !added.is_empty()
     }
 
-    /// Starts a worker in the place of `id`, which exits when its handler has returned.
+    /// Starts a worker in the place of the worker `id`. The replaced worker exits when its handler has returned.
     pub(crate) fn replace(self: &Arc<Self>, id: u64) {
         if !self.lifecycle.is_stopping() {
             self.spawn(self.workers.update(|pool| pool.replace(id)), Backlog::default());
-            // The old worker finds out at its next review.
+            // The old worker learns that it is replaced when it next reads the pool's state.
             self.lifecycle.wake_workers();
         }
     }
@@ -89,7 +90,8 @@ mod tests {
 
     #[test]
     fn backlog_timer_keeps_running_across_handler_calls_until_the_backlog_clears() {
-        let (mut backlog, start) = (Backlog::default(), Instant::now());
+        let mut backlog = Backlog::default();
+        let start = Instant::now();
         let mut at =
             |has_buffered, millis| backlog.is_sustained(has_buffered, start + Duration::from_millis(millis));
         assert!(!at(true, 0) && !at(true, 20) && !at(true, 40));

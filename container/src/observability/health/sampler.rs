@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use corriere_core::internal::ClockInternals;
 use corriere_core::log::DROPPED_LINES;
 use corriere_core::provider::LagGauge;
 use corriere_core::{Clock, Destination, DiscardReason};
@@ -12,6 +13,7 @@ use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
 use super::Components;
+use crate::internal::ListenerContainerInternals;
 use crate::job::JobStatus;
 use crate::listener_container::{ContainerStatus, HoldReason, WeakContainerSet};
 

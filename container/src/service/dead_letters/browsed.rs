@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use corriere_core::internal::{ConnectionInternals, ConsumerInternals};
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{
     AcknowledgeMode, Connection, Consumer, Destination, JmsError, Message, QueueBrowser, Selector, Session,
@@ -14,19 +15,20 @@ use corriere_core::{
 use tokio::time::{Instant, sleep};
 
 use super::error::{Problem, Result};
-use super::model::{Access, CauseGroup, Census, Filter};
+use super::model::{Access, CauseGroup, Filter, LetterCounts};
 use super::owner::Owner;
-use super::source::{Held, Leftovers, LetterSource, Reader, Visitor, consumer_options, send_back};
+use super::source::{HeldLetter, LetterSource, ReadOutcome, Reader, Visitor, consumer_options, send_back};
+use crate::internal::CauseGroupInternals;
 use crate::service::source::{ACTIVEMQ_BROWSE_LIMIT, MAX_PAGE_BYTES, select_by_ids, selector_literal};
 
 const MAX_COUNTED_LETTERS: u64 = 50_000;
-/// This many are counted even if the broker is slow, because the latest causes are at the end of the queue.
+/// The number of letters that are counted even if the broker is slow, because the latest causes are at the end of the queue.
 const MIN_COUNTED_LETTERS: u64 = 20_000;
 const MAX_COUNTING_TIME: Duration = Duration::from_millis(500);
 /// How long to wait for a browsed letter that the broker does not deliver.
 const DELIVERY_WAIT: Duration = Duration::from_secs(3);
 const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The length of the ids at which a selector is long enough.
+/// The total length of the message ids at which a page ends, so that its selector stays short.
 const MAX_SELECTOR_BYTES: usize = 16 * 1024;
 
 pub(super) struct BrowsedLetters {
@@ -40,10 +42,12 @@ impl LetterSource for BrowsedLetters {
         Access::Full
     }
 
-    async fn census(&self) -> Result<Census> {
+    async fn count_letters(&self) -> Result<LetterCounts> {
         let mut scan = Scan::begin(&self.connection, &self.owner).await?;
         let mut groups = HashMap::<String, CauseGroup>::new();
-        let (deadline, mut bytes, mut is_complete) = (Instant::now() + MAX_COUNTING_TIME, 0, true);
+        let deadline = Instant::now() + MAX_COUNTING_TIME;
+        let mut bytes = 0;
+        let mut is_complete = true;
         while let Some(letter) = scan.next().await? {
             let has_minimum = scan.position > MIN_COUNTED_LETTERS || bytes >= MAX_PAGE_BYTES;
             if scan.position > MAX_COUNTED_LETTERS || (has_minimum && Instant::now() >= deadline) {
@@ -62,7 +66,7 @@ impl LetterSource for BrowsedLetters {
         groups.sort_by_cached_key(|group| (Reverse(group.messages), group.cause.clone()));
         let count = groups.iter().map(|group| group.messages).sum();
         groups.truncate(CauseGroup::LIMIT);
-        Ok(Census { count, is_complete: is_complete && !scan.is_truncated, groups })
+        Ok(LetterCounts { count, is_complete: is_complete && !scan.is_truncated, groups })
     }
 
     async fn visit(&self, filter: &Filter, after: u64, visit: &mut Visitor<'_>) -> Result<bool> {
@@ -80,7 +84,8 @@ impl LetterSource for BrowsedLetters {
 
     async fn open(&self, filter: Filter, action: &str) -> Result<Box<dyn Reader>> {
         let mut factory = self.owner.factory.clone();
-        // PostgreSQL cannot hand out chosen messages, but gives a client id to one connection at a time.
+        // PostgreSQL cannot deliver chosen messages, so they are removed by position. A client id serves as the lock, because
+        // only one connection at a time can have it.
         let is_by_position = self.connection.capabilities().has(Capability::RemoveBrowsed);
         if is_by_position {
             let name = format!("dead-letters {}", self.owner.key());
@@ -125,7 +130,7 @@ struct Scan {
     session: Session,
     /// The queues that are still to be read, last first.
     queues: Vec<Destination>,
-    /// The open browser, and the number of its messages.
+    /// The open browser, and the number of messages that it has returned.
     browser: Option<(QueueBrowser, u64)>,
     /// The number of messages that have been returned.
     position: u64,
@@ -153,7 +158,7 @@ impl Scan {
                 if let Some(message) = browser.next().await? {
                     *count += 1;
                     self.position += 1;
-                    // Buffered messages arrive without a suspension.
+                    // Buffered messages arrive without yielding to the runtime, so a long scan would starve other tasks.
                     tokio::task::coop::consume_budget().await;
                     return Ok(Some(message));
                 }
@@ -165,7 +170,10 @@ impl Scan {
             }
             let Some(queue) = self.queues.pop() else { return Ok(None) };
             match self.session.create_browser(&queue).await {
-                Ok(browser) => (self.browser, self.has_access) = (Some((browser, 0)), true),
+                Ok(browser) => {
+                    self.browser = Some((browser, 0));
+                    self.has_access = true;
+                }
                 // The queues are alternatives, and the user needs no permission for one that the broker does not use.
                 Err(JmsError::Provider(ProviderError::Security { .. }))
                     if self.has_access || !self.queues.is_empty() => {}
@@ -185,14 +193,14 @@ struct BrowsedReader {
     consumer: Option<(Session, Consumer)>,
     /// A selected letter that has been browsed, but is in another queue than the previous page.
     ahead: Option<Message>,
-    /// Whether the current scan has led to any letter.
+    /// Whether any letter has been taken since the current scan began.
     has_taken: bool,
     skipped: u64,
 }
 
 #[async_trait]
 impl Reader for BrowsedReader {
-    async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn Held>>> {
+    async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn HeldLetter>>> {
         loop {
             if let Some((session, _consumer)) = self.consumer.take() {
                 session.close().await?;
@@ -202,9 +210,10 @@ impl Reader for BrowsedReader {
                 if !(self.scan.is_truncated && self.has_taken) {
                     return Ok(Vec::new());
                 }
-                // The letters that have gone make room for others in the broker's view.
+                // The broker has truncated the scan. Letters have been taken since, so a new scan can show further ones.
                 let connection = self.scan.session.connection();
-                (self.scan, self.has_taken) = (Scan::begin(&connection, &self.owner).await?, false);
+                self.scan = Scan::begin(&connection, &self.owner).await?;
+                self.has_taken = false;
                 continue;
             }
             let held = if self.is_by_position { self.rows(page) } else { self.receive(&page).await? };
@@ -215,12 +224,12 @@ impl Reader for BrowsedReader {
         }
     }
 
-    async fn close(self: Box<Self>) -> Leftovers {
+    async fn close(self: Box<Self>) -> ReadOutcome {
         let connection = self.scan.session.connection();
         if let Err(error) = connection.close().await {
             tracing::debug!(%error, "cannot close the connection of a dead-letter action");
         }
-        Leftovers { skipped: self.skipped, has_unseen: self.scan.is_truncated, ..Leftovers::default() }
+        ReadOutcome { skipped: self.skipped, has_unseen: self.scan.is_truncated, ..ReadOutcome::default() }
     }
 }
 
@@ -228,7 +237,8 @@ impl BrowsedReader {
     /// Returns further selected letters, all from one queue.
     async fn browse(&mut self, limit: usize) -> Result<Vec<Message>> {
         let mut page = Vec::from_iter(self.ahead.take());
-        let (mut bytes, mut id_bytes) = (0, 0);
+        let mut bytes = 0;
+        let mut id_bytes = 0;
         while page.len() < limit && bytes < MAX_PAGE_BYTES && id_bytes < MAX_SELECTOR_BYTES {
             let Some(letter) = self.scan.next().await? else { break };
             if !is_selected(&self.owner, &self.filter, &letter) || dead_letter::is_from(&letter, &self.action)
@@ -246,19 +256,21 @@ impl BrowsedReader {
         Ok(page)
     }
 
-    fn rows(&self, page: Vec<Message>) -> Vec<Box<dyn Held>> {
-        let row = |letter| Box::new(Row { session: self.scan.session.clone(), letter }) as Box<dyn Held>;
+    fn rows(&self, page: Vec<Message>) -> Vec<Box<dyn HeldLetter>> {
+        let row =
+            |letter| Box::new(Row { session: self.scan.session.clone(), letter }) as Box<dyn HeldLetter>;
         page.into_iter().map(row).collect()
     }
 
     /// Consumes the browsed letters of `page`, without acknowledging them.
-    async fn receive(&mut self, page: &[Message]) -> Result<Vec<Box<dyn Held>>> {
+    async fn receive(&mut self, page: &[Message]) -> Result<Vec<Box<dyn HeldLetter>>> {
         let Some(queue) = &page[0].headers().destination else { return Ok(Vec::new()) };
         let session = self.scan.session.connection().create_session(AcknowledgeMode::Individual).await?;
         let options = consumer_options().with_selector(self.selector(page)?);
         let consumer = session.create_consumer_with(queue, &options).await?;
         let mut wanted: Vec<_> = page.iter().map(id_of).collect();
-        let (mut held, mut deadline) = (Vec::<Box<dyn Held>>::new(), Instant::now() + DELIVERY_WAIT);
+        let mut held = Vec::<Box<dyn HeldLetter>>::new();
+        let mut deadline = Instant::now() + DELIVERY_WAIT;
         // The waits use real time, because a test's manual clock stands still.
         while !wanted.is_empty() && Instant::now() < deadline {
             let Some(delivery) = consumer.receive_unacked_timeout(Duration::ZERO).await? else {
@@ -301,7 +313,7 @@ struct Row {
 }
 
 #[async_trait]
-impl Held for Row {
+impl HeldLetter for Row {
     fn letter(&self) -> &Message {
         &self.letter
     }

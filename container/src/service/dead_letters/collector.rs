@@ -12,7 +12,7 @@ use super::error::{Problem, Result};
 use super::letters::{Letters, NO_QUEUE};
 use super::model::{Access, Filter};
 use super::owner::Owner;
-use super::source::{Held, LetterSource, Reader};
+use super::source::{HeldLetter, LetterSource, Reader};
 use super::table::LetterTable;
 use crate::service::error::in_time;
 
@@ -23,15 +23,16 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a round is at least this multiple of the time for counting, which a shared queue can make long.
 const PAUSE_FACTOR: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// The first pause after a [`Setback`]. Each further one is four times as long.
-const SETBACK_PAUSE: Duration = Duration::from_secs(30);
+/// The first pause of a `FailureBackoff`. Each further pause is four times as long.
+const FIRST_FAILURE_PAUSE: Duration = Duration::from_secs(30);
 /// How often the table is checked for letters under a listener's former id, which an old instance may still be adding.
 const ADOPTION_INTERVAL: Duration = Duration::from_secs(60);
 const PAGE_LETTERS: usize = 250;
 /// How often an idle consumer group on Kafka is joined. Kafka forgets its position after a week without members.
 const REJOIN_INTERVAL: Duration = Duration::from_hours(12);
 
-/// Collects until the future is dropped. One listener at a time, so that two with one queue do not hide each other's letters.
+/// Collects dead letters until the future is dropped. The listeners are served one at a time, so that two that share a queue do
+/// not hide each other's letters.
 pub(in crate::service) async fn collect(letters: &Letters, table: &dyn LetterTable) {
     let mut collectors = HashMap::<&'static str, Collector>::new();
     let mut next_adoption = Instant::now();
@@ -94,23 +95,26 @@ fn report(letters: &Letters, listener: &'static str, result: Result<()>) {
 /// What is remembered about one listener's queue.
 #[derive(Default)]
 struct Collector {
-    /// Set while the queue seems to have only the letters of others, which each pass must receive and give back.
-    lull: Option<Lull>,
-    setback: Option<Setback>,
-    /// Whether the latest pass has ended at the letters of others, so that ours cannot be counted.
+    /// The backoff that applies while the queue seems to have only the letters of others, which each pass must receive and give
+    /// back.
+    shared_queue_backoff: Option<SharedQueueBackoff>,
+    failure_backoff: Option<FailureBackoff>,
+    /// Whether the latest pass has ended at the letters of others, so that this listener's letters cannot be counted.
     is_obstructed: bool,
     passed_at: Option<Instant>,
     counting_time: Duration,
 }
 
-/// A failed pass that has given letters back to a queue with a delivery limit. Quick repetitions would use that up.
-struct Setback {
+/// The backoff after a failed pass that has given letters back to a queue with a delivery limit. Quick repetitions would use up
+/// that limit.
+struct FailureBackoff {
     problem: Problem,
     since: Instant,
     pause: Duration,
 }
 
-struct Lull {
+/// The backoff after a pass that had to receive the letters of others. It ends early if the queue no longer has `count` letters.
+struct SharedQueueBackoff {
     count: u64,
     since: Instant,
     length: Duration,
@@ -118,89 +122,103 @@ struct Lull {
 
 impl Collector {
     async fn poll(&mut self, letters: &Letters, table: &dyn LetterTable, owner: &Arc<Owner>) -> Result<()> {
-        if let Some(setback) = &self.setback
-            && setback.since.elapsed() < setback.pause
+        if let Some(failure_backoff) = &self.failure_backoff
+            && failure_backoff.since.elapsed() < failure_backoff.pause
         {
-            return Err(setback.problem.clone());
+            return Err(failure_backoff.problem.clone());
         }
         let source = in_time(letters.broker_source(owner)).await?;
         let source = source.ok_or_else(|| Problem::Refused(NO_QUEUE.to_owned()))?;
         let started_at = Instant::now();
-        let census = in_time(source.census()).await?;
+        let counts = in_time(source.count_letters()).await?;
         // The first request for a count can have to connect.
         if source.access() == Access::Full {
             self.counting_time = started_at.elapsed();
         }
-        self.is_obstructed &= census.count > 0;
-        let is_quiet =
-            self.lull.as_ref().is_some_and(|it| it.count == census.count && it.since.elapsed() < it.length);
+        self.is_obstructed &= counts.count > 0;
+        let is_quiet = self
+            .shared_queue_backoff
+            .as_ref()
+            .is_some_and(|it| it.count == counts.count && it.since.elapsed() < it.length);
         let must_rejoin =
             owner.log_group.is_some() && self.passed_at.is_none_or(|time| time.elapsed() >= REJOIN_INTERVAL);
-        if is_quiet || (census.count == 0 && census.is_complete && !must_rejoin) {
+        if is_quiet || (counts.count == 0 && counts.is_complete && !must_rejoin) {
             return Ok(());
         }
-        if census.count == 0 && must_rejoin {
+        if counts.count == 0 && must_rejoin {
             in_time(source.keep_position()).await?;
             self.passed_at = Some(Instant::now());
             return Ok(());
         }
-        // Take no letter while the database is away.
+        // This query checks the database, so that no letter is taken during an outage.
         in_time(table.last_id(&owner.key())).await?;
         let mut reader = in_time(source.open(Filter::All, "")).await?;
         let moved = move_all(&mut *reader, table, owner).await;
         match &moved {
-            Ok(_) => self.setback = None,
+            Ok(_) => self.failure_backoff = None,
             Err(problem) if reader.has_limited_returns() => {
-                let pause = self.setback.as_ref().map_or(SETBACK_PAUSE, |last| last.pause.saturating_mul(4));
-                self.setback = Some(Setback { problem: problem.clone(), since: Instant::now(), pause });
+                let pause = self
+                    .failure_backoff
+                    .as_ref()
+                    .map_or(FIRST_FAILURE_PAUSE, |last| last.pause.saturating_mul(4));
+                self.failure_backoff =
+                    Some(FailureBackoff { problem: problem.clone(), since: Instant::now(), pause });
             }
             Err(_) => {}
         }
-        let leftovers = in_time(async { anyhow::Ok(reader.close().await) }).await?;
-        self.is_obstructed = leftovers.is_obstructed;
+        let outcome = in_time(async { anyhow::Ok(reader.close().await) }).await?;
+        self.is_obstructed = outcome.is_obstructed;
         letters.forget_causes(owner.id);
         let moved = moved?;
         self.passed_at = Some(Instant::now());
-        if moved == 0 && leftovers.has_unseen && source.access() == Access::Full {
+        if moved == 0 && outcome.has_unseen && source.access() == Access::Full {
             return Err(Problem::Refused(HIDDEN.to_owned()));
         }
-        if leftovers.has_returned_foreign {
-            self.begin_lull(&*source, owner, moved).await
+        if outcome.has_returned_foreign {
+            self.begin_shared_queue_backoff(&*source, owner, moved).await
         } else {
-            self.lull = None;
+            self.shared_queue_backoff = None;
             Ok(())
         }
     }
 
-    /// Waits for the count to change. Another collector may have been holding our letters, so it also tries again, ever
-    /// more rarely.
-    async fn begin_lull(&mut self, source: &dyn LetterSource, owner: &Owner, moved: u64) -> Result<()> {
-        let length = match &self.lull {
+    /// Suspends collection until the queue's count changes. Another collector may have been holding this listener's letters, so
+    /// the backoff also ends after a time, which grows while nothing is found.
+    async fn begin_shared_queue_backoff(
+        &mut self,
+        source: &dyn LetterSource,
+        owner: &Owner,
+        moved: u64,
+    ) -> Result<()> {
+        let length = match &self.shared_queue_backoff {
             Some(previous) if moved == 0 => previous.length.saturating_mul(4),
-            Some(_) => first_lull(),
+            Some(_) => first_shared_queue_pause(),
             None => {
                 tracing::warn!(
                     listener = owner.id,
                     "the dead-letter queue is shared with other listeners, whose letters each collection has to receive and \
                      give back; set `dead_letter_queue`"
                 );
-                first_lull()
+                first_shared_queue_pause()
             }
         };
-        let count = in_time(source.census()).await?.count;
-        self.lull = Some(Lull { count, since: Instant::now(), length });
+        let count = in_time(source.count_letters()).await?.count;
+        self.shared_queue_backoff = Some(SharedQueueBackoff { count, since: Instant::now(), length });
         Ok(())
     }
 }
 
-/// Returns 2 to 6 s, at random, so that two collectors do not keep meeting.
-fn first_lull() -> Duration {
+/// Returns 2 to 6 s, at random, so that two collectors do not keep reading the queue at the same time.
+fn first_shared_queue_pause() -> Duration {
     POLL_INTERVAL + Duration::from_millis(RandomState::new().hash_one(()) % 4_000)
 }
 
-/// Stores each letter before it removes it from the broker. Returns their number.
+/// Moves the letters of `reader` into `table`, and returns their number. Each letter is stored before it is removed from the
+/// broker.
 async fn move_all(reader: &mut dyn Reader, table: &dyn LetterTable, owner: &Owner) -> Result<u64> {
-    let (key, mut moved, mut refusal) = (owner.key(), 0, None);
+    let key = owner.key();
+    let mut moved = 0;
+    let mut refusal = None;
     loop {
         let page = in_time(reader.take(PAGE_LETTERS)).await?;
         if page.is_empty() {
@@ -213,7 +231,7 @@ async fn move_all(reader: &mut dyn Reader, table: &dyn LetterTable, owner: &Owne
         // One letter that the database refuses, such as a large one, must not keep the others in the broker.
         for held in &page {
             if let Err(problem) = move_page(std::slice::from_ref(held), table, &key).await {
-                // This fails if the reason is an outage.
+                // This query ends the pass if the database is unavailable, and has not only refused the letter.
                 in_time(table.last_id(&key)).await?;
                 refusal = Some(problem);
             } else {
@@ -223,7 +241,7 @@ async fn move_all(reader: &mut dyn Reader, table: &dyn LetterTable, owner: &Owne
     }
 }
 
-async fn move_page(page: &[Box<dyn Held>], table: &dyn LetterTable, key: &str) -> Result<()> {
+async fn move_page(page: &[Box<dyn HeldLetter>], table: &dyn LetterTable, key: &str) -> Result<()> {
     let letters: Vec<_> = page.iter().map(|held| held.letter()).collect();
     in_time(table.add(key, letters)).await?;
     let removals: Vec<_> = page.iter().map(|held| held.remove()).collect();

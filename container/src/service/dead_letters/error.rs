@@ -1,4 +1,4 @@
-//! The errors of dead letters, before they are given their listener.
+//! The errors of operations on dead letters. `Problem::of` adds the listener's id and makes a `ServiceError`.
 
 use corriere_core::Destination;
 

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::Capability;
 use corriere_core::{Connection, ConnectionFactory, Destination};
 use parking_lot::Mutex;
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 use super::browsed::BrowsedLetters;
 use super::error::{Problem, Result};
 use super::listed::Listed;
-use super::model::{Access, Causes, Census};
+use super::model::{Access, Causes, LetterCounts};
 use super::ordered::{self, Ordered, SharedQueues};
 use super::owner::Owner;
 use super::source::LetterSource;
@@ -29,7 +30,7 @@ const PARTIAL: &str = "only the oldest letters have been counted; for all of the
 
 const MIN_CAUSES_AGE: Duration = Duration::from_secs(2);
 const MAX_CAUSES_AGE: Duration = Duration::from_secs(60);
-/// A summary is kept for this multiple of the time that it took, which bounds the load of polling.
+/// The counted causes are reused for this multiple of the time that counting took, which bounds the load of polling.
 const CAUSES_AGE_FACTOR: u32 = 100;
 
 #[derive(Debug)]
@@ -118,7 +119,8 @@ impl Letters {
 
     /// Returns where the broker puts the letters of `owner`, or `None` if that cannot be read.
     pub(super) async fn broker_source(&self, owner: &Arc<Owner>) -> Result<Option<Box<dyn LetterSource>>> {
-        let (connection, owner) = (self.connection(&owner.factory).await?, Arc::clone(owner));
+        let connection = self.connection(&owner.factory).await?;
+        let owner = Arc::clone(owner);
         let can_browse = connection.capabilities().has(Capability::Browse);
         let provider = owner.factory.provider().map_err(corriere_core::JmsError::from)?;
         // A work queue on NATS can be a wildcard, and so can its dead-letter queue.
@@ -164,9 +166,9 @@ impl Letters {
             source => Some(source?),
         };
         let started_at = Instant::now();
-        let Census { count, is_complete, groups } = match &source {
-            Some(source) => source.census().await?,
-            None => Census::default(),
+        let LetterCounts { count, is_complete, groups } = match &source {
+            Some(source) => source.count_letters().await?,
+            None => LetterCounts::default(),
         };
         let access = source.map(|source| source.access());
         let is_collected = self.table.is_some();

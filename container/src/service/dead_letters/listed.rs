@@ -1,4 +1,4 @@
-//! Makes dead letters a source like those of the other states, so that they share one search and one paging.
+//! Implements `Source` for dead letters, so that they are searched and paged like the messages in other states.
 
 use std::fmt;
 use std::sync::Arc;

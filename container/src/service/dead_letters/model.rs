@@ -2,8 +2,10 @@
 
 use std::collections::HashSet;
 
+use corriere_core::internal::MessageInternals;
 use corriere_core::message::{amqp_sections, set_amqp_sections};
 use corriere_core::{Body, Destination, Message, Timestamp, Value};
+use easy_ext::ext;
 
 use super::error::{Problem, Result};
 
@@ -11,7 +13,8 @@ use super::error::{Problem, Result};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Causes {
-    /// The number of letters. Unless they [can be listed](Self::can_list), it includes those of other listeners in the same queue.
+    /// The number of letters. Unless they [can be listed](Self::can_list), it includes those of other listeners in the same
+    /// queue.
     pub messages: u64,
     /// Whether all letters have been examined. If not, `messages` and `groups` are lower bounds.
     pub is_complete: bool,
@@ -19,9 +22,9 @@ pub struct Causes {
     pub groups: Vec<CauseGroup>,
     /// Whether the letters can be listed, searched and selected. If not, an action can only take them from the oldest on.
     pub can_list: bool,
-    /// The dead-letter queues in which they are sought.
+    /// The dead-letter queues that are searched for the letters.
     pub queues: Vec<Destination>,
-    /// Whether the application moves them from there into its data source.
+    /// Whether the application moves the letters from `queues` into its data source.
     pub is_collected: bool,
     /// What to configure or repair in order to see or do more.
     pub advice: Option<String>,
@@ -30,7 +33,7 @@ pub struct Causes {
 /// What can be done with the letters of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Access {
-    /// Everything.
+    /// The letters can be counted, listed, searched, and retried or deleted in any order.
     Full,
     /// The broker cannot be browsed. The letters can be counted, and retried or deleted from the oldest on.
     Ordered,
@@ -52,21 +55,23 @@ impl CauseGroup {
     /// The most groups that [`Causes`] has.
     #[doc(hidden)]
     pub const LIMIT: usize = 100;
+}
 
+/// The methods of [`CauseGroup`] that only Corriere's own crates call.
+#[ext(CauseGroupInternals)]
+pub impl CauseGroup {
     /// Creates a group.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn new(cause: String, messages: u64, last_failed_at: Option<Timestamp>) -> Self {
+    fn new(cause: String, messages: u64, last_failed_at: Option<Timestamp>) -> Self {
         Self { cause, messages, last_failed_at }
     }
 }
 
 /// The result of counting dead letters.
 #[derive(Clone, Debug, Default)]
-pub struct Census {
+pub struct LetterCounts {
     /// The number of letters that were examined.
     pub count: u64,
-    /// Whether there are no others.
+    /// Whether all letters were examined.
     pub is_complete: bool,
     /// The most frequent causes, in descending order.
     pub groups: Vec<CauseGroup>,
@@ -76,7 +81,7 @@ pub struct Census {
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(in crate::service) struct LetterSelection {
     pub(in crate::service) filter: Filter,
-    /// The action takes only so many, from the oldest on.
+    /// The most letters that the action takes, from the oldest on.
     pub(in crate::service) limit: u64,
 }
 
@@ -136,7 +141,7 @@ impl Edit {
             *letter.body_mut().map_err(invalid)? = body.clone();
         }
         for (name, value) in &self.properties {
-            // The first say whose letter it is, and the listener may trust the broker to have set the last.
+            // The `dlq` properties say whose letter this is, and the listener may trust the broker to have set `JMSXUserID`.
             if name.starts_with("dlq") || name == "JMSXUserID" {
                 return Err(Problem::Invalid(format!("property `{}` cannot be edited", name.escape_debug())));
             }

@@ -1,7 +1,7 @@
 //! Dead letters in queues that can only be consumed: on Kafka, NATS and RabbitMQ.
 //!
-//! Such a queue can also have the letters of other listeners. On Kafka each listener reads it with a consumer group of
-//! its own, and passes over those. Elsewhere it must hold them unacknowledged, and give them back at the end.
+//! Such a queue can also have the letters of other listeners. On Kafka each listener reads it with a consumer group of its own,
+//! and skips the letters of others. Elsewhere a listener must hold those letters unacknowledged, and give them back at the end.
 //! RabbitMQ can drop a message that is given back too often, so a queue with such a limit must be the listener's own.
 
 use std::collections::HashSet;
@@ -9,6 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use corriere_core::internal::{
+    ConnectionFactoryInternals, ConnectionInternals, ConsumerInternals, DestinationRoutingInternals,
+};
 use corriere_core::provider::{Cursor, ProviderError, StartPosition};
 use corriere_core::{
     AcknowledgeMode, Connection, Consumer, Destination, JmsError, Message, Timestamp, dead_letter,
@@ -16,9 +19,9 @@ use corriere_core::{
 use parking_lot::Mutex;
 
 use super::error::{Problem, Result};
-use super::model::{Access, Census, Filter};
+use super::model::{Access, Filter, LetterCounts};
 use super::owner::Owner;
-use super::source::{Held, Leftovers, LetterSource, Reader, Visitor, consumer_options};
+use super::source::{HeldLetter, LetterSource, ReadOutcome, Reader, Visitor, consumer_options};
 use crate::service::source::MAX_PAGE_BYTES;
 
 pub(super) const ADVICE: &str = "the broker cannot be browsed, so the letters can only be counted, and retried or deleted \
@@ -28,7 +31,8 @@ pub(super) const ADVICE: &str = "the broker cannot be browsed, so the letters ca
 const MAX_PASSED_LETTERS: usize = 1_000;
 const MAX_PASSED_BYTES: usize = 64 << 20;
 
-/// The queues that a listener has found unsafe to read. It does not try again, because each try can cost a return.
+/// The queues that a listener has found unsafe to read. The listener does not try again, because each try can count against the
+/// delivery limit of another listener's letter.
 pub(super) type SharedQueues = Arc<Mutex<HashSet<(&'static str, Destination)>>>;
 
 pub(super) struct Ordered {
@@ -38,7 +42,8 @@ pub(super) struct Ordered {
 }
 
 impl Ordered {
-    /// Returns the consumer group that reads the letters. It begins like the listener's own, which a prefixed ACL covers.
+    /// Returns the consumer group that reads the letters. Its name begins with the listener's own group, so a prefixed ACL
+    /// covers both.
     fn group(&self) -> Option<Arc<str>> {
         let group = self.owner.log_group.as_ref()?;
         Some(format!("{group}.dlq.{}", self.owner.id).into())
@@ -49,7 +54,7 @@ impl Ordered {
     }
 
     fn reader(&self, action: &str) -> Result<OrderedReader> {
-        // These brokers have no composite destinations.
+        // Kafka, NATS and RabbitMQ have no composite destinations, so a listener has one dead-letter queue.
         let [queue] = self.owner.queues.as_slice() else {
             return Err(Problem::Refused(
                 "the letters are not in one queue; set `dead_letter_queue`".to_owned(),
@@ -86,12 +91,12 @@ impl LetterSource for Ordered {
         Access::Ordered
     }
 
-    async fn census(&self) -> Result<Census> {
+    async fn count_letters(&self) -> Result<LetterCounts> {
         let mut count = 0;
         for queue in &self.owner.queues {
             count += self.count(queue, self.group()).await?;
         }
-        Ok(Census { count, is_complete: true, groups: Vec::new() })
+        Ok(LetterCounts { count, is_complete: true, groups: Vec::new() })
     }
 
     async fn visit(&self, _filter: &Filter, _after: u64, _visit: &mut Visitor<'_>) -> Result<bool> {
@@ -124,11 +129,12 @@ struct OrderedReader {
     action: String,
     queue: Destination,
     cursor: Cursor,
-    /// Opened only if there are letters, because that can create the queue.
+    /// The consumer, which is opened only if there are letters, because opening it can create the queue.
     consumer: Option<Consumer>,
     /// How many of the letters that the queue had at the start are still to come.
     unread: u64,
-    /// Set if the queue has partitions, whose new letters can come before the old ones of another.
+    /// The time at which the reader was opened, if the queue has partitions. The new letters of one partition can arrive before
+    /// the old letters of another.
     started_at: Option<Timestamp>,
     /// The number of letters that are held back.
     passed: usize,
@@ -187,11 +193,12 @@ impl OrderedReader {
 
 #[async_trait]
 impl Reader for OrderedReader {
-    async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn Held>>> {
+    async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn HeldLetter>>> {
         if self.consumer.is_none() && self.unread > 0 {
             self.consumer = Some(self.subscribe().await?);
         }
-        let (mut page, mut bytes) = (Vec::<Box<dyn Held>>::new(), 0);
+        let mut page = Vec::<Box<dyn HeldLetter>>::new();
+        let mut bytes = 0;
         while let Some(consumer) = &self.consumer
             && self.unread > 0
             && page.len() < limit
@@ -227,13 +234,13 @@ impl Reader for OrderedReader {
         self.has_limited_returns
     }
 
-    async fn close(self: Box<Self>) -> Leftovers {
+    async fn close(self: Box<Self>) -> ReadOutcome {
         if let Some(consumer) = &self.consumer
             && let Err(error) = consumer.session().connection().close().await
         {
             tracing::warn!(%error, "cannot close the consumer of a dead-letter queue; its letters may return");
         }
-        Leftovers {
+        ReadOutcome {
             skipped: 0,
             has_unseen: self.unread > 0,
             has_returned_foreign: self.has_foreign,

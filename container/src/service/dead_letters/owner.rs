@@ -1,10 +1,12 @@
 //! Knows where a listener's dead letters are, and tells them from those of others.
 
 use corriere_core::dead_letter::{self, Subscriber};
+use corriere_core::internal::{ConnectionFactoryInternals, DestinationRoutingInternals};
 use corriere_core::{
     Clock, Connection, ConnectionFactory, Destination, JmsError, Message, RedeliveryPolicy, Selector, Value,
 };
 
+use crate::internal::{ListenerContainerInternals, QueuedMessageInternals};
 use crate::listener_container::{ContainerSettings, ListenerContainer};
 use crate::service::model::QueuedMessage;
 
@@ -19,16 +21,16 @@ pub(super) struct Owner {
     pub(super) subscriber: Subscriber,
     /// The consumer group, if the dead-letter queue is a log that each group reads for itself.
     pub(super) log_group: Option<String>,
-    /// The queues that can have the letters. Those of a wildcard are wildcards too.
+    /// The queues that can have the letters. If the listener's destination is a wildcard, they are wildcards too.
     pub(super) queues: Vec<Destination>,
     /// Whether the listener has a `dead_letter_queue`, of its own choice or for a wildcard.
     has_named_queue: bool,
-    /// Whether those queues are said to have nobody else's letters.
+    /// Whether `queues` are taken to have only this listener's letters, because of their names or `owns_dead_letter_queue`.
     pub(super) owns_queues: bool,
-    /// Whether the configuration says so, and not only their names.
+    /// Whether the listener is configured with `owns_dead_letter_queue = true`.
     pub(super) claims_queues: bool,
-    /// Whether the listener also answers for the letters that name another id, as it must after it has been renamed. It
-    /// does if it is the application's only consumer of its queue or subscription, and so would get their messages now.
+    /// Whether the listener also owns the letters that name another listener id, as it must after it has been renamed. This is
+    /// so if it is the application's only consumer of its queue or subscription, and so would get their messages now.
     is_successor: bool,
     pub(super) policy: RedeliveryPolicy,
     pub(super) clock: Clock,
@@ -85,10 +87,10 @@ impl Owner {
         }
     }
 
-    /// Returns a name that also differs between services whose listeners have the same id.
+    /// Returns the listener's key in a `LetterTable`. The key also differs between services whose listeners have the same id.
     pub(super) fn key(&self) -> String {
-        let (parts, destination) =
-            (self.subscriber.properties().map(|(_, value)| value), self.destination.to_string());
+        let parts = self.subscriber.properties().map(|(_, value)| value);
+        let destination = self.destination.to_string();
         Vec::from_iter([self.id, &*destination].into_iter().chain(parts)).join(" ")
     }
 
@@ -98,8 +100,8 @@ impl Owner {
         self.is_successor && key != own && key.ends_with(&own[self.id.len()..])
     }
 
-    /// Returns whether the listener takes the letters of its former ids from the broker. A log also keeps those that have
-    /// been dealt with, which only the former id's consumer group knows.
+    /// Returns whether the listener takes the letters of its former ids from the broker. It does not on Kafka: the log also
+    /// keeps the letters that have been dealt with, and only the former id's consumer group knows which those are.
     pub(super) fn takes_former_letters(&self) -> bool {
         self.is_successor && self.log_group.is_none()
     }
@@ -118,7 +120,7 @@ impl Owner {
         }
     }
 
-    /// Returns the message that has become `letter`.
+    /// Returns the original message, as it was before it became the dead letter `letter`.
     pub(super) fn restore(&self, letter: &Message) -> Message {
         dead_letter::restore(letter, &self.origin_of(letter))
     }

@@ -5,6 +5,7 @@ use std::sync::Weak;
 use async_trait::async_trait;
 use corriere_core::Message;
 use corriere_core::codec::message::{decode_message, encode_message};
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -14,7 +15,7 @@ use tokio_util::task::TaskTracker;
 use super::error::Problem;
 use super::letters::Letters;
 use super::model::{Edit, LetterSelection};
-use super::run::{self, LetterAction, Verb};
+use super::run::{self, LetterAction, LetterOperation};
 use crate::listener_container::ContainerState;
 use crate::service::error::Result;
 use crate::service::instances::{Command, RetryExecutor};
@@ -58,40 +59,41 @@ impl Request {
     }
 }
 
-/// Runs `order` in this process, unless it is a retry and only another instance runs the listener.
+/// Runs `action` in this process, unless it is a retry and only another instance runs the listener.
 pub(in crate::service) async fn run_anywhere(
     letters: &Letters,
-    order: LetterAction,
+    action: LetterAction,
     stop: CancellationToken,
 ) -> Result<Progress> {
-    let is_stopped = letters.member.listeners.get(&order.listener)?.status().state == ContainerState::Stopped;
-    if is_stopped && let Verb::Retry(edit) = &order.verb {
-        let answer = retry_elsewhere(letters, &order, edit, &stop).await;
-        letters.forget_causes(&order.listener);
-        if let Some(result) = answer.map_err(|problem| problem.of(&order.listener))? {
+    let is_stopped =
+        letters.member.listeners.get(&action.listener)?.status().state == ContainerState::Stopped;
+    if is_stopped && let LetterOperation::Retry(edit) = &action.operation {
+        let answer = retry_elsewhere(letters, &action, edit, &stop).await;
+        letters.forget_causes(&action.listener);
+        if let Some(result) = answer.map_err(|problem| problem.of(&action.listener))? {
             return result;
         }
     }
-    run::run(letters, order, stop).await
+    run::run(letters, action, stop).await
 }
 
 /// Returns the result of an instance that runs the listener, or `None` if there is none.
 async fn retry_elsewhere(
     letters: &Letters,
-    order: &LetterAction,
+    action: &LetterAction,
     edit: &Edit,
     stop: &CancellationToken,
 ) -> super::error::Result<Option<Result<Progress>>> {
-    let request = Request::new(&order.selection, edit)
+    let request = Request::new(&action.selection, edit)
         .ok_or_else(|| Problem::Invalid("the edit is too large".to_owned()))?;
     let report = |progress: Value| {
         if let Ok(progress) = serde_json::from_value(progress) {
-            (order.report)(progress);
+            (action.report)(progress);
         }
     };
     // An instance that has crashed stays listed for a while.
     while let Some(other) =
-        letters.member.find_other(&order.listener, |it| it.state == ContainerState::Running).await?
+        letters.member.find_other(&action.listener, |it| it.state == ContainerState::Running).await?
     {
         let command = Command::RetryDeadLetters { listener: other.listener, request: json!(request) };
         if let Some(answer) = letters.member.send_order(&other.instance, command, &report, stop).await? {
@@ -105,7 +107,8 @@ async fn retry_elsewhere(
 #[derive(Debug)]
 pub(in crate::service) struct Executor {
     pub(in crate::service) letters: Weak<Letters>,
-    /// The application waits for these tasks when it stops, so that a letter whose handler has succeeded is removed.
+    /// The tasks of the running retries. The application waits for them when it stops, so that a letter whose handler has
+    /// succeeded is removed.
     pub(in crate::service) tasks: TaskTracker,
     pub(in crate::service) stopping: CancellationToken,
 }
@@ -128,12 +131,16 @@ impl RetryExecutor for Executor {
             return refuse("the instance that runs the listener has stopped");
         };
         let report = Box::new(move |so_far| _ = progress.send_replace(json!(so_far)));
-        let order =
-            LetterAction { listener: listener.to_owned(), verb: Verb::Retry(edit), selection, report };
+        let action = LetterAction {
+            listener: listener.to_owned(),
+            operation: LetterOperation::Retry(edit),
+            selection,
+            report,
+        };
         let own_stop = self.stopping.child_token();
         let _stop_when_dropped = own_stop.clone().drop_guard();
         let task_stop = own_stop.clone();
-        let mut task = self.tasks.spawn(async move { run::run(&letters, order, task_stop).await });
+        let mut task = self.tasks.spawn(async move { run::run(&letters, action, task_stop).await });
         let ended = match stop.run_until_cancelled(&mut task).await {
             Some(ended) => ended,
             None => {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::attempts::Attempts;
+use corriere_core::internal::MessageInternals;
 use corriere_core::provider::AckKind;
 use corriere_core::{ConnectionId, DiscardReason, Message, dead_letter};
 use futures_util::future::join_all;
@@ -18,7 +19,8 @@ use super::error::{Problem, Result};
 use super::letters::Letters;
 use super::model::{Edit, Filter, LetterSelection};
 use super::owner::Owner;
-use super::source::{Held, LetterSource, Reader};
+use super::source::{HeldLetter, LetterSource, Reader};
+use crate::internal::ListenerContainerInternals;
 use crate::listener::AckMode;
 use crate::listener_container::{ContainerState, Retry};
 use crate::service::error::{self, in_time};
@@ -26,46 +28,47 @@ use crate::service::model::Progress;
 
 /// The most time that one letter waits for its redeliveries. A policy without a limit would never let the retry end.
 const MAX_TOTAL_DELAY: Duration = Duration::from_secs(60);
-/// What a shorter delay counts as, so that immediate redeliveries end too.
+/// The least that one redelivery counts towards `MAX_TOTAL_DELAY`, so that immediate redeliveries end too.
 const MIN_COUNTED_DELAY: Duration = Duration::from_millis(100);
-/// How long to wait for another process's action. It may have crashed, and its lease then ends within this time.
+/// How long to wait for another process's action. That process may have crashed, and its lease then ends within this time.
 const MAX_BUSY_WAIT: Duration = Duration::from_secs(20);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SUPERVISION_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a `manual` listener may settle no letter. It may be waiting for more messages than a retry gives it.
+/// How long a `manual` listener may settle no letter. The listener may be waiting for more messages than a retry gives it.
 const MAX_MANUAL_STALL: Duration = Duration::from_secs(300);
 const FIRST_PAGE_LETTERS: usize = 25;
 const MAX_PAGE_LETTERS: usize = 250;
-/// Pages shrink if one takes longer, because RabbitMQ takes back what stays unacknowledged for half an hour.
+/// The time for one page above which the next page is made smaller. RabbitMQ takes back a delivery that stays unacknowledged
+/// for half an hour.
 const MAX_PAGE_TIME: Duration = Duration::from_secs(90);
-/// The number of letters that may be handled but not yet removed, which a crash repeats, besides one for each worker.
+/// How many letters, beyond one for each worker, may have been handled but not yet removed. A crash repeats those letters.
 const MAX_UNREMOVED_LETTERS: usize = 16;
 
 pub(in crate::service) type Report = Box<dyn Fn(Progress) + Send + Sync>;
 
 #[derive(Debug)]
-pub(in crate::service) enum Verb {
+pub(in crate::service) enum LetterOperation {
     Retry(Edit),
     Delete,
 }
 
 pub(in crate::service) struct LetterAction {
     pub(in crate::service) listener: String,
-    pub(in crate::service) verb: Verb,
+    pub(in crate::service) operation: LetterOperation,
     pub(in crate::service) selection: LetterSelection,
     pub(in crate::service) report: Report,
 }
 
-/// Runs `order` to its end, or until the running handlers have returned after `stop` has been cancelled.
+/// Runs `action` to its end, or until the running handlers have returned after `stop` has been cancelled.
 pub(super) async fn run(
     letters: &Letters,
-    order: LetterAction,
+    action: LetterAction,
     stop: CancellationToken,
 ) -> error::Result<Progress> {
-    let owner = letters.owner(&order.listener)?;
-    let _turn = Turn::take(letters, owner.id).map_err(|problem| problem.of(owner.id))?;
+    let owner = letters.owner(&action.listener)?;
+    let _busy = BusyGuard::take(letters, owner.id).map_err(|problem| problem.of(owner.id))?;
     let progress = Mutex::default();
-    let result = Box::pin(execute(letters, &owner, &order, &progress, &stop)).await;
+    let result = Box::pin(execute(letters, &owner, &action, &progress, &stop)).await;
     result.map_err(|problem| problem.of(owner.id))?;
     Ok(progress.into_inner())
 }
@@ -73,7 +76,7 @@ pub(super) async fn run(
 async fn execute(
     letters: &Letters,
     owner: &Arc<Owner>,
-    order: &LetterAction,
+    action: &LetterAction,
     progress: &Mutex<Progress>,
     stop: &CancellationToken,
 ) -> Result<()> {
@@ -81,41 +84,46 @@ async fn execute(
     let container = letters.member.listeners.get(owner.id).map_err(|_| not_running())?;
     let settings = container.settings();
     let permits = Semaphore::new(settings.concurrency.upper().saturating_add(MAX_UNREMOVED_LETTERS));
-    let (patience, is_manual) = (settings.shutdown_timeout, settings.acknowledge == AckMode::Manual);
-    let retry = match &order.verb {
-        Verb::Retry(_) if container.status().state != ContainerState::Running => return Err(not_running()),
-        Verb::Retry(_) => Some(in_time(async { anyhow::Ok(Retry::begin(container).await?) }).await?),
-        Verb::Delete => {
+    let shutdown_timeout = settings.shutdown_timeout;
+    let is_manual = settings.acknowledge == AckMode::Manual;
+    let retry = match &action.operation {
+        LetterOperation::Retry(_) if container.status().state != ContainerState::Running => {
+            return Err(not_running());
+        }
+        LetterOperation::Retry(_) => {
+            Some(in_time(async { anyhow::Ok(Retry::begin(container).await?) }).await?)
+        }
+        LetterOperation::Delete => {
             drop(container);
             None
         }
     };
     let source = in_time(letters.source(owner)).await?;
-    let opening = stop.run_until_cancelled(open(&*source, &order.selection.filter, &id)).await;
+    let opening = stop.run_until_cancelled(open(&*source, &action.selection.filter, &id)).await;
     let Some(mut reader) = opening.transpose()? else { return Ok(()) };
-    let run = Run {
+    let run = RunningLetterAction {
         id,
         owner,
-        order,
+        action,
         retry,
         permits,
-        patience,
+        shutdown_timeout,
         is_manual,
         progress,
         stop,
         problem: Mutex::default(),
     };
     let taken = run.take_all(&mut *reader).await;
-    let leftovers = in_time(async { anyhow::Ok(reader.close().await) }).await?;
+    let outcome = in_time(async { anyhow::Ok(reader.close().await) }).await?;
     let taken = taken?;
     let mut progress = progress.lock();
-    progress.skipped += leftovers.skipped;
-    let has_reached_all = taken == order.selection.limit || !leftovers.has_unseen;
+    progress.skipped += outcome.skipped;
+    let has_reached_all = taken == action.selection.limit || !outcome.has_unseen;
     progress.is_complete = has_reached_all && progress.skipped == 0 && !stop.is_cancelled();
-    if let Filter::Ids(ids) = &order.selection.filter
+    if let Filter::Ids(ids) = &action.selection.filter
         && let [id] = Vec::from_iter(ids).as_slice()
         && taken + progress.skipped == 0
-        && order.selection.limit > 0
+        && action.selection.limit > 0
         && !stop.is_cancelled()
     {
         return Err(Problem::UnknownLetter((*id).clone()));
@@ -138,35 +146,35 @@ fn not_running() -> Problem {
     Problem::Refused("the listener is paused or stopped in this process, so it cannot retry them".to_owned())
 }
 
-/// The right to act on a listener's letters in this process.
-struct Turn<'a> {
+/// Marks a listener as busy until it is dropped, so that this process runs one action at a time on the listener's letters.
+struct BusyGuard<'a> {
     letters: &'a Letters,
     listener: &'static str,
 }
 
-impl<'a> Turn<'a> {
+impl<'a> BusyGuard<'a> {
     fn take(letters: &'a Letters, listener: &'static str) -> Result<Self> {
         if letters.busy.lock().insert(listener) { Ok(Self { letters, listener }) } else { Err(Problem::Busy) }
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for BusyGuard<'_> {
     fn drop(&mut self) {
         self.letters.forget_causes(self.listener);
         self.letters.busy.lock().remove(self.listener);
     }
 }
 
-struct Run<'a> {
-    /// Marks the letters that fail again, so that this action does not take them a second time.
+struct RunningLetterAction<'a> {
+    /// The action's id, which marks the letters that fail again, so that this action does not take them a second time.
     id: String,
     owner: &'a Owner,
-    order: &'a LetterAction,
-    /// `None` for a deletion.
+    action: &'a LetterAction,
+    /// The handle through which letters reach the listener's workers, or `None` for a deletion.
     retry: Option<Retry>,
     permits: Semaphore,
     /// How long to wait for the running handlers after a stop.
-    patience: Duration,
+    shutdown_timeout: Duration,
     is_manual: bool,
     progress: &'a Mutex<Progress>,
     stop: &'a CancellationToken,
@@ -175,8 +183,8 @@ struct Run<'a> {
 }
 
 /// What has become of a retried letter.
-enum Fate<'a> {
-    /// The permit lasts until the letter has been removed.
+enum RetryOutcome<'a> {
+    /// The handler has succeeded. The permit is kept until the letter has been removed.
     Handled(SemaphorePermit<'a>),
     Failed {
         cause: Arc<str>,
@@ -186,12 +194,13 @@ enum Fate<'a> {
     Stopped,
 }
 
-impl Run<'_> {
+impl RunningLetterAction<'_> {
     /// Works through the selection page by page, and returns the number of letters that it has taken.
     async fn take_all(&self, reader: &mut dyn Reader) -> Result<u64> {
-        let (mut taken, mut size) = (0, FIRST_PAGE_LETTERS);
-        while taken < self.order.selection.limit {
-            let wanted = usize::try_from(self.order.selection.limit - taken).unwrap_or(size).min(size);
+        let mut taken = 0;
+        let mut size = FIRST_PAGE_LETTERS;
+        while taken < self.action.selection.limit {
+            let wanted = usize::try_from(self.action.selection.limit - taken).unwrap_or(size).min(size);
             let page = self.stop.run_until_cancelled(in_time(reader.take(wanted))).await;
             let page = page.transpose()?.unwrap_or_default();
             if page.is_empty() {
@@ -206,14 +215,15 @@ impl Run<'_> {
         self.problem.lock().take().map_or(Ok(taken), Err)
     }
 
-    async fn finish_page(&self, page: Vec<Box<dyn Held>>) {
-        let mut lanes = Vec::new();
-        for lane in into_lanes(page) {
-            lanes.push(self.finish_lane(lane));
+    async fn finish_page(&self, page: Vec<Box<dyn HeldLetter>>) {
+        let mut sequences = Vec::new();
+        for sequence in into_sequences(page) {
+            sequences.push(self.finish_sequence(sequence));
         }
-        let mut finished = pin!(join_all(lanes));
-        let (mut stopped_at, mut latest) = (None, (*self.progress.lock(), Instant::now()));
-        while stopped_at.is_none_or(|time: Instant| time.elapsed() < self.patience) {
+        let mut finished = pin!(join_all(sequences));
+        let mut stopped_at = None;
+        let mut latest = (*self.progress.lock(), Instant::now());
+        while stopped_at.is_none_or(|time: Instant| time.elapsed() < self.shutdown_timeout) {
             tokio::select! {
                 _ = &mut finished => return,
                 () = sleep(SUPERVISION_INTERVAL) => self.supervise(),
@@ -249,13 +259,13 @@ impl Run<'_> {
         }
     }
 
-    async fn finish_lane(&self, lane: Vec<Box<dyn Held>>) {
-        for held in lane {
+    async fn finish_sequence(&self, sequence: Vec<Box<dyn HeldLetter>>) {
+        for held in sequence {
             if self.stop.is_cancelled() {
                 return;
             }
-            let result = match (&self.retry, &self.order.verb) {
-                (Some(retry), Verb::Retry(edit)) => self.retry_letter(retry, &*held, edit).await,
+            let result = match (&self.retry, &self.action.operation) {
+                (Some(retry), LetterOperation::Retry(edit)) => self.retry_letter(retry, &*held, edit).await,
                 _ => self.delete_letter(&*held).await,
             };
             if let Err(problem) = result {
@@ -264,7 +274,7 @@ impl Run<'_> {
         }
     }
 
-    async fn delete_letter(&self, held: &dyn Held) -> Result<()> {
+    async fn delete_letter(&self, held: &dyn HeldLetter) -> Result<()> {
         // The semaphore is never closed.
         let _permit = self.permits.acquire().await;
         in_time(held.remove()).await?;
@@ -273,66 +283,68 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn retry_letter(&self, retry: &Retry, held: &dyn Held, edit: &Edit) -> Result<()> {
+    async fn retry_letter(&self, retry: &Retry, held: &dyn HeldLetter, edit: &Edit) -> Result<()> {
         let mut letter = Arc::unwrap_or_clone(Arc::new(held.letter().clone()).unreceived());
         edit.apply(&mut letter)?;
         match self.deliver(retry, &Arc::new(self.owner.restore(&letter))).await {
-            Fate::Handled(_permit) => {
+            RetryOutcome::Handled(_permit) => {
                 in_time(held.remove()).await?;
                 self.count(|progress| &mut progress.succeeded);
             }
-            Fate::Failed { cause, failures } => {
+            RetryOutcome::Failed { cause, failures } => {
                 dead_letter::record_retry(&mut letter, &self.id, &cause, failures, self.owner.clock.now());
                 in_time(held.replace(letter)).await?;
                 self.count(|progress| &mut progress.failed);
             }
-            // Its successors must not overtake it if the reason is an outage.
-            Fate::Unsettled => {
+            // If an outage has left the letter unsettled, the action stops, so that later letters of its group do not overtake
+            // it.
+            RetryOutcome::Unsettled => {
                 self.supervise();
                 if !self.stop.is_cancelled() {
                     self.count(|progress| &mut progress.skipped);
                 }
             }
-            Fate::Stopped => {}
+            RetryOutcome::Stopped => {}
         }
         Ok(())
     }
 
     /// Gives `message` to the listener as often as its redelivery policy says.
-    async fn deliver(&self, retry: &Retry, message: &Arc<Message>) -> Fate<'_> {
+    async fn deliver(&self, retry: &Retry, message: &Arc<Message>) -> RetryOutcome<'_> {
         let policy = &self.owner.policy;
-        let (mut attempts, mut waited) = (Attempts::new(0), Duration::ZERO);
+        let mut attempts = Attempts::new(0);
+        let mut waited = Duration::ZERO;
         loop {
             let Some(Ok(permit)) = self.stop.run_until_cancelled(self.permits.acquire()).await else {
-                return Fate::Stopped;
+                return RetryOutcome::Stopped;
             };
             let is_last = policy.is_exhausted(attempts.failures().saturating_add(1));
             let (delay, cause) = match retry.attempt(message, attempts.delivery_count(), is_last).await {
                 Some(AckKind::Standard | AckKind::Individual | AckKind::Durable) => {
-                    return Fate::Handled(permit);
+                    return RetryOutcome::Handled(permit);
                 }
                 Some(AckKind::Poison { cause }) => {
-                    return Fate::Failed {
+                    return RetryOutcome::Failed {
                         cause: cause.text,
                         failures: attempts.failures().saturating_add(1),
                     };
                 }
                 Some(AckKind::Redelivered { delay, cause }) => (delay, cause),
-                Some(_) | None => return Fate::Unsettled,
+                Some(_) | None => return RetryOutcome::Unsettled,
             };
             drop(permit);
             // A shutdown that has interrupted the handler must not replace the letter's cause.
             self.supervise();
             if self.stop.is_cancelled() {
-                return Fate::Stopped;
+                return RetryOutcome::Stopped;
             }
             let outcome = attempts.record_failure(cause.kind, delay, policy, self.owner.clock.now().0);
             let delay = outcome.delay().unwrap_or(Duration::MAX);
             waited = waited.saturating_add(delay.max(MIN_COUNTED_DELAY));
             if waited > MAX_TOTAL_DELAY {
-                return Fate::Failed { cause: cause.text, failures: attempts.failures() };
+                return RetryOutcome::Failed { cause: cause.text, failures: attempts.failures() };
             }
-            // Real time, because a test that awaits the retry cannot advance its manual clock.
+            // The delay uses real time, because a test that awaits the retry cannot advance its manual clock.
             self.stop.run_until_cancelled(sleep(delay)).await;
         }
     }
@@ -343,22 +355,24 @@ impl Run<'_> {
             *counter(&mut progress) += 1;
             *progress
         };
-        (self.order.report)(progress);
+        (self.action.report)(progress);
     }
 }
 
-/// Divides a page into runs that can proceed side by side: one for each group, and one for each letter without.
-fn into_lanes(page: Vec<Box<dyn Held>>) -> Vec<Vec<Box<dyn Held>>> {
-    let (mut lanes, mut of_group) = (Vec::<Vec<_>>::new(), HashMap::new());
+/// Divides a page into sequences that can be processed concurrently: one for each message group, and one for each letter
+/// without a group.
+fn into_sequences(page: Vec<Box<dyn HeldLetter>>) -> Vec<Vec<Box<dyn HeldLetter>>> {
+    let mut sequences = Vec::<Vec<_>>::new();
+    let mut of_group = HashMap::new();
     for held in page {
         let index = match held.letter().group_id() {
-            Some(group) => *of_group.entry(group.to_owned()).or_insert(lanes.len()),
-            None => lanes.len(),
+            Some(group) => *of_group.entry(group.to_owned()).or_insert(sequences.len()),
+            None => sequences.len(),
         };
-        match lanes.get_mut(index) {
-            Some(lane) => lane.push(held),
-            None => lanes.push(vec![held]),
+        match sequences.get_mut(index) {
+            Some(sequence) => sequence.push(held),
+            None => sequences.push(vec![held]),
         }
     }
-    lanes
+    sequences
 }

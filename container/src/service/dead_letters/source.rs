@@ -1,12 +1,13 @@
 //! The interface of the places that can hold dead letters.
 
 use async_trait::async_trait;
+use corriere_core::internal::SessionInternals;
 use corriere_core::{
     ConsumerOptions, Delivery, Message, RedeliveryOverrides, SendOptions, Session, dead_letter, identity,
 };
 
 use super::error::{Problem, Result};
-use super::model::{Access, Census, Filter};
+use super::model::{Access, Filter, LetterCounts};
 
 /// The dead letters of one listener.
 #[async_trait]
@@ -14,7 +15,7 @@ pub(super) trait LetterSource: Send + Sync {
     fn access(&self) -> Access;
 
     /// Counts the letters, or as many as can be examined quickly.
-    async fn census(&self) -> Result<Census>;
+    async fn count_letters(&self) -> Result<LetterCounts>;
 
     /// Passes the letters that `filter` selects after the position `after` to `visit`, until that returns `false`. Returns
     /// whether the broker may have ended the list early.
@@ -29,40 +30,40 @@ pub(super) trait LetterSource: Send + Sync {
     }
 }
 
-/// Takes the position and the id of a letter, and the letter.
+/// The callback of `LetterSource::visit`. It gets a letter's position, its id and the letter, and returns whether to continue.
 pub(super) type Visitor<'a> = dyn FnMut(u64, String, &Message) -> bool + Send + 'a;
 
 /// Takes letters for an action, so that no other action gets them. Dropping it leaves them where they are.
 #[async_trait]
 pub(super) trait Reader: Send {
     /// Returns up to `limit` further letters, oldest first, or none at the end. The caller is done with the previous ones.
-    async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn Held>>>;
+    async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn HeldLetter>>>;
 
     /// Returns whether the broker may drop a letter that is given back too often.
     fn has_limited_returns(&self) -> bool {
         false
     }
 
-    /// Gives back what has not been removed.
-    async fn close(self: Box<Self>) -> Leftovers;
+    /// Gives back the letters that have been taken but not removed.
+    async fn close(self: Box<Self>) -> ReadOutcome;
 }
 
 /// What a [`Reader`] could not take.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Leftovers {
+pub(super) struct ReadOutcome {
     /// The number of selected letters that another consumer had.
     pub(super) skipped: u64,
-    /// Whether there can be selected letters that it has not seen.
+    /// Whether there can be selected letters that the reader has not seen.
     pub(super) has_unseen: bool,
-    /// Whether it had to receive and return the letters of other listeners.
+    /// Whether the reader had to receive and return the letters of other listeners.
     pub(super) has_returned_foreign: bool,
-    /// Whether it has given up, because there were too many of those to hold.
+    /// Whether the reader has given up, because it had to hold back too many letters in order to reach the selected ones.
     pub(super) is_obstructed: bool,
 }
 
 /// A letter that a [`Reader`] has taken.
 #[async_trait]
-pub(super) trait Held: Send + Sync {
+pub(super) trait HeldLetter: Send + Sync {
     fn letter(&self) -> &Message;
 
     async fn remove(&self) -> Result<()>;
@@ -72,7 +73,7 @@ pub(super) trait Held: Send + Sync {
 }
 
 #[async_trait]
-impl Held for Delivery {
+impl HeldLetter for Delivery {
     fn letter(&self) -> &Message {
         self.message()
     }

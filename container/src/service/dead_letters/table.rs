@@ -7,8 +7,8 @@ use async_trait::async_trait;
 use corriere_core::Message;
 
 use super::error::{Problem, Result};
-use super::model::{Access, Census, Filter};
-use super::source::{Held, Leftovers, LetterSource, Reader, Visitor};
+use super::model::{Access, Filter, LetterCounts};
+use super::source::{HeldLetter, LetterSource, ReadOutcome, Reader, Visitor};
 use crate::lease::{Lease, Leases};
 use crate::service::source::row_ids;
 
@@ -18,11 +18,11 @@ const BATCH_LETTERS: usize = 500;
 /// The interface of a data source's bean that collects dead letters. `owner` stands for a listener.
 #[async_trait]
 pub trait LetterTable: fmt::Debug + Send + Sync {
-    /// Stores all of `letters` or none. Skips one that it already has.
+    /// Stores all of `letters` or none. Skips a letter that the table already has.
     async fn add(&self, owner: &str, letters: Vec<&Message>) -> anyhow::Result<()>;
 
     /// Counts the letters, or as many as can be examined quickly.
-    async fn census(&self, owner: &str) -> anyhow::Result<Census>;
+    async fn count_letters(&self, owner: &str) -> anyhow::Result<LetterCounts>;
 
     /// Returns the owners that have letters.
     async fn owners(&self) -> anyhow::Result<Vec<String>>;
@@ -30,10 +30,10 @@ pub trait LetterTable: fmt::Debug + Send + Sync {
     /// Gives all letters of one owner to another.
     async fn transfer(&self, from: &str, to: &str) -> anyhow::Result<()>;
 
-    /// Returns the highest id, or 0.
+    /// Returns the highest id among the letters of `owner`, or 0 if there are none.
     async fn last_id(&self, owner: &str) -> anyhow::Result<u64>;
 
-    /// Returns the matching letters with their ids, which ascend. It stops at `MAX_PAGE_BYTES`.
+    /// Returns the matching letters with their ids, which ascend. The result ends early when it reaches `MAX_PAGE_BYTES`.
     async fn read(&self, owner: &str, query: LetterQuery<'_>) -> anyhow::Result<Vec<(u64, Message)>>;
 
     /// Overwrites a letter, which keeps its id.
@@ -49,15 +49,15 @@ pub trait LetterTable: fmt::Debug + Send + Sync {
 /// The letters to read from a [`LetterTable`].
 #[derive(Clone, Copy, Debug)]
 pub struct LetterQuery<'a> {
-    /// The result of `cause_group` for each letter, or `None` for any.
+    /// The cause that the letters must have, as `cause_group` returns it, or `None` for any.
     pub cause: Option<&'a str>,
     /// The ids to choose from, or `None` for any. Never empty.
     pub ids: Option<&'a [u64]>,
-    /// The id before the first.
+    /// The id after which to start reading.
     pub after: u64,
-    /// The highest id.
+    /// The highest id to read.
     pub up_to: u64,
-    /// The most letters.
+    /// The most letters to return.
     pub limit: usize,
 }
 
@@ -123,8 +123,8 @@ impl LetterSource for Collected {
         Access::Full
     }
 
-    async fn census(&self) -> Result<Census> {
-        Ok(self.table.census(&self.owner).await?)
+    async fn count_letters(&self) -> Result<LetterCounts> {
+        Ok(self.table.count_letters(&self.owner).await?)
     }
 
     async fn visit(&self, filter: &Filter, after: u64, visit: &mut Visitor<'_>) -> Result<bool> {
@@ -142,33 +142,33 @@ impl LetterSource for Collected {
         let lease = self.table.leases().try_acquire(&format!("dead letters of {}", self.owner)).await?;
         let lease = lease.ok_or(Problem::Busy)?;
         let rows = Rows::new(self, &filter, 0, up_to);
-        Ok(Box::new(TableReader { rows, lease }))
+        Ok(Box::new(RowReader { rows, lease }))
     }
 }
 
-struct TableReader {
+struct RowReader {
     rows: Rows,
     lease: Arc<dyn Lease>,
 }
 
 #[async_trait]
-impl Reader for TableReader {
-    async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn Held>>> {
+impl Reader for RowReader {
+    async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn HeldLetter>>> {
         if self.lease.is_lost() {
             return Err(Problem::Unavailable(
                 "the action has lost its lease; see the data source's setting `lease`".to_owned(),
             ));
         }
-        let mut page = Vec::<Box<dyn Held>>::new();
+        let mut page = Vec::<Box<dyn HeldLetter>>::new();
         for (id, letter) in self.rows.read(limit).await? {
             page.push(Box::new(TableRow { table: Arc::clone(&self.rows.source.table), id, letter }));
         }
         Ok(page)
     }
 
-    async fn close(self: Box<Self>) -> Leftovers {
+    async fn close(self: Box<Self>) -> ReadOutcome {
         self.lease.release().await;
-        Leftovers::default()
+        ReadOutcome::default()
     }
 }
 
@@ -179,7 +179,7 @@ struct TableRow {
 }
 
 #[async_trait]
-impl Held for TableRow {
+impl HeldLetter for TableRow {
     fn letter(&self) -> &Message {
         &self.letter
     }

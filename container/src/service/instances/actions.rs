@@ -1,4 +1,5 @@
-//! The actions that this instance is running or has lately run. Its summary has them, so any instance can show and stop one.
+//! The actions that this instance is running or has lately run. The instance's summary lists them, so any instance can show and
+//! stop one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,26 +19,26 @@ const RETENTION: Duration = Duration::from_mins(10);
 /// An action on messages, as the console shows it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ActionSummary {
-    /// A random number, which JavaScript can hold.
+    /// The action's id: a random number that is small enough for JavaScript.
     pub id: u64,
     /// What the action does.
     pub operation: Operation,
-    /// The state of its messages.
+    /// The state of the selected messages.
     pub state: State,
-    /// The id of their listener, or the name of their queue.
+    /// The id of the listener, or the name of the queue, whose messages are selected.
     pub subject: String,
-    /// The cause by which they are selected.
+    /// The cause by which the messages are selected, if any.
     pub cause: Option<String>,
-    /// The most messages that it can touch, if that is known.
+    /// The most messages that the action can touch, if that is known.
     pub total: Option<u64>,
-    /// What it has done.
+    /// What the action has done so far.
     #[serde(flatten)]
     pub progress: Progress,
-    /// Whether it has yet to end.
+    /// Whether the action is still running.
     pub is_running: bool,
-    /// Whether it has been asked to stop, which takes as long as its running handlers.
+    /// Whether the action has been asked to stop. Stopping takes as long as its running handlers.
     pub is_stopped: bool,
-    /// The error that has ended it.
+    /// The error that has ended the action.
     pub error: Option<String>,
 }
 

@@ -5,11 +5,12 @@ use corriere_core::provider::{Cause, RetryChange, WaitingRetry};
 use corriere_core::{DiscardReason, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use crate::internal::{ListenerContainerInternals, QueuedMessageInternals};
 use crate::listener_container::ListenerContainer;
 use crate::service::model::{Operation, QueuedMessage};
 use crate::service::source::{Listing, ListingBuilder, Query};
 
-/// A page for another instance passes through a row of the data source.
+/// The size at which a page ends. It is small because a page for another instance passes through a row of the data source.
 const MAX_PAGE_BYTES: usize = 1 << 20;
 const CAUSE: &str = "an operator has given up on the message while it waited for a retry";
 
@@ -32,7 +33,7 @@ struct EncodedRetry {
 }
 
 impl EncodedListing {
-    /// Returns the listing of the instance with the name `instance`.
+    /// Decodes the listing, and marks its messages as waiting in the instance with the name `instance`.
     pub(in crate::service) fn decode(self, instance: &str) -> Listing {
         let decode = |retry: EncodedRetry| {
             Some(QueuedMessage {
@@ -51,7 +52,7 @@ impl EncodedListing {
 pub(super) async fn list(container: &ListenerContainer, query: &Query) -> EncodedListing {
     let now = container.settings().clock.now();
     let retries = container.waiting_retries(query.ids.clone(), None).await;
-    let mut messages = Vec::from_iter(retries.into_iter().filter_map(|retry| describe(retry, now)));
+    let mut messages = Vec::from_iter(retries.into_iter().filter_map(|retry| describe(&retry, now)));
     messages.sort_by(|one, other| (one.enqueued_at, &one.id).cmp(&(other.enqueued_at, &other.id)));
     let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
     for (position, message) in (1..).zip(messages) {
@@ -78,7 +79,7 @@ pub(super) async fn apply(container: &ListenerContainer, operation: Operation, i
     count
 }
 
-fn describe(retry: WaitingRetry, now: Timestamp) -> Option<QueuedMessage> {
+fn describe(retry: &WaitingRetry, now: Timestamp) -> Option<QueuedMessage> {
     Some(QueuedMessage {
         attempts: Some(retry.failures),
         last_error: retry.last_error.as_deref().map(str::to_owned),

@@ -1,6 +1,7 @@
 //! This process's part in the service: it follows the pauses, publishes its summary, and sends and carries out orders.
 //!
-//! The instances meet only in the [`ServiceStore`]. Without one, this process is the whole service.
+//! The instances communicate only through the [`ServiceStore`]. Without a store, this process is the whole service. This folder
+//! may touch that store, the listeners' containers and their tables of stored retries. It opens no connection to a broker.
 
 mod actions;
 mod local_retries;
@@ -35,8 +36,9 @@ use self::orders::Order;
 use self::stranded::StrandedRetries;
 use self::summary::Summarizer;
 pub use self::summary::{Instance, ListenerSummary, RecentError, RunningMessage};
-use crate::controls::{Kind, ServiceStore, service_of};
+use crate::controls::{EntryKind, ServiceStore, service_of};
 use crate::hold::Hold;
+use crate::internal::ListenerContainerInternals;
 use crate::listener_container::{ListenerContainer, WeakContainerSet};
 use crate::observability::HealthIndicator;
 
@@ -48,10 +50,11 @@ const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 const SUMMARY_LIFETIME: Duration = Duration::from_secs(15);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
-/// How long a summary waits for a connection to count its retries. One that is subscribing does not answer.
+/// How long a summary waits for a connection to count its retries. A connection that is subscribing does not answer.
 const RETRY_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Retries dead letters for another instance. The values are the implementation's own.
+/// Retries dead letters for another instance. Only the implementation knows the format of the request, the progress and the
+/// result.
 #[async_trait]
 pub(super) trait RetryExecutor: Debug + Send + Sync {
     async fn execute(
@@ -63,7 +66,7 @@ pub(super) trait RetryExecutor: Debug + Send + Sync {
     ) -> Value;
 }
 
-/// The content of a [`Kind::Pause`].
+/// The content of a [`EntryKind::Pause`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct StoredPause {
     pub(super) key: String,
@@ -83,10 +86,11 @@ pub(super) struct StoredPause {
 /// A listener in another instance.
 pub(super) struct Counterpart {
     pub(super) instance: String,
-    /// The listener's id there.
+    /// The listener's id in that instance.
     pub(super) listener: String,
 }
 
+/// This process as one of the service's instances.
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) id: String,
@@ -99,10 +103,10 @@ pub(super) struct Member {
     stranded_retries: Arc<StrandedRetries>,
     /// The pauses of all services in the data source.
     pauses: Mutex<Vec<StoredPause>>,
-    /// Keeps an older reading from being applied after a newer one.
+    /// The lock that keeps an older reading of the pauses from being applied after a newer one.
     refreshing: tokio::sync::Mutex<()>,
     summarizer: Mutex<Summarizer>,
-    /// Has the summary published at once.
+    /// Notified to publish this instance's summary at once.
     pub(super) state_changed: Notify,
 }
 
@@ -142,7 +146,7 @@ impl Member {
         Arc::clone(&self.stranded_retries) as _
     }
 
-    /// Returns the pause that was stored under `key` at the latest look.
+    /// Returns the pause that was stored under `key` when the pauses were last read.
     pub(super) fn pause_of(&self, key: &str) -> Option<Hold> {
         let pauses = self.pauses.lock();
         let pause = pauses.iter().find(|pause| pause.key == key)?;
@@ -185,7 +189,7 @@ impl Member {
     pub(super) async fn instances(&self) -> Result<Vec<Instance>> {
         let mut instances = vec![self.summary().await];
         let Some(store) = &self.store else { return Ok(instances) };
-        let entries = store.list(&[Kind::Instance]).await?;
+        let entries = store.list(&[EntryKind::Instance]).await?;
         let containers = self.listeners.all();
         for (_, content) in entries {
             if let Ok(other) = serde_json::from_str::<Instance>(&content)
@@ -199,7 +203,7 @@ impl Member {
         Ok(instances)
     }
 
-    /// Returns a counterpart of `listener` in another instance that matches.
+    /// Finds another instance whose counterpart of `listener` satisfies `matches`.
     pub(super) async fn find_other(
         &self,
         listener: &str,
@@ -220,7 +224,7 @@ impl Member {
         Ok(None)
     }
 
-    /// Has an instance, which may be this one, carry out a short command. Returns `None` if it has left the service.
+    /// Has an instance, which may be this one, carry out a short command. Returns `None` if the instance has left the service.
     pub(super) async fn ask<T: DeserializeOwned>(
         &self,
         instance: &str,
@@ -236,7 +240,7 @@ impl Member {
         Ok(serde_json::from_value(answer.unwrap_or_default())?)
     }
 
-    /// Has another instance carry out `command`. Returns `None` if it has left the service without taking the order.
+    /// Has another instance carry out `command`. Returns `None` if that instance has left the service without taking the order.
     pub(super) async fn send_order(
         &self,
         instance: &str,
@@ -256,11 +260,11 @@ impl Member {
 
     /// Applies the pauses that have begun or ended, and returns the orders for this instance.
     async fn refresh(&self, store: &dyn ServiceStore) -> Result<Vec<Order>> {
-        let _turn = self.refreshing.lock().await;
+        let _guard = self.refreshing.lock().await;
         let mut pauses = Vec::<StoredPause>::new();
         let mut orders = Vec::new();
-        for (kind, content) in store.list(&[Kind::Pause, Kind::Order]).await? {
-            if kind == Kind::Pause {
+        for (kind, content) in store.list(&[EntryKind::Pause, EntryKind::Order]).await? {
+            if kind == EntryKind::Pause {
                 pauses.extend(serde_json::from_str(&content).ok());
             } else if let Ok(order) = serde_json::from_str::<Order>(&content)
                 && order.recipient == self.id
@@ -280,7 +284,8 @@ impl Member {
         Ok(orders)
     }
 
-    /// Never returns. During an outage, which the data source reports, everything stays as it was.
+    /// Follows the pauses and the orders, publishes the summary and checks the stored retries. Never returns. During an outage,
+    /// which the data source reports, the pauses stay as they were.
     pub(super) async fn run(self: Arc<Self>, store: Arc<dyn ServiceStore>) {
         let clean = async {
             loop {
@@ -293,7 +298,8 @@ impl Member {
     }
 
     async fn follow(self: &Arc<Self>, store: &Arc<dyn ServiceStore>) {
-        let (mut taken, mut tasks) = (HashMap::<String, DropGuard>::new(), JoinSet::new());
+        let mut taken = HashMap::<String, DropGuard>::new();
+        let mut tasks = JoinSet::new();
         // The first poll is due at once, because a pause during startup could not wait for this instance.
         let mut polls = interval(POLL_INTERVAL);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -347,13 +353,15 @@ impl Member {
     }
 
     async fn publish(&self, store: &dyn ServiceStore) {
-        let (mut published, mut published_at) = (String::new(), Instant::now());
+        let mut published = String::new();
+        let mut published_at = Instant::now();
         loop {
             let summary = json!(self.summary().await).to_string();
             if (summary != published || published_at.elapsed() >= RENEWAL_INTERVAL)
-                && store.put(Kind::Instance, &self.id, &summary, Some(SUMMARY_LIFETIME)).await.is_ok()
+                && store.put(EntryKind::Instance, &self.id, &summary, Some(SUMMARY_LIFETIME)).await.is_ok()
             {
-                (published, published_at) = (summary, Instant::now());
+                published = summary;
+                published_at = Instant::now();
             }
             _ = timeout(SUMMARY_INTERVAL, self.state_changed.notified()).await;
         }

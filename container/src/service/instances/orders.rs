@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::controls::{Kind, ServiceStore};
+use crate::controls::{EntryKind, ServiceStore};
 use crate::service::model::Operation;
 use crate::service::source::Query;
 
@@ -33,15 +33,15 @@ pub(super) struct Order {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(in crate::service) enum Command {
-    /// The answer says whether the message was running, or why it cannot be cancelled.
+    /// Cancels a running handler. The answer says whether the message was running, or why it cannot be cancelled.
     Cancel { listener: String, message_id: String },
-    /// The request, the progress and the answer are those of the [`RetryExecutor`](super::RetryExecutor).
+    /// Retries dead letters. The request, the progress and the answer are those of the [`RetryExecutor`](super::RetryExecutor).
     RetryDeadLetters { listener: String, request: Value },
-    /// The answer is an `EncodedListing` of the retries in the instance's memory.
+    /// Lists the retries in the instance's memory. The answer is an `EncodedListing`.
     ListRetries { listener: String, query: Query },
-    /// The answer is the number of those retries that were changed.
+    /// Applies `operation` to retries in the instance's memory. The answer is the number that were changed.
     ChangeRetries { listener: String, operation: Operation, ids: Vec<String> },
-    /// The answer says whether the instance knows the action.
+    /// Stops an action. The answer says whether the instance knows the action.
     StopAction { id: u64 },
 }
 
@@ -57,26 +57,28 @@ impl Order {
         Self { id: ConnectionId::unique().to_string(), recipient, command }
     }
 
-    /// Returns the recipient's result, also after `stop` has been cancelled. Returns `None` if the recipient has left the
-    /// service without taking the order.
+    /// Sends the order and returns the recipient's result, also after `stop` has been cancelled. Returns `None` if the
+    /// recipient has left the service without taking the order.
     pub(super) async fn send(
         &self,
         store: &dyn ServiceStore,
         report: impl Fn(Value),
         stop: &CancellationToken,
     ) -> Result<Option<Value>> {
-        let (content, sent_at) = (serde_json::to_string(self)?, Instant::now());
+        let content = serde_json::to_string(self)?;
+        let sent_at = Instant::now();
         let result = async {
             let mut is_taken = false;
             loop {
                 if stop.is_cancelled() && is_taken {
-                    store.remove(Kind::Order, &self.id).await?;
+                    store.remove(EntryKind::Order, &self.id).await?;
                 } else {
-                    store.put(Kind::Order, &self.id, &content, Some(LIFETIME)).await?;
+                    store.put(EntryKind::Order, &self.id, &content, Some(LIFETIME)).await?;
                 }
                 sleep(POLL_INTERVAL).await;
-                let Some(reply) = store.read(Kind::Reply, &self.id).await?.content else {
-                    if !is_taken && store.read(Kind::Instance, &self.recipient).await?.content.is_none() {
+                let Some(reply) = store.read(EntryKind::Reply, &self.id).await?.content else {
+                    if !is_taken && store.read(EntryKind::Instance, &self.recipient).await?.content.is_none()
+                    {
                         return Ok(None);
                     }
                     ensure!(
@@ -93,8 +95,8 @@ impl Order {
             }
         };
         let result: Result<Option<Value>> = result.await;
-        // Otherwise it expires.
-        _ = store.remove(Kind::Order, &self.id).await;
+        // If the order cannot be removed, it expires.
+        _ = store.remove(EntryKind::Order, &self.id).await;
         result
     }
 }
@@ -106,7 +108,7 @@ pub(super) async fn answer(
     progress: watch::Receiver<Value>,
     work: impl Future<Output = Value>,
 ) -> Result<()> {
-    if store.read(Kind::Reply, id).await?.version > 0 {
+    if store.read(EntryKind::Reply, id).await?.version > 0 {
         return Ok(());
     }
     let mut work = pin!(work);
@@ -115,8 +117,8 @@ pub(super) async fn answer(
             Ok(result) => Reply::Result(result),
             Err(_) => Reply::Progress(progress.borrow().clone()),
         };
-        let written = store.put(Kind::Reply, id, &serde_json::to_string(&reply)?, Some(LIFETIME)).await;
-        // The next report replaces one that was lost.
+        let written = store.put(EntryKind::Reply, id, &serde_json::to_string(&reply)?, Some(LIFETIME)).await;
+        // A failed write of the progress is ignored, because the next write replaces it.
         if matches!(reply, Reply::Result(_)) {
             return written;
         }

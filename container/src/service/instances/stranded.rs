@@ -8,25 +8,27 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::summary::Instance;
-use crate::controls::{Kind, ServiceStore, service_of};
+use crate::controls::{EntryKind, ServiceStore, service_of};
+use crate::internal::{ComponentHealthInternals, ListenerContainerInternals};
 use crate::listener_container::WeakContainerSet;
-use crate::observability::{ComponentHealth, HealthIndicator, HealthStatus, Probe};
+use crate::observability::{ComponentHealth, HealthIndicator, HealthProbe, HealthStatus};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The content of a [`Kind::RetryOwner`].
+/// The content of a [`EntryKind::RetryOwner`].
 #[derive(Serialize, Deserialize)]
 struct Ownership {
     owner: String,
     service: String,
 }
 
-/// The result of the latest check.
+/// The problem that the latest check for stored retries without a listener has found, if any.
 #[derive(Debug, Default)]
 pub(super) struct StrandedRetries(Mutex<Option<String>>);
 
 impl StrandedRetries {
-    /// Never returns. During an outage, which the data source reports, the result stays as it was.
+    /// Checks periodically for stored retries without a listener. Never returns. During an outage, which the data source
+    /// reports, the result stays as it was.
     pub(super) async fn watch(&self, listeners: &WeakContainerSet, store: &dyn ServiceStore) {
         while record_ownership(listeners, store).await.is_err() {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -51,7 +53,8 @@ impl StrandedRetries {
     }
 }
 
-/// Lets other services in the same table tell this one's rows from their own, also while it is stopped.
+/// Records which stored retries belong to this service, so that other services in the same table can tell those rows from their
+/// own, also while this service is stopped.
 async fn record_ownership(listeners: &WeakContainerSet, store: &dyn ServiceStore) -> Result<()> {
     let mut entries = Vec::new();
     for container in listeners.all() {
@@ -60,7 +63,7 @@ async fn record_ownership(listeners: &WeakContainerSet, store: &dyn ServiceStore
         }
     }
     for entry in entries {
-        store.put(Kind::RetryOwner, &entry.owner, &serde_json::to_string(&entry)?, None).await?;
+        store.put(EntryKind::RetryOwner, &entry.owner, &serde_json::to_string(&entry)?, None).await?;
     }
     Ok(())
 }
@@ -83,7 +86,7 @@ async fn owners_without_listener(
         return Ok(Vec::new());
     }
     // The rows can belong to another release or role of this service, or to another service.
-    for (_, content) in store.list(&[Kind::Instance, Kind::RetryOwner]).await? {
+    for (_, content) in store.list(&[EntryKind::Instance, EntryKind::RetryOwner]).await? {
         if let Ok(Ownership { owner, service }) = serde_json::from_str(&content)
             && !services.contains(&service.as_str())
         {
@@ -101,9 +104,9 @@ async fn owners_without_listener(
 }
 
 impl HealthIndicator for StrandedRetries {
-    fn check(&self, probe: Probe<'_>, _is_running: bool) -> Vec<(String, ComponentHealth)> {
+    fn check(&self, probe: HealthProbe<'_>, _is_running: bool) -> Vec<(String, ComponentHealth)> {
         match (probe, &*self.0.lock()) {
-            (Probe::Readiness, Some(problem)) => {
+            (HealthProbe::Readiness, Some(problem)) => {
                 vec![("stored_retries".to_owned(), ComponentHealth::new(HealthStatus::Degraded, problem))]
             }
             _ => Vec::new(),

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::actions::ActionSummary;
+use crate::internal::{ListenerContainerInspectionInternals, ListenerContainerInternals};
 use crate::listener_container::{ContainerState, Hold, ListenerContainer};
 
 const MAX_RUNNING_MESSAGES: usize = 100;
@@ -25,7 +26,7 @@ pub struct Instance {
     /// Whether this is the process that has asked.
     #[serde(skip)]
     pub is_current: bool,
-    /// Its listeners, including the stopped ones.
+    /// The instance's listeners, including the stopped ones.
     pub listeners: Vec<ListenerSummary>,
     #[serde(default)]
     pub(in crate::service) actions: Vec<ActionSummary>,
@@ -37,20 +38,22 @@ pub struct Instance {
 pub struct ListenerSummary {
     /// The listener's id.
     pub id: String,
-    /// Its destination, such as `queue://orders`.
+    /// The listener's destination, such as `queue://orders`.
     pub destination: String,
-    /// The name of its pause and its shared limits. Listeners with the same key are counterparts, whatever their ids.
+    /// The name under which the listener's pause and shared limits are stored. Listeners with the same key are counterparts,
+    /// whatever their ids.
     key: String,
-    /// The name of its rows in the table of retries.
+    /// The name of the listener's rows in the table of retries.
     pub(super) retry_owner: Option<String>,
-    /// Its state.
+    /// The listener's state in this instance.
     pub state: ContainerState,
-    /// Why it is not processing messages normally.
+    /// Why the listener is not processing messages normally.
     pub problem: Option<String>,
-    /// Whether it has a consumer, and would get a new message.
+    /// Whether the listener has a consumer, and would get a new message.
     #[serde(default)]
     pub is_receiving: bool,
-    /// What keeps it from starting more messages. A pause is reported even if the listener is stopped in this instance.
+    /// What keeps the listener from starting more messages. A pause is reported even if the listener is stopped in this
+    /// instance.
     #[serde(default)]
     pub hold: Option<Hold>,
     /// The number of workers.
@@ -59,11 +62,11 @@ pub struct ListenerSummary {
     pub busy: usize,
     /// The number of messages that have succeeded since the instance started.
     pub handled: u64,
-    /// The number of attempts that have failed since then.
+    /// The number of attempts that have failed since the instance started.
     pub failed: u64,
     /// The successes per second, over the last few seconds.
     pub handled_per_s: f64,
-    /// The failures per second, over the same time.
+    /// The failures per second, over the last few seconds.
     pub failed_per_s: f64,
     /// The median and the 99th percentile of the time to handle and settle a message, over the latest 512 samples.
     #[serde(default)]
@@ -106,7 +109,7 @@ pub struct RecentError {
 }
 
 impl Instance {
-    /// Returns this instance's counterpart of `container`, which is the listener that consumes the same.
+    /// Returns this instance's counterpart of `container`, which is the listener that consumes the same messages.
     #[must_use]
     pub fn listener(&self, container: &ListenerContainer) -> Option<&ListenerSummary> {
         self.listeners.iter().find(|it| it.key == key_of(container))

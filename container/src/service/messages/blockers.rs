@@ -7,15 +7,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use super::queues::Queues;
+use super::queues::QueueFinder;
+use crate::internal::ListenerContainerInternals;
 use crate::service::model::{Operation, State};
 use crate::service::source::Query;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Only the sources of the queues are needed, so any earlier count will do.
+/// The age up to which the queues' counts are reused. The check needs only the sources of the queues, so any earlier count will
+/// do.
 const MAX_COUNT_AGE: Duration = Duration::from_hours(24);
 
-pub(in crate::service) async fn forget_deleted(queues: Arc<Queues>) {
+pub(in crate::service) async fn forget_deleted(queues: Arc<QueueFinder>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         let mut blocked = Vec::new();
@@ -35,14 +37,16 @@ pub(in crate::service) async fn forget_deleted(queues: Arc<Queues>) {
     }
 }
 
-/// Looks at the messages themselves, because the counts can be older than the retry.
-async fn has_empty_queue(queues: &Arc<Queues>, listener: &'static str) -> Result<bool> {
+/// Returns whether the listener's queue has no waiting, retrying or running message. It lists the messages, because the counts
+/// can be older than the retry.
+async fn has_empty_queue(queues: &Arc<QueueFinder>, listener: &'static str) -> Result<bool> {
     let all = queues.all(MAX_COUNT_AGE).await?;
     let Some(queue) = all.iter().find(|queue| queue.listeners.contains(&listener)) else {
         return Ok(false);
     };
     let first = Query { limit: 1, is_count: true, ..Query::default() };
-    // This order follows a message that gets another attempt meanwhile.
+    // The states are checked in the order in which a retry passes through them, so that a message that gets another attempt
+    // meanwhile is still found.
     for state in [State::Retrying, State::Waiting, State::Running, State::Retrying] {
         for source in queue.sources(state, Operation::List).values() {
             if queues.locks.list(source, first.clone()).await?.examined > 0 {

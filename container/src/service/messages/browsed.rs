@@ -12,8 +12,10 @@ use corriere_core::{
     Session,
 };
 use corriere_templates::JmsTemplate;
+use corriere_templates::internal::JmsTemplateScheduledInternals;
 use tokio::task::coop::consume_budget;
 
+use crate::internal::QueuedMessageInternals;
 use crate::service::model::{Operation, QueuedMessage};
 use crate::service::source::{
     ACTIVEMQ_BROWSE_LIMIT, Backend, Listing, ListingBuilder, MAX_EXAMINED_MESSAGES, MAX_PAGE_BYTES, Query,
@@ -24,9 +26,11 @@ use crate::service::source::{
 const DELIVERY_WAIT: Duration = Duration::from_secs(3);
 /// The most scheduled messages that are read for one request.
 const MAX_SCHEDULED_MESSAGES: u64 = 100_000;
-/// Keeps a selector short, and a series of cancellations within the time limit.
+/// The most messages in one step of an action. The limit keeps a selector short, and a series of cancellations within the time
+/// limit.
 const STEP_MESSAGES: usize = 200;
-/// Precedes the id of a listed retry or reminder. An id without it no longer selects its message once that has failed.
+/// The prefix of the id of a listed retry or reminder. An id without this prefix no longer selects its message once the message
+/// has failed.
 const DELAYED_PREFIX: &str = "delayed:";
 
 #[derive(Debug)]
@@ -98,7 +102,7 @@ impl Source for Browsed {
         let mut position = 0;
         while let Some(message) = browser.next().await? {
             position += 1;
-            // Buffered messages arrive without a suspension.
+            // Buffered messages arrive without yielding to the runtime, so a long listing would starve other tasks.
             consume_budget().await;
             // Retries and reminders are listed, because they are nowhere else, but an action on many messages spares them.
             let is_delayed = has_been_delayed(&message);

@@ -1,5 +1,8 @@
 //! Finds the queues of an application, and the sources of their messages in each state but dead.
 //!
+//! This folder may use the brokers' client API, the listeners' containers and `instances`, but not `dead_letters`. It reaches a
+//! database only through traits such as `Catalog` and `RetryStore`.
+//!
 //! | Source | Has |
 //! | --- | --- |
 //! | Those of a [`Catalog`] | Everything, on PostgreSQL |
@@ -12,7 +15,7 @@ mod browsed;
 mod in_memory;
 mod queues;
 mod stored;
-mod summary;
+pub(crate) mod summary;
 
-pub(super) use self::queues::Queues;
+pub(super) use self::queues::QueueFinder;
 pub use self::summary::{Catalog, CatalogProvider, QueueSummary};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::{Capability, LagGauge};
 use corriere_core::{ConnectionFactory, Destination};
 use corriere_templates::outboxes;
@@ -14,6 +15,7 @@ use super::browsed::{Browsed, Scheduled};
 use super::in_memory;
 use super::stored::{self, StoredRetries};
 use super::summary::{Catalog, CatalogProvider, QueueSummary};
+use crate::internal::{ListenerContainerInternals, QueueSummaryInternals};
 use crate::listener_container::{ContainerSettings, ListenerContainer};
 use crate::service::instances::Member;
 use crate::service::model::{Count, State};
@@ -28,21 +30,22 @@ const SHARED_BY_SUBSCRIBERS: &str = "this broker does not let a client browse a 
     belongs to all subscribers of its topic; use the broker's own tools";
 
 #[derive(Debug)]
-pub(in crate::service) struct Queues {
+pub(in crate::service) struct QueueFinder {
     pub(super) member: Arc<Member>,
     pub(super) locks: Arc<QueryLocks>,
     /// The catalogs by key. They are kept, because they have database connections.
     catalogs: Mutex<BTreeMap<String, Arc<dyn Catalog>>>,
 }
 
-impl Queues {
+impl QueueFinder {
     pub(in crate::service) fn new(
         member: Arc<Member>,
         locks: Arc<QueryLocks>,
         factories: &[(String, ConnectionFactory)],
     ) -> Self {
         let queues = Self { member, locks, catalogs: Mutex::default() };
-        // Beside listeners, a factory that only sends leads to the queues of another service.
+        // Only an application without listeners shows the queues of all its factories. In one with listeners, a factory that
+        // only sends leads to the queues of another service.
         if queues.member.listeners.all().is_empty() {
             for (_, factory) in factories {
                 queues.add_catalog(factory);

@@ -9,10 +9,11 @@ use async_trait::async_trait;
 use corriere_core::{DiscardReason, Timestamp};
 
 use super::summary::QueueSummary;
+use crate::internal::{ListenerContainerInternals, QueueSummaryInternals, QueuedMessageInternals};
 use crate::listener_container::ListenerContainer;
 use crate::service::model::{Count, Operation, QueuedMessage, State};
 use crate::service::source::{Backend, Listing, ListingBuilder, MAX_PAGE_BYTES, Query, Source, row_ids};
-use crate::stored_retries::{RetryTable, StoredRetry};
+use crate::stored_retries::{RetryStore, StoredRetry};
 
 const BATCH_MESSAGES: usize = 500;
 /// How long a retry must be overdue to show that no other application runs it either.
@@ -22,12 +23,12 @@ const NO_LISTENER: &str = "no listener of this application runs these retries; i
 
 #[derive(Debug)]
 pub(super) struct StoredRetries {
-    pub(super) table: Arc<dyn RetryTable>,
+    pub(super) table: Arc<dyn RetryStore>,
     pub(super) owner: String,
 }
 
 impl StoredRetries {
-    /// Makes these the retrying messages of `queue`, which has its listeners.
+    /// Adds the stored retries to `queue` as its retrying messages. The caller has already set the queue's listeners.
     pub(super) async fn add_to(self, queue: &mut QueueSummary, now: Timestamp) -> Result<()> {
         let messages = self.table.recent_count(&self.owner).await?;
         let first = if messages > 0 { self.table.list(&self.owner, 0, None, 1).await?.pop() } else { None };
@@ -46,7 +47,8 @@ pub(super) async fn without_listener(containers: &[ListenerContainer]) -> Result
     let mut tables = BTreeMap::new();
     for container in containers {
         let Some((table, owner)) = container.stored_retries() else { continue };
-        let (name, now) = (container.settings().retry_data_source.clone(), container.settings().clock.now());
+        let name = container.settings().retry_data_source.clone();
+        let now = container.settings().clock.now();
         let (.., known) = tables.entry(name).or_insert((table, now, Vec::<String>::new()));
         known.push(owner);
     }
@@ -77,7 +79,7 @@ impl Source for StoredRetries {
         let wanted = query.row_ids();
         let mut after = query.after;
         loop {
-            // The ids of a statement are the next that the query selects.
+            // Each statement asks for the next batch of the ids that the query selects.
             let ids = wanted.as_deref().map(|ids| &ids[ids.partition_point(|id| *id <= after)..]);
             let ids = ids.map(|ids| &ids[..ids.len().min(BATCH_MESSAGES)]);
             if ids.is_some_and(<[u64]>::is_empty) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use async_trait::async_trait;
 use corriere_core::{ConnectionFactory, Destination};
+use easy_ext::ext;
 
 use crate::service::model::{Count, Operation, State};
 use crate::service::source::Source;
@@ -16,19 +17,19 @@ use crate::service::source::Source;
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct QueueSummary {
-    /// The name with which to select it, such as `queue://orders`.
+    /// The name with which to select the queue, such as `queue://orders`.
     pub name: String,
     /// The queue or the topic. `None` stands for the scheduled messages of all topics, or stored retries without a listener.
     pub destination: Option<Destination>,
     /// The name of the subscription.
     pub subscription: Option<String>,
-    /// The ids of this application's listeners that consume it, even if they are paused or stopped.
+    /// The ids of this application's listeners that consume the queue, even if they are paused or stopped.
     pub listeners: Vec<&'static str>,
-    /// Whether it has neither such a listener nor another consumer, and is no dead-letter queue.
+    /// Whether the queue has no listener in this application and no other consumer, and is not a dead-letter queue.
     pub is_unconsumed: bool,
-    /// Whether it is a dead-letter queue.
+    /// Whether the queue is a dead-letter queue.
     pub is_dead_letter_queue: bool,
-    /// What the broker cannot show.
+    /// An explanation of what the broker cannot show of this queue.
     pub advice: Option<String>,
     counts: [Option<Count>; State::ALL.len()],
     /// The sources of each state, by a key that a cursor can name.
@@ -43,28 +44,7 @@ impl QueueSummary {
         self.counts[state as usize]
     }
 
-    /// Returns whether the broker can apply `operation` to the messages in `state`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn allows(&self, state: State, operation: Operation) -> bool {
-        !self.sources(state, operation).is_empty()
-    }
-
-    /// Creates a summary in which nothing is known.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn new(name: String, destination: Option<Destination>) -> Self {
-        Self { name, destination, ..Self::default() }
-    }
-
-    /// Describes the messages in `state`.
-    #[doc(hidden)]
-    pub fn set(&mut self, state: State, count: Option<Count>, source: Option<Arc<dyn Source>>) {
-        self.counts[state as usize] = count;
-        self.sources[state as usize] = BTreeMap::from_iter(source.map(|source| (String::new(), source)));
-    }
-
-    /// Adds a further source of the messages in `state`, which has so many.
+    /// Adds a further source of the messages in `state`, and adds its number of `messages` to the count.
     pub(super) fn add(&mut self, state: State, key: String, messages: u64, source: Arc<dyn Source>) {
         self.counts[state as usize].get_or_insert_default().messages += messages;
         self.sources[state as usize].insert(key, source);
@@ -81,6 +61,26 @@ impl QueueSummary {
     }
 }
 
+/// The methods of [`QueueSummary`] that only Corriere's own crates call.
+#[ext(QueueSummaryInternals)]
+pub impl QueueSummary {
+    /// Returns whether the broker can apply `operation` to the messages in `state`.
+    fn allows(&self, state: State, operation: Operation) -> bool {
+        !self.sources(state, operation).is_empty()
+    }
+
+    /// Creates a summary in which nothing is known.
+    fn new(name: String, destination: Option<Destination>) -> Self {
+        Self { name, destination, ..Self::default() }
+    }
+
+    /// Describes the messages in `state`.
+    fn set(&mut self, state: State, count: Option<Count>, source: Option<Arc<dyn Source>>) {
+        self.counts[state as usize] = count;
+        self.sources[state as usize] = BTreeMap::from_iter(source.map(|source| (String::new(), source)));
+    }
+}
+
 /// A broker that can list all of its queues.
 #[async_trait]
 pub trait Catalog: Debug + Send + Sync {
@@ -94,7 +94,8 @@ pub trait Catalog: Debug + Send + Sync {
     async fn has_receiver(&self, destination: &Destination) -> Result<bool>;
 }
 
-/// Returns the catalog of a factory that it knows, without connecting. Register it with `inventory::submit!`.
+/// A function that returns the catalog of a factory without connecting, or `None` if it does not know the factory's broker.
+/// Register it with `inventory::submit!`.
 #[derive(Debug)]
 pub struct CatalogProvider(pub fn(&ConnectionFactory) -> Option<Arc<dyn Catalog>>);
 

@@ -7,7 +7,8 @@ use tokio::task;
 /// The position of a call in its run.
 pub(crate) type CallId = usize;
 
-/// One call of a handler, until its messages have an outcome. An outbox's send and a call by the test have a record too.
+/// The record of one handler call, which lasts until its messages have an outcome. An outbox's send and a call by the test
+/// have such a record too.
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) owner: &'static str,
@@ -18,17 +19,17 @@ pub(super) struct Call {
     /// The worker's session while the handler runs. It identifies a handler that runs on another thread.
     pub(super) session: Option<Session>,
     pub(super) messages: Vec<MessageId>,
-    /// In the order of `messages`.
+    /// The bodies of the messages, in the order of `messages`.
     pub(super) bodies: Vec<Body>,
     pub(super) is_last_attempt: bool,
     /// Whether the messages can spare an attempt, and would wait for their retry in the broker.
     pub(super) is_retriable: bool,
     /// The stage of the test in which the call has begun.
     pub(super) stage: u32,
-    /// The messages that the broker still waits for.
+    /// The messages that have been neither acknowledged nor returned to the broker.
     pub(super) unsettled: Vec<MessageId>,
     pub(super) has_atomic_commits: bool,
-    /// What has happened, in the words of the report. Empty if the handler was never called.
+    /// The events of the call, in the words of the report. The list is empty if the handler was never called.
     pub(super) events: Vec<String>,
     /// The outside calls and the sends that have taken effect, in the words of the report.
     pub(super) effects: Vec<String>,
@@ -103,7 +104,7 @@ impl Call {
         }
     }
 
-    /// Returns the events as one line. A series of equal ones appears once.
+    /// Returns the events as one line. A series of equal events appears once, with its length.
     pub(super) fn describe(&self) -> String {
         let describe = |series: &[String]| match series.len() {
             1 => series[0].clone(),

@@ -9,16 +9,17 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{CallId, Run};
+use super::{CallId, TestRun};
 
 /// The application counts as idle if it has called no handler for this long.
 const QUIET_TIME: Duration = Duration::from_millis(25);
 /// Replaces [`QUIET_TIME`] for a late retry, which must outlast the test's own queries and calls.
 const LATE_QUIET_TIME: Duration = Duration::from_millis(200);
-/// How long [`Run::keep_delays`] works. What the test waits for may itself be waiting for the delayed message.
+/// The longest time for which [`TestRun::keep_delays`] keeps a delay. What the test waits for may itself be waiting for the
+/// delayed message.
 const MAX_HOLD_TIME: Duration = Duration::from_secs(5);
 
-impl Run {
+impl TestRun {
     /// Returns whether the message of a call that the fault has failed waits for its retry, instead of coming again at once.
     pub(crate) fn delays_retry(&self, call: CallId) -> bool {
         self.state.lock().delays_retry(call)
@@ -35,8 +36,8 @@ impl Run {
         true
     }
 
-    /// Records that the test moves the clock. No retry is late beyond that, because its handler's timers would start later than
-    /// the test has planned.
+    /// Records that the test moves the clock. A late retry cannot wait beyond this point, because its handler's timers
+    /// would start later than the test has planned.
     pub(crate) fn on_advance(&self) {
         self.state.lock().can_be_late = false;
     }
@@ -54,8 +55,9 @@ impl Run {
         Arc::clone(&self.delay_holders)
     }
 
-    /// Serves a test that waits for something other than idle listeners, such as a reply. Poll it in the test's own task,
-    /// so that it cannot act between two consecutive sends.
+    /// Ends the fault's delays whenever the application is quiet, for a test that waits for something other than idle
+    /// listeners, such as a reply. Poll the future in the test's own task, so that it cannot act between two consecutive
+    /// sends.
     pub(crate) async fn skip_delays_when_quiet(&self) -> Infallible {
         let quiet_time = if self.state.lock().is_late() { LATE_QUIET_TIME } else { QUIET_TIME };
         let mut progress = self.progress();
@@ -75,7 +77,7 @@ impl Run {
         }
     }
 
-    /// Returns the number of calls, and of stages of the test.
+    /// Returns the number of calls that have begun, and the number of the test's stages that have ended.
     fn progress(&self) -> (usize, u32) {
         let state = self.state.lock();
         (state.calls.len(), state.ended_stages)

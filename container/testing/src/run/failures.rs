@@ -6,7 +6,7 @@ use corriere_core::message::Body;
 use corriere_core::{Message, MessageId};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum FailureStatus {
     Retrying,
     /// A saga has stored the message, and will retry it under another id.
     Stored,
@@ -16,7 +16,7 @@ pub(crate) enum Fate {
 #[derive(Clone, Debug)]
 pub(crate) struct FailedMessage {
     pub(crate) listener: &'static str,
-    pub(crate) fate: Fate,
+    pub(crate) status: FailureStatus,
     pub(super) id: MessageId,
     pub(super) body: Body,
 }
@@ -30,7 +30,7 @@ pub(crate) struct FailedMessages {
 
 impl FailedMessages {
     pub(super) fn add(&mut self, message: FailedMessage) {
-        if message.fate != Fate::Dead {
+        if message.status != FailureStatus::Dead {
             self.retrying.insert(message.listener);
         }
         self.messages.push(message);
@@ -42,16 +42,17 @@ impl FailedMessages {
 
     /// Forgets the failure of a message that gets another attempt.
     pub(super) fn on_arrival(&mut self, listener: &str, message: &Message) {
-        self.messages.retain(|failed| match failed.fate {
-            Fate::Retrying => {
+        self.messages.retain(|failed| match failed.status {
+            FailureStatus::Retrying => {
                 failed.listener != listener || message.headers().message_id.as_ref() != Some(&failed.id)
             }
-            Fate::Stored => failed.body != *message.body(),
-            Fate::Dead => true,
+            FailureStatus::Stored => failed.body != *message.body(),
+            FailureStatus::Dead => true,
         });
     }
 
-    /// Counts equal bodies once, because a fault may duplicate a message that is meant to fail.
+    /// Counts the failed messages of `listener`. Equal bodies count once, because a fault may duplicate a message that is
+    /// meant to fail.
     fn count(&self, listener: &str) -> usize {
         let mut bodies = Vec::new();
         for failed in self.messages.iter().filter(|failed| failed.listener == listener) {
@@ -87,10 +88,12 @@ impl Baseline {
 
     /// Returns whether a message of `run` waits for a retry that the test will not move the clock for.
     pub(super) fn has_unplanned_retry(&self, run: &FailedMessages) -> bool {
-        run.messages.iter().any(|failed| failed.fate != Fate::Dead && !self.has_retries(failed.listener))
+        run.messages
+            .iter()
+            .any(|failed| failed.status != FailureStatus::Dead && !self.has_retries(failed.listener))
     }
 
-    /// Returns the latest failed message of a listener that has more of them in `run`.
+    /// Returns the latest failed message of a listener that has more failed messages in `run` than in the baseline.
     pub(crate) fn excess<'a>(&self, run: &'a FailedMessages) -> Option<&'a FailedMessage> {
         let intended = |listener: &str| self.counts.get(listener).copied().unwrap_or(0);
         run.messages.iter().rfind(|failed| run.count(failed.listener) > intended(failed.listener))

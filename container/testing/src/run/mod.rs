@@ -16,6 +16,7 @@ use corriere_container::application::ListenerRegistry;
 use corriere_container::harness;
 use corriere_container::listener::Invocation;
 use corriere_container::listener_container::DeliveryReport;
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::Subscribe;
 use corriere_core::{Clock, ConnectionId, Destination, MessageId, Session};
 use parking_lot::Mutex;
@@ -25,11 +26,11 @@ use tokio::time::{Instant, sleep};
 
 use self::call::Call;
 pub(super) use self::call::{CallId, Position};
-pub(super) use self::failures::{Baseline, FailedMessage, Fate};
-pub(super) use self::process::Side;
+pub(super) use self::failures::{Baseline, FailedMessage, FailureStatus};
+pub(super) use self::process::ThreadRole;
 use self::state::State;
-pub(super) use self::state::{Life, Line, Operation, Record, Strike};
-use super::case::{Action, BACKGROUND, CALLER, Case, Kind, OUTBOX, Timing};
+pub(super) use self::state::{InjectedFault, Line, Operation, ProcessState, RunRecord};
+use super::case::{BACKGROUND, CALLER, Case, FaultKind, OUTBOX, StepKind, Timing};
 use super::groups::{self, Groups};
 
 /// The default timeout of the harness's waits. The test fails if it expires.
@@ -38,15 +39,16 @@ pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// test has paused their listener.
 const MAX_RECOVERY_TIME: Duration = Duration::from_secs(3);
 pub(super) const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// The delay of the attempt that the fault fails. It lasts until the clock moves, and is too short to upset the test's timers.
+/// The redelivery delay of an attempt that fails because of the fault. The delay lasts until the clock moves, and is too
+/// short to upset the test's timers.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
-pub(super) struct Run {
-    /// Whether the test has `faults`. Otherwise only the notes are kept.
+pub(super) struct TestRun {
+    /// Whether the test has `faults`. Otherwise the run keeps only the notes for a failure's report.
     pub(super) is_recording: bool,
     /// The timeout of the harness's waits.
-    pub(super) patience: Duration,
+    pub(super) wait_timeout: Duration,
     pub(super) groups: Groups,
     /// Never submit a command, or drop the last handle of a session, under this lock.
     state: Mutex<State>,
@@ -54,12 +56,12 @@ pub(super) struct Run {
     is_loss_complete: watch::Sender<bool>,
     application: Mutex<Option<(ListenerRegistry, Clock)>>,
     process: Mutex<Option<Runtime>>,
-    /// Has a further reference for each use of [`Self::keep_delays`].
+    /// A reference count, with one clone for each use of [`Self::keep_delays`] that has not ended.
     delay_holders: Arc<()>,
 }
 
-/// A call that [`Run::begin_call`] has recorded.
-pub(super) struct Begun {
+/// A call that [`TestRun::begin_call`] has recorded.
+pub(super) struct BegunCall {
     pub(super) id: CallId,
     /// Whether the call's connection is lost or about to be, so that the handler must not run.
     pub(super) is_too_late: bool,
@@ -69,27 +71,27 @@ pub(super) struct Begun {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     AsReported,
-    /// The broker has the acknowledgement, although the fault kept the listener from learning that.
+    /// The broker has the acknowledgement, although the fault has kept the listener from learning of it.
     Acknowledged,
-    /// The fault has caused the failure.
-    Excused,
+    /// The fault has caused the failure, so the failure is not counted.
+    CausedByFault,
 }
 
-/// The test and its application.
-impl Run {
+/// The methods that concern the test and its application as a whole.
+impl TestRun {
     /// Creates the only run of a test without `faults`.
     pub(super) fn plain() -> Arc<Self> {
         Self::new(false, State::default(), WAIT_TIMEOUT)
     }
 
-    pub(super) fn recording(case: Option<Case>, baseline: Baseline, patience: Duration) -> Arc<Self> {
-        Self::new(true, State::new(case, baseline), patience)
+    pub(super) fn recording(case: Option<Case>, baseline: Baseline, wait_timeout: Duration) -> Arc<Self> {
+        Self::new(true, State::new(case, baseline), wait_timeout)
     }
 
-    fn new(is_recording: bool, state: State, patience: Duration) -> Arc<Self> {
+    fn new(is_recording: bool, state: State, wait_timeout: Duration) -> Arc<Self> {
         Arc::new(Self {
             is_recording,
-            patience,
+            wait_timeout,
             groups: Groups::default(),
             state: Mutex::new(state),
             is_loss_complete: watch::Sender::new(false),
@@ -99,7 +101,7 @@ impl Run {
         })
     }
 
-    pub(super) fn exclude(&self, kind: Kind) {
+    pub(super) fn exclude(&self, kind: FaultKind) {
         self.state.lock().excluded.push(kind);
     }
 
@@ -111,7 +113,8 @@ impl Run {
     /// Gives up on the calls of an earlier application, which a crash may have aborted.
     pub(super) fn on_starting(&self) {
         let mut state = self.state.lock();
-        (state.is_starting, state.can_crash) = (true, true);
+        state.is_starting = true;
+        state.can_crash = true;
         for call in &mut state.calls {
             call.is_over |= call.worker.is_some();
         }
@@ -130,7 +133,7 @@ impl Run {
         }
     }
 
-    /// Records that those rules have refused a command.
+    /// Records that the rules of the production broker have refused a command.
     pub(super) fn on_refusal(&self, text: String) {
         state::add_note(&mut self.state.lock().record.refusals, text);
     }
@@ -149,7 +152,7 @@ impl Run {
     pub(super) fn is_recovering(&self) -> bool {
         let state = self.state.lock();
         let is_losing = state.loss.is_some() && !*self.is_loss_complete.borrow();
-        if *state.life.borrow() != Life::Up {
+        if *state.process_state.borrow() != ProcessState::Up {
             return true;
         }
         // The awaited messages include a delayed one, and may be queued behind it.
@@ -167,7 +170,8 @@ impl Run {
             .any(|call| call.is_under_way() && !call.is_running() && !call.has_crashed)
     }
 
-    /// Waits until the handlers that have returned are settled, and the application has recovered from any fault in that.
+    /// Waits until the messages of the handlers that have returned are settled, and the application has recovered from any
+    /// fault during their settlement.
     pub(super) async fn recovered(&self) {
         let deadline = Instant::now() + MAX_RECOVERY_TIME;
         let is_busy = || self.is_settling() || self.state.lock().delayed.is_some();
@@ -177,17 +181,18 @@ impl Run {
     }
 
     /// Returns what the run has shown so far.
-    pub(super) fn record(&self) -> Record {
+    pub(super) fn record(&self) -> RunRecord {
         self.state.lock().to_record()
     }
 }
 
-/// The calls of handlers, and of the test.
-impl Run {
-    pub(super) fn begin_call(&self, invocation: &Invocation, is_retriable: bool) -> Begun {
+/// The methods that record the calls of handlers and of the test.
+impl TestRun {
+    pub(super) fn begin_call(&self, invocation: &Invocation, is_retriable: bool) -> BegunCall {
         let connection = invocation.session().connection();
         let provider = connection.factory().provider();
-        let (mut messages, mut bodies) = (Vec::new(), Vec::new());
+        let mut messages = Vec::new();
+        let mut bodies = Vec::new();
         for delivery in invocation.deliveries() {
             if let Some(id) = &delivery.headers().message_id {
                 messages.push(id.clone());
@@ -207,7 +212,7 @@ impl Run {
             ..Call::new(invocation.listener())
         };
         let (id, is_too_late) = self.state.lock().begin(call, invocation.deliveries());
-        Begun { id, is_too_late }
+        BegunCall { id, is_too_late }
     }
 
     /// Records that the handler is no longer running.
@@ -228,45 +233,46 @@ impl Run {
         self.state.lock().calls[call].events.push(event.into());
     }
 
-    /// Counts a step that all of the call's messages take, and that can have the given `faults`. Returns the one that it has.
+    /// Counts a step that all of the call's messages take, and that can have the given `faults`. Returns the fault that the
+    /// step gets in this run, if any.
     pub(super) fn take_step(
         &self,
         call: CallId,
-        action: Action,
-        faults: &[(Kind, Timing)],
-    ) -> Option<(Kind, Timing)> {
+        action: StepKind,
+        faults: &[(FaultKind, Timing)],
+    ) -> Option<(FaultKind, Timing)> {
         let mut state = self.state.lock();
         let count = state.calls[call].messages.len();
         state.take_step(call, action, count, faults)
     }
 
     /// Counts a point inside a call, at which the process can crash or an outside call can fail. Returns which of the given
-    /// `faults` it has.
+    /// `faults` the point gets in this run, if any.
     pub(super) fn pass_point(
         &self,
         id: CallId,
-        action: Action,
-        faults: &[(Kind, Timing)],
-    ) -> Option<(Kind, Timing)> {
+        action: StepKind,
+        faults: &[(FaultKind, Timing)],
+    ) -> Option<(FaultKind, Timing)> {
         let mut state = self.state.lock();
         let call = &state.calls[id];
         // The crash at the acknowledgement has already shown whether the rest of the call matters.
         let may_crash = !(call.is_acknowledged && call.unsettled.is_empty());
-        // A listener has chosen to give up if its last attempt fails.
+        // A listener is meant to give up if its last attempt fails, so no outside call fails in that attempt.
         let may_fail = !state.affected_by(id).into_iter().any(|id| state.calls[id].is_last_attempt);
         let mut faults = faults.to_vec();
-        faults.retain(|(kind, _)| if *kind == Kind::Crash { may_crash } else { may_fail });
+        faults.retain(|(kind, _)| if *kind == FaultKind::Crash { may_crash } else { may_fail });
         state.take_step(id, action, 1, &faults)
     }
 
     /// Counts a crash point. Returns whether the call ends there.
-    pub(super) fn crashes_at(&self, id: CallId, action: Action, timing: Timing) -> bool {
-        self.pass_point(id, action, &[(Kind::Crash, timing)]);
+    pub(super) fn crashes_at(&self, id: CallId, action: StepKind, timing: Timing) -> bool {
+        self.pass_point(id, action, &[(FaultKind::Crash, timing)]);
         self.stops(id)
     }
 
     /// Counts the crash point of a call that is about to resume. Returns whether the call ends there.
-    pub(super) fn crashes_at_suspension(&self, id: CallId, action: Action) -> bool {
+    pub(super) fn crashes_at_suspension(&self, id: CallId, action: StepKind) -> bool {
         {
             let call = &mut self.state.lock().calls[id];
             call.suspensions.push(call.events.len());
@@ -290,8 +296,8 @@ impl Run {
     }
 
     /// Returns the call that an outside call on the current thread belongs to, or `None` if it gets no fault.
-    pub(super) fn begin_outside_call(&self, side: Side, name: &str) -> Option<CallId> {
-        let id = self.find_outside_caller(side)?;
+    pub(super) fn begin_outside_call(&self, role: ThreadRole, name: &str) -> Option<CallId> {
+        let id = self.find_outside_caller(role)?;
         name.clone_into(&mut self.state.lock().calls[id].outside_call);
         Some(id)
     }
@@ -302,8 +308,8 @@ impl Run {
         call.effects.push(format!("the call `{name}`"));
     }
 
-    fn find_outside_caller(&self, side: Side) -> Option<CallId> {
-        if side == Side::Test {
+    fn find_outside_caller(&self, role: ThreadRole) -> Option<CallId> {
+        if role == ThreadRole::Test {
             return self.find_caller();
         }
         let session = Session::current();
@@ -315,7 +321,7 @@ impl Run {
         }
     }
 
-    /// Makes the sends outside listeners steps, until [`Self::end_caller`].
+    /// Begins a call by the test. Until [`Self::end_caller`], the sends outside listeners count as steps of that call.
     pub(super) fn begin_caller(&self) -> CallId {
         self.state.lock().add(Call::new(CALLER))
     }
@@ -332,7 +338,7 @@ impl Run {
     /// Records the outcome of a delivery, on the task of its worker.
     pub(super) fn on_report(&self, report: &DeliveryReport) -> Verdict {
         let verdict = self.state.lock().on_report(report);
-        if verdict == Verdict::Excused {
+        if verdict == Verdict::CausedByFault {
             self.skip_pause(report.listener);
         }
         verdict
@@ -349,8 +355,8 @@ impl Run {
     }
 }
 
-/// The commands of the application's connections.
-impl Run {
+/// The methods that record the commands of the application's connections.
+impl TestRun {
     /// Returns the call on whose behalf the current task submits a command. `messages` are those that the command settles.
     pub(super) fn find_call(&self, connection: &ConnectionId, messages: &[MessageId]) -> Option<CallId> {
         let session = Session::current();
@@ -384,7 +390,11 @@ impl Run {
     }
 
     /// Records a send, an acknowledgement or a commit. Returns the fault, if it strikes now.
-    pub(super) fn on_operation(&self, call: Option<CallId>, operation: &Operation<'_>) -> Option<Strike> {
+    pub(super) fn on_operation(
+        &self,
+        call: Option<CallId>,
+        operation: &Operation<'_>,
+    ) -> Option<InjectedFault> {
         self.state.lock().on_operation(call, operation)
     }
 
@@ -402,13 +412,13 @@ impl Run {
         if state.shares_database && state.record.brokers == ["PostgreSQL"] {
             return None;
         }
-        state.take_step(call, Action::Publish, 1, &[(Kind::Disconnect, Timing::After)])?;
+        state.take_step(call, StepKind::Publish, 1, &[(FaultKind::Disconnect, Timing::After)])?;
         state.calls[call].events.push("got no answer, sent it again".to_owned());
         let copy = MessageId::new(format!("{}:1:1", ConnectionId::unique()).into(), 1);
         Some(state.copy.insert(copy).clone())
     }
 
-    /// Records that `messages` go back to the broker. Returns their call, if the fault is the reason.
+    /// Records that `messages` go back to the broker. Returns their call if the fault has interrupted it.
     pub(super) fn on_release(&self, connection: &ConnectionId, messages: &[MessageId]) -> Option<CallId> {
         self.state.lock().on_release(connection, messages, false)
     }
@@ -418,8 +428,8 @@ impl Run {
     }
 }
 
-/// The loss of a listener's connection.
-impl Run {
+/// The methods that carry out the loss of a listener's connection.
+impl TestRun {
     /// Returns whether `call` belongs to the worker whose step the fault has struck.
     pub(super) fn is_cut_off(&self, call: CallId) -> bool {
         let state = self.state.lock();
@@ -427,19 +437,20 @@ impl Run {
     }
 
     /// Returns whether other workers of the connection have yet to finish with a message.
-    pub(super) fn has_bystanders(&self) -> bool {
+    pub(super) fn has_other_busy_workers(&self) -> bool {
         let state = self.state.lock();
         let Some(struck) = state.loss.map(|call| &state.calls[call]) else { return false };
-        let is_bystander = |call: &Call| call.connection == struck.connection && call.worker != struck.worker;
-        state.calls.iter().any(|call| is_bystander(call) && call.is_under_way())
+        let is_other_worker =
+            |call: &Call| call.connection == struck.connection && call.worker != struck.worker;
+        state.calls.iter().any(|call| is_other_worker(call) && call.is_under_way())
     }
 
-    /// Interrupts each call of the connection that has unsettled messages, and returns those.
+    /// Interrupts each call of the connection that has unsettled messages, and returns those messages.
     pub(super) fn interrupt_calls(&self, connection: &ConnectionId) -> Vec<MessageId> {
         self.state.lock().interrupt_calls(connection)
     }
 
-    /// Lets the calls continue that have waited for the loss.
+    /// Records that the application has learned of the lost connection, which resumes the calls in `loss_completed`.
     pub(super) fn complete_loss(&self) {
         self.is_loss_complete.send_replace(true);
     }
@@ -450,12 +461,12 @@ impl Run {
     }
 }
 
-/// Returns the event of a send.
+/// Returns the text with which a report shows a send to `destination`.
 pub(super) fn sent_to(destination: &Destination) -> String {
     format!("sent to {}", display_name(destination))
 }
 
-/// The generated name of a temporary destination would tell the reader nothing.
+/// Returns the name of `destination` in a report. The generated name of a temporary destination would tell the reader nothing.
 fn display_name(destination: &Destination) -> &str {
     if destination.is_temporary() { "the reply queue" } else { groups::without_copies(destination.name()) }
 }

@@ -7,40 +7,40 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 
-use super::Run;
+use super::TestRun;
 use super::call::CallId;
-use super::state::Life;
+use super::state::ProcessState;
 
 /// How long blocking code gets to end, so that it does not change the state of the next process.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whose code a thread runs.
+/// Whether a thread runs the code of the test or of the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum ThreadRole {
     Test,
     Application,
 }
 
 thread_local! {
-    static CURRENT: RefCell<Option<(Weak<Run>, Side)>> = const { RefCell::new(None) };
+    static CURRENT: RefCell<Option<(Weak<TestRun>, ThreadRole)>> = const { RefCell::new(None) };
 }
 
-impl Run {
+impl TestRun {
     /// Returns the run that the current thread belongs to.
-    pub(crate) fn current() -> Option<(Arc<Self>, Side)> {
-        let (run, side) = CURRENT.with_borrow(Clone::clone)?;
-        Some((run.upgrade()?, side))
+    pub(crate) fn current() -> Option<(Arc<Self>, ThreadRole)> {
+        let (run, role) = CURRENT.with_borrow(Clone::clone)?;
+        Some((run.upgrade()?, role))
     }
 
     /// Declares that the current thread runs the test.
     pub(crate) fn enter_test(self: &Arc<Self>) {
-        CURRENT.set(Some((Arc::downgrade(self), Side::Test)));
+        CURRENT.set(Some((Arc::downgrade(self), ThreadRole::Test)));
     }
 
     /// Returns the application's runtime, and starts one if there is none.
     pub(crate) fn process(self: &Arc<Self>) -> Handle {
         let run = Arc::downgrade(self);
-        let enter = move || CURRENT.set(Some((Weak::clone(&run), Side::Application)));
+        let enter = move || CURRENT.set(Some((Weak::clone(&run), ThreadRole::Application)));
         let start = || {
             let runtime =
                 Builder::new_multi_thread().worker_threads(2).enable_all().on_thread_start(enter).build();
@@ -57,7 +57,8 @@ impl Run {
         }
     }
 
-    /// Call this before the test stops the application itself, because nothing would restart it after a crash.
+    /// Turns off crashes. Call this method before the test stops the application itself, because nothing would restart the
+    /// application after a crash.
     pub(crate) fn prevent_crash(&self) {
         self.state.lock().can_crash = false;
     }
@@ -68,15 +69,15 @@ impl Run {
     }
 
     /// Waits until the process is in the state `expected`. The receiver shows the changes that follow.
-    pub(crate) async fn reach(&self, expected: Life) -> watch::Receiver<Life> {
-        let mut life = self.state.lock().life.subscribe();
+    pub(crate) async fn reach(&self, expected: ProcessState) -> watch::Receiver<ProcessState> {
+        let mut process_state = self.state.lock().process_state.subscribe();
         // `self` keeps the sender alive.
-        _ = life.wait_for(|life| *life == expected).await;
-        life
+        _ = process_state.wait_for(|process_state| *process_state == expected).await;
+        process_state
     }
 
-    /// Records that the crashed process is gone. Returns the listener of each message that it has acknowledged without
-    /// reporting that.
+    /// Records that the crashed process is gone. Returns the listener of each message that the process has acknowledged
+    /// without reporting the outcome.
     pub(crate) fn on_process_ended(&self) -> Vec<&'static str> {
         self.state.lock().on_process_ended()
     }
@@ -85,9 +86,10 @@ impl Run {
         self.state.lock().on_restarted(result);
     }
 
-    /// Completes if the application does not start after the crash.
+    /// Waits until the application has failed to start after the crash, and returns the reason. If the restart succeeds,
+    /// the wait never ends.
     pub(crate) async fn restart_failure(&self) -> String {
-        self.reach(Life::Dead).await;
+        self.reach(ProcessState::Dead).await;
         self.state.lock().restart_failure.clone()
     }
 }

@@ -4,22 +4,24 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use corriere_container::listener_container::{DeliveryOutcome, DeliveryReport};
+use corriere_core::internal::{DestinationRoutingInternals, SessionInternals};
 use corriere_core::{ConnectionId, Delivery, Destination, MessageId, Session};
 use tokio::sync::watch;
 
 use super::call::{Call, CallId, Position};
-use super::failures::{Baseline, FailedMessage, FailedMessages, Fate};
+use super::failures::{Baseline, FailedMessage, FailedMessages, FailureStatus};
 use super::{RETRY_DELAY, Verdict, display_name, sent_to};
-use crate::case::{Action, BACKGROUND, CALLER, Case, Kind, Step, Timing};
+use crate::case::{BACKGROUND, CALLER, Case, FaultKind, StepId, StepKind, Timing};
 
 /// The number of different refusals, and of different failures, that a report shows.
 const MAX_NOTES: usize = 5;
-/// How often the clock moves for a retry that the test has not planned. The steps double from 1 s, so they cover about an hour.
+/// The maximum number of times that the clock moves for a retry that the test has not planned. The moves double from 1 s,
+/// so they cover about an hour.
 const MAX_SKIPS: u32 = 12;
 
 /// The state of the application's process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Life {
+pub(crate) enum ProcessState {
     #[default]
     Up,
     /// The crash has struck, but the old application's tasks still exist.
@@ -32,9 +34,9 @@ pub(crate) enum Life {
 /// A command that changes what the broker stores.
 #[derive(Debug)]
 pub(crate) struct Operation<'a> {
-    pub(crate) action: Action,
+    pub(crate) action: StepKind,
     pub(crate) connection: &'a ConnectionId,
-    /// The messages that it acknowledges.
+    /// The messages that the command acknowledges.
     pub(crate) messages: &'a [MessageId],
     /// The destination of a send, or of a transaction's last send.
     pub(crate) destination: Option<&'a Destination>,
@@ -42,18 +44,18 @@ pub(crate) struct Operation<'a> {
 
 /// The fault, as the connection must carry it out.
 #[derive(Debug)]
-pub(crate) struct Strike {
+pub(crate) struct InjectedFault {
     pub(crate) call: CallId,
-    pub(crate) kind: Kind,
+    pub(crate) kind: FaultKind,
     pub(crate) timing: Timing,
-    /// Whether the connection is the listener's own. If not, it belongs to a template that the test may be using too,
-    /// and only the call loses it.
+    /// Whether the fault ends the connection, which it does if the connection is the listener's own. Otherwise the
+    /// connection belongs to a template that the test may be using too, and only the call loses it.
     pub(crate) ends_connection: bool,
     /// Whether the messages that the step would have acknowledged must come again only after a delay.
     pub(crate) is_late: bool,
 }
 
-/// One call in a report.
+/// The line of a report that describes one call.
 #[derive(Clone, Debug)]
 pub(crate) struct Line {
     pub(crate) owner: &'static str,
@@ -61,29 +63,29 @@ pub(crate) struct Line {
     pub(crate) has_fault: bool,
 }
 
-/// What a run has shown.
+/// The results of a run, from which the explorer derives further cases and the report.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Record {
+pub(crate) struct RunRecord {
     pub(crate) lines: Vec<Line>,
     /// The faults that the run could have had, in order.
     pub(crate) cases: Vec<Case>,
     /// The listeners whose steps get no outage, because they miss messages by design while they are disconnected.
     pub(crate) volatile_listeners: Vec<&'static str>,
     /// The effects of the call that each step belongs to, in a run without a fault.
-    pub(crate) effects: HashMap<Step, Vec<String>>,
+    pub(crate) effects: HashMap<StepId, Vec<String>>,
     pub(crate) fault: Option<Case>,
     /// Where in its call the fault has struck.
     pub(crate) position: Position,
     /// The effects of the struck call, and of each call that has repeated it.
     pub(crate) attempts: Vec<Vec<String>>,
-    /// The later stages of the test whose calls a late retry of the struck message could wait for. If the retry is late
-    /// in this run, they are those that it has waited for.
+    /// The later stages of the test whose calls a late retry of the affected message could wait for. If the retry is late
+    /// in this run, these are the stages that it has waited for.
     pub(crate) later_stages: BTreeSet<u32>,
-    /// Whether the harness has ended the delay of a late retry after such a stage. If not, a test that fails has only
-    /// noticed that the message was still waiting.
+    /// Whether the harness has ended the delay of a late retry after one of the `later_stages`. Otherwise a test that fails
+    /// has only noticed that the message was still waiting.
     pub(crate) was_overtaken: bool,
     pub(crate) failed: FailedMessages,
-    /// The brokers whose rules applied, and what they have refused.
+    /// The production brokers whose rules have applied. `refusals` has the commands that those rules have refused.
     pub(crate) brokers: Vec<&'static str>,
     pub(crate) refusals: Vec<String>,
     /// The errors of the listeners.
@@ -96,19 +98,19 @@ pub(super) struct State {
     case: Option<Case>,
     baseline: Baseline,
     /// The kinds of fault that the test has turned off.
-    pub(super) excluded: Vec<Kind>,
+    pub(super) excluded: Vec<FaultKind>,
     /// Whether the queues are in the application's own database, provided that they are in PostgreSQL.
     pub(super) shares_database: bool,
-    /// The faults that each call could have had, in a run without one.
+    /// The faults that each call could have had. They are collected only in a run without a fault.
     candidates: Vec<(CallId, Case)>,
-    pub(super) record: Record,
+    pub(super) record: RunRecord,
     pub(super) calls: Vec<Call>,
     /// How many messages have taken each owner's steps.
-    counts: HashMap<(&'static str, Action), u64>,
+    counts: HashMap<(&'static str, StepKind), u64>,
     /// The number of each message within its destination, in the order in which handlers have first seen them.
     numbers: HashMap<Option<Destination>, HashMap<MessageId, usize>>,
     received: HashSet<(&'static str, MessageId)>,
-    /// What the application has consumed from.
+    /// The destinations that the application has consumed from.
     pub(super) sources: Vec<Destination>,
     pub(super) listener_connections: HashSet<ConnectionId>,
     /// The connections that have a subscription which would end with them.
@@ -116,9 +118,9 @@ pub(super) struct State {
     struck_call: Option<CallId>,
     /// Since when the harness has been waiting for the `awaited` messages.
     pub(super) recovering_since: Option<Instant>,
-    /// The struck call, if the fault ends its connection.
+    /// The call that has the fault, if the fault ends the call's connection.
     pub(super) loss: Option<CallId>,
-    /// The interrupted messages that have had no outcome since.
+    /// The messages that the fault has interrupted, and that have had no outcome since.
     pub(super) awaited: HashSet<MessageId>,
     /// The id of the outbox's second copy of a row.
     pub(super) copy: Option<MessageId>,
@@ -126,11 +128,11 @@ pub(super) struct State {
     pub(super) delayed: Option<(&'static str, MessageId)>,
     /// The number of stages of the test that have ended.
     pub(super) ended_stages: u32,
-    /// Whether the struck message can wait for later stages of the test. That ends when the test moves the clock.
+    /// Whether the affected message can wait for later stages of the test. It no longer can once the test moves the clock.
     pub(super) can_be_late: bool,
-    /// How often the clock has moved for other retries.
+    /// How often the clock has moved for retries that the test has not planned.
     skips: u32,
-    pub(super) life: watch::Sender<Life>,
+    pub(super) process_state: watch::Sender<ProcessState>,
     pub(super) can_crash: bool,
     pub(super) is_starting: bool,
     pub(super) restart_failure: String,
@@ -141,7 +143,7 @@ impl State {
         Self { case, baseline, ..Self::default() }
     }
 
-    pub(super) fn to_record(&self) -> Record {
+    pub(super) fn to_record(&self) -> RunRecord {
         let shown = self.calls.iter().enumerate().filter(|(_, call)| !call.events.is_empty());
         let line = |(id, call): (CallId, &Call)| Line {
             owner: call.owner,
@@ -149,11 +151,13 @@ impl State {
             has_fault: self.struck_call == Some(id),
         };
         let mut record =
-            Record { lines: shown.map(line).collect(), attempts: self.attempts(), ..self.record.clone() };
+            RunRecord { lines: shown.map(line).collect(), attempts: self.attempts(), ..self.record.clone() };
         for (id, case) in &self.candidates {
             let call = &self.calls[*id];
             // A fault inside a call that is meant to fail would hide the failure, which the test may count.
-            if !(call.has_failed && matches!(case.kind, Kind::Crash | Kind::Error | Kind::Timeout)) {
+            if !(call.has_failed
+                && matches!(case.kind, FaultKind::Crash | FaultKind::Error | FaultKind::Timeout))
+            {
                 record.cases.push(case.clone());
                 record.effects.insert(case.step.clone(), call.effects.clone());
             }
@@ -161,8 +165,8 @@ impl State {
         record
     }
 
-    /// Returns the effects of the struck call and of its repeats. The outbox and background tasks have none, because nothing
-    /// says which of their later calls is a repeat.
+    /// Returns the effects of the call that has the fault, and of each call that repeats it. The list is empty for the
+    /// outbox and for background tasks, because nothing says which of their later calls is a repeat.
     fn attempts(&self) -> Vec<Vec<String>> {
         let Some(id) = self.struck_call else { return Vec::new() };
         let struck = &self.calls[id];
@@ -196,7 +200,7 @@ impl State {
 
     /// Adds a handler's call. Also returns whether it comes too late, because its connection or its process is ending.
     pub(super) fn begin(&mut self, mut call: Call, deliveries: &[Delivery]) -> (CallId, bool) {
-        // A batch that goes back to the broker has no report.
+        // The worker's previous call is over. A batch that goes back to the broker has no report that would say so.
         if let Some(previous) = self.calls.iter_mut().rfind(|previous| previous.is_on_this_task()) {
             previous.is_over = true;
         }
@@ -225,10 +229,8 @@ impl State {
     fn describe_arrival(&mut self, listener: &'static str, deliveries: &[Delivery]) -> String {
         let mut text = "received".to_owned();
         for (index, delivery) in deliveries.iter().enumerate() {
-            let (destination, Some(id)) = (&delivery.headers().destination, &delivery.headers().message_id)
-            else {
-                continue;
-            };
+            let destination = &delivery.headers().destination;
+            let Some(id) = &delivery.headers().message_id else { continue };
             if index == 0 {
                 text = format!("received {}", destination.as_ref().map_or("a message", display_name));
             }
@@ -272,12 +274,16 @@ impl State {
             && self.sources.iter().any(|source| source.overlaps(destination) || is_virtual_consumer(source))
     }
 
-    pub(super) fn on_operation(&mut self, call: Option<CallId>, operation: &Operation<'_>) -> Option<Strike> {
-        let strike = call.and_then(|call| self.strike(call, operation));
-        let timing = strike.as_ref().map(|strike| strike.timing);
-        let event = match strike.as_ref().map(|strike| (strike.kind, strike.timing)) {
-            Some((Kind::Crash, Timing::Before)) => None,
-            Some((Kind::Crash, Timing::After)) => describe(operation, None),
+    pub(super) fn on_operation(
+        &mut self,
+        call: Option<CallId>,
+        operation: &Operation<'_>,
+    ) -> Option<InjectedFault> {
+        let injected = call.and_then(|call| self.inject_fault(call, operation));
+        let timing = injected.as_ref().map(|injected| injected.timing);
+        let event = match injected.as_ref().map(|injected| (injected.kind, injected.timing)) {
+            Some((FaultKind::Crash, Timing::Before)) => None,
+            Some((FaultKind::Crash, Timing::After)) => describe(operation, None),
             _ => describe(operation, timing),
         };
         let mut calls = Vec::from_iter(call);
@@ -297,10 +303,10 @@ impl State {
             self.calls[call].events.extend(event.clone());
             self.calls[call].effects.extend(sent.map(|to| format!("the send to `{}`", display_name(to))));
         }
-        strike
+        injected
     }
 
-    fn strike(&mut self, id: CallId, operation: &Operation<'_>) -> Option<Strike> {
+    fn inject_fault(&mut self, id: CallId, operation: &Operation<'_>) -> Option<InjectedFault> {
         let call = &self.calls[id];
         // What follows a failure is the container's own work. Repeating the call would only repeat the failure.
         if call.has_failed {
@@ -310,19 +316,20 @@ impl State {
         if ends_connection && self.is_volatile(call) {
             return None;
         }
-        let mut faults = vec![(Kind::Disconnect, Timing::Before)];
-        // Otherwise this would repeat the crash after the handler's return, or after the previous step.
+        let mut faults = vec![(FaultKind::Disconnect, Timing::Before)];
+        // Once the handler has returned, a crash before this step would repeat the crash after the return, or after the
+        // previous step.
         if call.is_running() || call.worker.is_none() {
-            faults.push((Kind::Crash, Timing::Before));
+            faults.push((FaultKind::Crash, Timing::Before));
         }
         let has_two_parts = operation.destination.is_some() && !operation.messages.is_empty();
         if has_two_parts && !call.has_atomic_commits {
-            faults.extend([(Kind::Disconnect, Timing::During), (Kind::Crash, Timing::During)]);
+            faults.extend([(FaultKind::Disconnect, Timing::During), (FaultKind::Crash, Timing::During)]);
         }
-        faults.extend([(Kind::Disconnect, Timing::After), (Kind::Crash, Timing::After)]);
+        faults.extend([(FaultKind::Disconnect, Timing::After), (FaultKind::Crash, Timing::After)]);
 
         let (kind, timing) = self.take_step(id, operation.action, operation.messages.len(), &faults)?;
-        if ends_connection && kind == Kind::Disconnect {
+        if ends_connection && kind == FaultKind::Disconnect {
             self.loss = Some(id);
             // A message whose acknowledgement is lost comes again after all of its work has been done.
             if let Some(message) = operation.messages.first()
@@ -335,19 +342,21 @@ impl State {
                 }
             }
         }
-        Some(Strike { call: id, kind, timing, ends_connection, is_late: self.delayed.is_some() })
+        Some(InjectedFault { call: id, kind, timing, ends_connection, is_late: self.delayed.is_some() })
     }
 
-    /// Counts a step that `messages` take together, and that can have the given `faults`. Returns the one that it has.
+    /// Counts a step that a number of `messages` take together, and that can have the given `faults`. Returns the fault
+    /// that the step gets in this run, if any.
     pub(super) fn take_step(
         &mut self,
         id: CallId,
-        action: Action,
+        action: StepKind,
         messages: usize,
-        faults: &[(Kind, Timing)],
-    ) -> Option<(Kind, Timing)> {
+        faults: &[(FaultKind, Timing)],
+    ) -> Option<(FaultKind, Timing)> {
         let Call { owner, ref connection, .. } = self.calls[id];
-        // The call retries a dead letter. Only an operator would repeat that.
+        // A call on a connection without listeners retries a dead letter. It gets no fault, because only an operator would
+        // repeat it.
         if connection.as_ref().is_some_and(|connection| !self.listener_connections.contains(connection)) {
             return None;
         }
@@ -356,10 +365,10 @@ impl State {
         let numbers = *count + 1..=*count + messages.max(1) as u64;
         *count = *numbers.end();
         let can_crash = self.can_crash && !self.is_volatile(&self.calls[id]);
-        let step = Step { owner: owner.to_owned(), action, number: *numbers.start() };
+        let step = StepId { owner: owner.to_owned(), action, number: *numbers.start() };
         let to_case = |&(kind, timing)| Case { step: step.clone(), kind, timing, late_until: None };
         let mut possible = Vec::from_iter(faults.iter().map(to_case));
-        possible.retain(|case| !self.is_excluded(case) && (case.kind != Kind::Crash || can_crash));
+        possible.retain(|case| !self.is_excluded(case) && (case.kind != FaultKind::Crash || can_crash));
         let Some(case) = &self.case else {
             self.candidates.extend(possible.into_iter().map(|case| (id, case)));
             return None;
@@ -371,13 +380,14 @@ impl State {
         }
         self.record.fault = Some(case.clone());
         self.record.position = self.calls[id].position();
-        (self.struck_call, self.recovering_since) = (Some(id), Some(Instant::now()));
+        self.struck_call = Some(id);
+        self.recovering_since = Some(Instant::now());
         for affected in self.affected_by(id) {
             self.interrupt(affected);
         }
-        if kind == Kind::Crash {
+        if kind == FaultKind::Crash {
             self.calls[id].has_crashed = true;
-            self.life.send_replace(Life::Dying);
+            self.process_state.send_replace(ProcessState::Dying);
         }
         Some((kind, timing))
     }
@@ -419,7 +429,8 @@ impl State {
         Some(holder)
     }
 
-    /// Returns the call that had the `messages`, if the fault has interrupted it.
+    /// Records that `messages` have been returned to the broker or dead-lettered. Returns their call if the fault has
+    /// interrupted it.
     pub(super) fn on_release(
         &mut self,
         connection: &ConnectionId,
@@ -431,7 +442,7 @@ impl State {
         for message in messages {
             let Some(holder) = self.settle(connection, message) else { continue };
             if is_dead {
-                self.add_failed(holder, message, Fate::Dead);
+                self.add_failed(holder, message, FailureStatus::Dead);
             }
             let call = &mut self.calls[holder];
             call.is_over |= call.messages.len() > 1 && !call.is_running();
@@ -460,7 +471,7 @@ impl State {
         let Some(failure) = &report.failure else { return Verdict::AsReported };
         match id.map(|id| &mut self.calls[id]) {
             Some(call) if call.is_interrupted && call.is_acknowledged => return Verdict::Acknowledged,
-            Some(call) if call.is_interrupted => return Verdict::Excused,
+            Some(call) if call.is_interrupted => return Verdict::CausedByFault,
             // The handler has succeeded, but its reply or its commit has not.
             Some(call) if !call.has_failed => {
                 call.has_failed = true;
@@ -473,7 +484,7 @@ impl State {
     }
 }
 
-/// Failed messages and their delays.
+/// The methods that track failed messages and their delays.
 impl State {
     fn on_outcome(&mut self, id: CallId, message: &MessageId, outcome: DeliveryOutcome) {
         let call = &self.calls[id];
@@ -483,21 +494,23 @@ impl State {
                 self.can_be_late = true;
             }
             DeliveryOutcome::Redelivered if call.is_interrupted => {}
-            DeliveryOutcome::Redelivered if call.is_last_attempt => self.add_failed(id, message, Fate::Dead),
-            DeliveryOutcome::Redelivered => self.add_failed(id, message, Fate::Retrying),
-            DeliveryOutcome::Stored => self.add_failed(id, message, Fate::Stored),
+            DeliveryOutcome::Redelivered if call.is_last_attempt => {
+                self.add_failed(id, message, FailureStatus::Dead);
+            }
+            DeliveryOutcome::Redelivered => self.add_failed(id, message, FailureStatus::Retrying),
+            DeliveryOutcome::Stored => self.add_failed(id, message, FailureStatus::Stored),
             _ => {}
         }
     }
 
-    fn add_failed(&mut self, id: CallId, message: &MessageId, fate: Fate) {
+    fn add_failed(&mut self, id: CallId, message: &MessageId, status: FailureStatus) {
         let call = &self.calls[id];
         let position = call.messages.iter().position(|own| own == message).expect("the call has the message");
         let body = call.bodies[position].clone();
-        self.record.failed.add(FailedMessage { listener: call.owner, fate, id: message.clone(), body });
+        self.record.failed.add(FailedMessage { listener: call.owner, status, id: message.clone(), body });
         // Without a delay, another worker can have the message before the first has reported its failure.
         let is_retry = |later: &Call| later.owner == call.owner && later.messages.contains(message);
-        if fate == Fate::Retrying && self.calls[id + 1..].iter().any(is_retry) {
+        if status == FailureStatus::Retrying && self.calls[id + 1..].iter().any(is_retry) {
             self.record.failed.forget_latest();
         }
     }
@@ -506,7 +519,9 @@ impl State {
     /// that makes the listener retry by itself.
     fn may_delay(&self, id: CallId) -> bool {
         let call = &self.calls[id];
-        call.is_retriable && !self.excluded.contains(&Kind::Retry) && !self.baseline.has_retries(call.owner)
+        call.is_retriable
+            && !self.excluded.contains(&FaultKind::Retry)
+            && !self.baseline.has_retries(call.owner)
     }
 
     /// Returns whether the fault has failed a call whose only message then waits for its retry. Other messages that the fault
@@ -514,7 +529,7 @@ impl State {
     pub(super) fn delays_retry(&self, id: CallId) -> bool {
         let call = &self.calls[id];
         let kind = self.record.fault.as_ref().map(|case| case.kind);
-        let fails_attempt = matches!(kind, Some(Kind::Retry | Kind::Error | Kind::Timeout));
+        let fails_attempt = matches!(kind, Some(FaultKind::Retry | FaultKind::Error | FaultKind::Timeout));
         fails_attempt && call.is_interrupted && call.messages.len() == 1 && self.may_delay(id)
     }
 
@@ -548,15 +563,15 @@ impl State {
     }
 }
 
-/// The crash.
+/// The methods that track the crash and the restart.
 impl State {
     pub(super) fn is_dying(&self) -> bool {
-        *self.life.borrow() == Life::Dying
+        *self.process_state.borrow() == ProcessState::Dying
     }
 
-    /// Returns whether the test has turned off `repeat`. A listener's crash then must not make it repeat a call either.
+    /// Returns whether the test has turned off `repeat`. A listener's crash then must not make the test repeat a call either.
     pub(super) fn spares_caller(&self) -> bool {
-        self.excluded.contains(&Kind::Repeat)
+        self.excluded.contains(&FaultKind::Repeat)
     }
 
     pub(super) fn on_process_ended(&mut self) -> Vec<&'static str> {
@@ -571,13 +586,13 @@ impl State {
         }
         let events = vec!["started again with an empty memory".to_owned()];
         self.add(Call { events, is_over: true, ..Call::new("process") });
-        self.life.send_replace(Life::Restarting);
+        self.process_state.send_replace(ProcessState::Restarting);
         unreported
     }
 
     pub(super) fn on_restarted(&mut self, result: Result<(), String>) {
         self.recovering_since = Some(Instant::now());
-        self.life.send_replace(if result.is_ok() { Life::Up } else { Life::Dead });
+        self.process_state.send_replace(if result.is_ok() { ProcessState::Up } else { ProcessState::Dead });
         self.restart_failure = result.err().unwrap_or_default();
     }
 }
@@ -588,19 +603,19 @@ pub(super) fn add_note(notes: &mut Vec<String>, text: String) {
     }
 }
 
-/// Returns the event of an operation that fails at `timing`, or does not fail.
+/// Returns the text with which a report shows `operation`. `timing` says when the operation fails, and is `None` if it succeeds.
 fn describe(operation: &Operation<'_>, timing: Option<Timing>) -> Option<String> {
     Some(match (operation.action, operation.destination, timing) {
-        (Action::Send, Some(to), None) => sent_to(to),
-        (Action::Send, Some(to), Some(Timing::After)) => format!("{} but got no answer", sent_to(to)),
-        (Action::Send, Some(to), Some(_)) => format!("could not send to {}", display_name(to)),
-        (Action::Commit, _, None) => "committed".to_owned(),
-        (Action::Commit, _, Some(Timing::Before)) => "could not commit".to_owned(),
-        (Action::Commit, _, Some(Timing::During)) => {
+        (StepKind::Send, Some(to), None) => sent_to(to),
+        (StepKind::Send, Some(to), Some(Timing::After)) => format!("{} but got no answer", sent_to(to)),
+        (StepKind::Send, Some(to), Some(_)) => format!("could not send to {}", display_name(to)),
+        (StepKind::Commit, _, None) => "committed".to_owned(),
+        (StepKind::Commit, _, Some(Timing::Before)) => "could not commit".to_owned(),
+        (StepKind::Commit, _, Some(Timing::During)) => {
             "committed the send but not the acknowledgement".to_owned()
         }
-        (Action::Commit, _, Some(Timing::After)) => "committed but got no answer".to_owned(),
-        (Action::Acknowledge, _, None | Some(Timing::After)) => "acknowledged".to_owned(),
+        (StepKind::Commit, _, Some(Timing::After)) => "committed but got no answer".to_owned(),
+        (StepKind::Acknowledge, _, None | Some(Timing::After)) => "acknowledged".to_owned(),
         _ => return None,
     })
 }

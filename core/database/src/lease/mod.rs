@@ -16,7 +16,8 @@ use std::time::{Duration, Instant};
 pub use self::thread::run_on_own_thread;
 
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// Keeps a long lease from hiding an outage from the health checks.
+/// The longest time after which a holder without a renewal stops starting work. It keeps a long lease from hiding an
+/// outage from the health checks.
 const MAX_TIME_UNTIL_DOUBT: Duration = Duration::from_secs(6);
 const MAX_MISSED_LEASES: u32 = 6;
 
@@ -68,7 +69,8 @@ impl Renewal {
         now >= self.in_doubt_from()
     }
 
-    /// Returns the time at which work that must never overlap is cancelled. The last tenth of the lease is for that.
+    /// Returns the time at which work that must never overlap is cancelled. The last tenth of the lease is left for the
+    /// cancellation.
     #[must_use]
     pub fn expiring_from(&self) -> Instant {
         self.sent_at + self.length / 10 * 9
@@ -84,23 +86,23 @@ pub struct LeaseRow<Id> {
     pub version: i64,
     /// The length of the lease.
     pub length: Duration,
-    /// The time since some instance first noticed that a whole lease has passed without a renewal, by the database's clock.
-    /// It excludes an outage that has caused this.
+    /// The time since some instance first noticed that a whole lease has passed without a renewal, by the database's
+    /// clock. The time of an outage that has prevented the renewal does not count.
     pub missed_for: Duration,
 }
 
 /// An instance's own renewals, and what they have shown of the other leases. Call [`Self::on_renewed`] for each that succeeds.
 #[derive(Debug)]
-pub struct Witness<Id> {
+pub struct LeaseMonitor<Id> {
     own: Renewal,
-    /// Since when every renewal has been on time.
+    /// The time since which every renewal of this instance has been on time.
     on_time_since: Instant,
     /// The other leases, each with the time since which it has had its version.
     others: HashMap<Id, (LeaseRow<Id>, Instant)>,
 }
 
-impl<Id: Clone + Eq + Hash> Witness<Id> {
-    /// Creates the witness of an instance whose own lease has `length`, and has just begun.
+impl<Id: Clone + Eq + Hash> LeaseMonitor<Id> {
+    /// Creates the monitor of an instance whose own lease has `length`, and has just begun.
     #[must_use]
     pub fn new(length: Duration, now: Instant) -> Self {
         Self { own: Renewal { length, sent_at: now }, on_time_since: now, others: HashMap::new() }

@@ -22,7 +22,7 @@ enum Network {
 
 struct Row {
     length: Duration,
-    /// The times are those of the database's clock, in milliseconds.
+    /// The time of the latest renewal. A row's times are those of the database's clock, in milliseconds.
     renewed_at: i64,
     missed_at: Option<i64>,
     has_ended: bool,
@@ -30,7 +30,7 @@ struct Row {
 
 struct Process {
     row: usize,
-    witness: Witness<usize>,
+    lease_monitor: LeaseMonitor<usize>,
     next_attempt: Instant,
     /// When the oldest renewal was sent that will still arrive.
     in_flight: Option<Instant>,
@@ -81,8 +81,8 @@ impl World {
             missed_at: None,
             has_ended: false,
         });
-        let witness = Witness::new(LENGTH, self.now);
-        Process { row: self.rows.len() - 1, witness, next_attempt: self.now, in_flight: None }
+        let lease_monitor = LeaseMonitor::new(LENGTH, self.now);
+        Process { row: self.rows.len() - 1, lease_monitor, next_attempt: self.now, in_flight: None }
     }
 
     fn run(&mut self, network: Network, time: Duration) {
@@ -95,7 +95,7 @@ impl World {
             }
             for process in &self.processes {
                 let row = &self.rows[process.row];
-                let renewal = Renewal { length: row.length, ..process.witness.own() };
+                let renewal = Renewal { length: row.length, ..process.lease_monitor.own() };
                 if row.has_ended {
                     assert!(renewal.is_in_doubt(self.now), "seed {}: work starts without a lease", self.seed);
                     assert!(
@@ -109,7 +109,8 @@ impl World {
     }
 
     fn step(&mut self, index: usize, network: Network) {
-        let (now, is_slow) = (self.now, self.below(4) == 0);
+        let now = self.now;
+        let is_slow = self.below(4) == 0;
         let process = &mut self.processes[index];
         if now >= process.next_attempt {
             process.in_flight.get_or_insert(now);
@@ -146,12 +147,12 @@ impl World {
             let missed_for = Duration::from_millis(missed_for);
             others.push(LeaseRow { id, version: row.renewed_at, length: row.length, missed_for });
         }
-        process.witness.on_renewed(sent_at, self.now, others);
+        process.lease_monitor.on_renewed(sent_at, self.now, others);
         process.next_attempt = sent_at + renewal_interval(LENGTH);
     }
 
     fn poll(&mut self, index: usize) {
-        for lapsed in self.processes[index].witness.lapsed(self.now) {
+        for lapsed in self.processes[index].lease_monitor.lapsed(self.now) {
             let row = &mut self.rows[lapsed.id];
             row.has_ended |= row.renewed_at == lapsed.version;
         }
@@ -172,11 +173,15 @@ fn outages_a_full_pooler_and_short_partitions_evict_nobody() {
                 1 => (Network::Silent, 10 * LENGTH),
                 _ => (Network::Without(world.below(INSTANCES as u64) as usize), LENGTH / 2),
             };
-            let (fault, calm) = (world.time_below(limit), world.time_below(2 * LENGTH));
+            let fault = world.time_below(limit);
+            let calm = world.time_below(2 * LENGTH);
             world.run(network, fault);
             world.run(Network::Healthy, max_gap(LENGTH) + calm);
             assert!(world.ended_rows().is_empty(), "seed {seed}");
-            assert!(world.processes.iter().all(|it| !it.witness.own().is_in_doubt(world.now)), "seed {seed}");
+            assert!(
+                world.processes.iter().all(|it| !it.lease_monitor.own().is_in_doubt(world.now)),
+                "seed {seed}"
+            );
         }
     }
 }
@@ -185,7 +190,8 @@ fn outages_a_full_pooler_and_short_partitions_evict_nobody() {
 fn only_the_instance_that_stays_away_after_an_outage_is_evicted() {
     for seed in 0..SEEDS {
         let mut world = World::new(seed);
-        let (outage, victim) = (world.time_below(3 * LENGTH), world.below(INSTANCES as u64) as usize);
+        let outage = world.time_below(3 * LENGTH);
+        let victim = world.below(INSTANCES as u64) as usize;
         world.run(Network::Silent, outage);
         world.run(Network::Without(victim), LENGTH * 3 / 2);
         assert_eq!(world.ended_rows(), [victim], "seed {seed}");

@@ -23,7 +23,7 @@ pub async fn run_on_own_thread(renewals: impl Future<Output = ()> + Send + 'stat
         };
         let result = Builder::new_current_thread().enable_all().build().map(|runtime| {
             runtime.block_on(until_dropped);
-            // A name lookup may hang.
+            // A name lookup may hang, so the thread does not wait for the runtime's blocking tasks.
             runtime.shutdown_background();
         });
         _ = done.send(result);

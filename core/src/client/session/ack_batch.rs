@@ -24,10 +24,11 @@ use super::ack_policy::{AckBatching, FlushPoint};
 use super::settlement::{DeliveryTracker, remove_if_settled};
 use super::{Session, SessionInner};
 use crate::id::SubscriptionId;
+use crate::internal::ClockInternals;
 use crate::provider::{Ack, AckKind, Command, Receipt};
 
 /// Runs `future`, which is a receive loop, and batches the acks that it makes with
-/// [`Delivery::acknowledge_pipelined`](crate::Delivery::acknowledge_pipelined).
+/// `Delivery::acknowledge_pipelined`.
 ///
 /// The acks are flushed whenever `future` suspends or completes, so cancelling it loses no acks.
 pub fn pipeline_acks<F: Future>(

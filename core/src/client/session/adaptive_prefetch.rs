@@ -103,7 +103,8 @@ impl AdaptivePrefetch {
         let per_message = std::mem::take(&mut self.sample_time) / std::mem::take(&mut self.sample_messages);
         let ideal =
             u32::try_from(BUFFERED_WORK.as_nanos() / per_message.as_nanos().max(1)).unwrap_or(u32::MAX);
-        // The prefetch includes the running message. Without a second one, each would wait for a round trip to the broker.
+        // The prefetch includes the running message. Without a second message in it, each message would wait for a round
+        // trip to the broker.
         let least = if per_message < 2 * BUFFERED_WORK { 2 } else { 1 };
         let target = ideal
             .max(least)
@@ -124,8 +125,9 @@ mod tests {
     /// next of `durations_micros`. The prefetch size starts at `initial`. Returns each new prefetch size, in
     /// order.
     fn changes(initial: u32, bytes: usize, durations_micros: impl IntoIterator<Item = u64>) -> Vec<u32> {
-        let (mut adaptive, mut now, mut changes) =
-            (AdaptivePrefetch::new(1, None), Instant::now(), Vec::new());
+        let mut adaptive = AdaptivePrefetch::new(1, None);
+        let mut now = Instant::now();
+        let mut changes = Vec::new();
         for micros in durations_micros {
             let current = changes.last().copied().unwrap_or(initial);
             now += Duration::from_secs(1);
@@ -145,7 +147,8 @@ mod tests {
 
     #[test]
     fn prefetch_grows_only_to_the_configured_limit() {
-        let (mut adaptive, mut current) = (AdaptivePrefetch::new(1, Some(9)), 2);
+        let mut adaptive = AdaptivePrefetch::new(1, Some(9));
+        let mut current = 2;
         let now = Instant::now();
         for _ in 0..100 {
             current = adaptive.on_request(now, Some(100), current).unwrap_or(current);
@@ -155,7 +158,8 @@ mod tests {
 
     #[test]
     fn cautious_prefetch_starts_at_one_and_does_not_grow_with_failures() {
-        let (mut adaptive, now) = (AdaptivePrefetch::cautious(250), Instant::now());
+        let mut adaptive = AdaptivePrefetch::cautious(250);
+        let now = Instant::now();
         assert_eq!(adaptive.initial(), 1);
         for _ in 0..10 {
             adaptive.on_release();

@@ -7,6 +7,7 @@ use crate::client::buffer::{Buffer, CloseReason};
 use crate::client::confirm_close;
 use crate::error::JmsError;
 use crate::id::SubscriptionId;
+use crate::internal::MessageInternals;
 use crate::message::Message;
 use crate::provider::{Command, Dispatch};
 

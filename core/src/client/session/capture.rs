@@ -2,30 +2,29 @@
 
 use std::sync::Arc;
 
+use easy_ext::ext;
+
 use super::{Session, SessionInner};
 use crate::error::JmsError;
 use crate::message::Message;
 
 /// A guard that buffers the messages sent through a session. Dropping the guard discards the buffered
 /// messages and restores normal sending.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct SendCapture(Session);
 
-impl Session {
+/// The methods of [`Session`] that only Corriere's own crates call.
+#[ext(SessionCaptureInternals)]
+pub impl Session {
     /// Buffers all sends instead of submitting them to the provider. Until the guard is dropped, the session
     /// also rejects acknowledgements and commits, because the buffered sends are not durable yet.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn capture_sends(&self) -> SendCapture {
+    fn capture_sends(&self) -> SendCapture {
         self.inner.state.lock().captured = Some(Vec::new());
         SendCapture(self.clone())
     }
 
     /// Returns whether a [`SendCapture`] exists for this session.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_capturing(&self) -> bool {
+    fn is_capturing(&self) -> bool {
         self.inner.state.lock().captured.is_some()
     }
 }

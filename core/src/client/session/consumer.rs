@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use easy_ext::ext;
 use futures_core::Stream;
 use tokio::runtime::Handle;
 
@@ -92,70 +93,6 @@ impl Consumer {
     /// See [`Consumer::receive`].
     pub async fn receive_no_wait(&self) -> Result<Option<Delivery>, JmsError> {
         self.next("receive_no_wait", self.is_auto_ack(), Wait::No).await
-    }
-
-    /// Waits for the next message like [`Consumer::receive`], but never acknowledges it automatically. Settle
-    /// the message with [`Delivery::acknowledge`] or [`Delivery::release`].
-    ///
-    /// # Errors
-    /// See [`Consumer::receive`].
-    pub async fn receive_unacked(&self) -> Result<Option<Delivery>, JmsError> {
-        self.next("receive_unacked", false, Wait::Forever).await
-    }
-
-    /// Waits up to `timeout` for the next message, but never acknowledges it automatically. If `timeout` is
-    /// zero, this method does not wait.
-    ///
-    /// # Errors
-    /// See [`Consumer::receive`].
-    pub async fn receive_unacked_timeout(&self, timeout: Duration) -> Result<Option<Delivery>, JmsError> {
-        let wait = Wait::up_to(timeout, self.session.inner().connection().clock().steady());
-        self.next("receive_unacked_timeout", false, wait).await
-    }
-
-    /// Takes a message from the prefetch buffer without acknowledging it or contacting the broker.
-    ///
-    /// Returns `None` if no message is available or the consumer cannot receive. In that case, call
-    /// [`Consumer::receive_unacked`] to wait for a message or to get the error.
-    #[must_use]
-    #[inline]
-    pub fn try_receive_unacked(&self) -> Option<Delivery> {
-        if self.has_listener.load(Ordering::Acquire) {
-            return None;
-        }
-        self.receiver.try_next(self.session.inner(), false, None).ok()?.delivery
-    }
-
-    /// Waits until the prefetch buffer has a message, and leaves it there. Returns `false` if the consumer is closed. Cancel
-    /// safe.
-    ///
-    /// # Errors
-    /// Returns [`JmsError::Provider`] if the connection is lost.
-    #[doc(hidden)]
-    pub async fn wait_for_message(&self) -> Result<bool, JmsError> {
-        match self.receiver.request_message(self.session.inner()).await {
-            Ok(()) => Ok(true),
-            Err(CloseReason::Closed) => Ok(false),
-            Err(CloseReason::Failed(error)) => Err(error.into()),
-        }
-    }
-
-    /// Waits for the next message, and returns it together with the rest of the prefetch buffer. In `Auto` and
-    /// `DupsOk` mode, one ack covers all of them, and any earlier message that is still unacknowledged. Cancel
-    /// safe.
-    ///
-    /// # Errors
-    /// See [`Consumer::receive`].
-    #[doc(hidden)]
-    pub async fn receive_buffered(&self) -> Result<Option<Vec<Delivery>>, JmsError> {
-        let Some(first) = self.receive_unacked().await? else { return Ok(None) };
-        let mut deliveries = Vec::with_capacity(1 + self.buffered());
-        deliveries.push(first);
-        deliveries.extend((0..self.buffered()).map_while(|_| self.try_receive_unacked()));
-        if self.is_auto_ack() {
-            self.session.inner().acknowledge_consumer_oneway(self.receiver.subscription);
-        }
-        Ok(Some(deliveries))
     }
 
     /// Returns a stream that calls [`Consumer::receive`] repeatedly. It ends when the consumer is closed or
@@ -280,33 +217,6 @@ impl Consumer {
         matches!(self.receiver.buffer.close_reason(), Some(CloseReason::Closed))
     }
 
-    /// Returns `true` if the prefetch buffer contains messages.
-    #[must_use]
-    #[inline]
-    pub fn has_buffered(&self) -> bool {
-        self.receiver.buffer.len() > 0
-    }
-
-    /// Waits until [`Self::has_buffered`] holds, without asking the broker for a message. Cancel safe.
-    #[doc(hidden)]
-    pub async fn wait_until_buffered(&self) {
-        loop {
-            let mut changed = std::pin::pin!(self.receiver.buffer.changed().notified());
-            changed.as_mut().enable();
-            if self.has_buffered() {
-                return;
-            }
-            changed.await;
-        }
-    }
-
-    /// Returns the number of messages in the prefetch buffer.
-    #[must_use]
-    #[inline]
-    pub fn buffered(&self) -> usize {
-        self.receiver.buffer.len()
-    }
-
     /// Closes the consumer and waits for any running call to its message listener to return. Does nothing if
     /// the consumer is already closed.
     ///
@@ -358,6 +268,95 @@ impl Consumer {
             Err(CloseReason::Closed) => Ok(None),
             Err(CloseReason::Failed(error)) => Err(error.into()),
         }
+    }
+
+    /// Waits for the next message like [`Consumer::receive`], but never acknowledges it automatically. Settle
+    /// the message with [`Delivery::acknowledge`] or [`Delivery::release`].
+    ///
+    /// # Errors
+    /// See [`Consumer::receive`].
+    pub async fn receive_unacked(&self) -> Result<Option<Delivery>, JmsError> {
+        self.next("receive_unacked", false, Wait::Forever).await
+    }
+}
+
+/// The methods of [`Consumer`] that only Corriere's own crates call.
+#[ext(ConsumerInternals)]
+pub impl Consumer {
+    /// Waits up to `timeout` for the next message, but never acknowledges it automatically. If `timeout` is
+    /// zero, this method does not wait.
+    ///
+    /// # Errors
+    /// See [`Consumer::receive`].
+    async fn receive_unacked_timeout(&self, timeout: Duration) -> Result<Option<Delivery>, JmsError> {
+        let wait = Wait::up_to(timeout, self.session.inner().connection().clock().steady());
+        self.next("receive_unacked_timeout", false, wait).await
+    }
+
+    /// Takes a message from the prefetch buffer without acknowledging it or contacting the broker.
+    ///
+    /// Returns `None` if no message is available or the consumer cannot receive. In that case, call
+    /// [`Consumer::receive_unacked`] to wait for a message or to get the error.
+    #[inline]
+    fn try_receive_unacked(&self) -> Option<Delivery> {
+        if self.has_listener.load(Ordering::Acquire) {
+            return None;
+        }
+        self.receiver.try_next(self.session.inner(), false, None).ok()?.delivery
+    }
+
+    /// Waits until the prefetch buffer has a message, and leaves it there. Returns `false` if the consumer is closed. Cancel
+    /// safe.
+    ///
+    /// # Errors
+    /// Returns [`JmsError::Provider`] if the connection is lost.
+    async fn wait_for_message(&self) -> Result<bool, JmsError> {
+        match self.receiver.request_message(self.session.inner()).await {
+            Ok(()) => Ok(true),
+            Err(CloseReason::Closed) => Ok(false),
+            Err(CloseReason::Failed(error)) => Err(error.into()),
+        }
+    }
+
+    /// Waits for the next message, and returns it together with the rest of the prefetch buffer. In `Auto` and
+    /// `DupsOk` mode, one ack covers all of them, and any earlier message that is still unacknowledged. Cancel
+    /// safe.
+    ///
+    /// # Errors
+    /// See [`Consumer::receive`].
+    async fn receive_buffered(&self) -> Result<Option<Vec<Delivery>>, JmsError> {
+        let Some(first) = self.receive_unacked().await? else { return Ok(None) };
+        let mut deliveries = Vec::with_capacity(1 + self.buffered());
+        deliveries.push(first);
+        deliveries.extend((0..self.buffered()).map_while(|_| self.try_receive_unacked()));
+        if self.is_auto_ack() {
+            self.session.inner().acknowledge_consumer_oneway(self.receiver.subscription);
+        }
+        Ok(Some(deliveries))
+    }
+
+    /// Returns `true` if the prefetch buffer contains messages.
+    #[inline]
+    fn has_buffered(&self) -> bool {
+        self.receiver.buffer.len() > 0
+    }
+
+    /// Waits until [`Self::has_buffered`] holds, without asking the broker for a message. Cancel safe.
+    async fn wait_until_buffered(&self) {
+        loop {
+            let mut changed = std::pin::pin!(self.receiver.buffer.changed().notified());
+            changed.as_mut().enable();
+            if self.has_buffered() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Returns the number of messages in the prefetch buffer.
+    #[inline]
+    fn buffered(&self) -> usize {
+        self.receiver.buffer.len()
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{AcknowledgeMode, SessionInner, SessionState};
 use crate::error::JmsError;
+use crate::internal::ConnectionFactoryInternals;
 use crate::message::Message;
 use crate::provider::{Capability, Confirmation, ProviderError, Receipt};
 use crate::schedule::Schedule;

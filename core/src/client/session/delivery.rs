@@ -4,16 +4,33 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
+use easy_ext::ext;
 use tokio::task::yield_now;
 
 use super::{Access, AcknowledgeMode, Session};
 use crate::discard::DiscardReason;
 use crate::error::JmsError;
 use crate::id::SubscriptionId;
+use crate::internal::MessageInternals;
 use crate::message::Message;
 use crate::provider::{AckKind, Capability, Cause, Dispatch};
 
 /// A received message with methods to acknowledge or release it. Clones refer to the same delivery.
+///
+/// To *acknowledge* a message tells the broker that it is done. To *release* it asks for a retry, dead-letters it or
+/// discards it. Either *settles* it. By default, a listener's message is settled when its handler returns, so a
+/// handler takes this argument only to learn about the attempt, or to acknowledge by itself:
+///
+/// ```
+/// use corriere::prelude::*;
+///
+/// #[jms_listener(queue = "receipts", ack = "manual")]
+/// async fn print_receipt(receipt: String, delivery: Delivery) -> Result<(), ListenerError> {
+///     println!("attempt {}: {receipt}", delivery.delivery_count());
+///     delivery.acknowledge().await?;
+///     Ok(())
+/// }
+/// ```
 ///
 /// Dropping a delivery does not settle it. An unsettled message is redelivered when its session is closed,
 /// recovered or rolled back. A delivery keeps its session alive.
@@ -79,20 +96,6 @@ impl Delivery {
         Self { message, session, subscription, number, ack_style: AckStyle::Session, is_last_attempt }
     }
 
-    /// Makes [`Delivery::acknowledge`] acknowledge only this message, even in `Client` mode.
-    #[must_use]
-    pub fn with_individual_ack(self) -> Self {
-        Self { ack_style: AckStyle::Individual, ..self }
-    }
-
-    /// Makes [`Delivery::acknowledge`] behave like [`Delivery::acknowledge_pipelined`]. Listener containers use
-    /// this, also because a cumulative ack could include another message that is still being processed.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_pipelined_ack(self) -> Self {
-        Self { ack_style: AckStyle::Pipelined, ..self }
-    }
-
     /// Waits until the broker has recorded this delivery attempt. Returns immediately unless the message is a
     /// redelivery. The broker records the attempt even if the future is dropped.
     ///
@@ -152,12 +155,6 @@ impl Delivery {
     #[must_use]
     pub fn session(&self) -> &Session {
         &self.session
-    }
-
-    /// Returns `true` if the message has been acknowledged, committed or released.
-    #[must_use]
-    pub fn is_settled(&self) -> bool {
-        !self.session.inner().is_unsettled(self.subscription, self.number)
     }
 
     /// Acknowledges the message unless it is already settled. The effect depends on the session's mode:
@@ -257,33 +254,6 @@ impl Delivery {
         }
     }
 
-    /// Acknowledges only this message, without waiting for the broker. Inside `pipeline_acks`,
-    /// consecutive acks are combined. If a crash loses the ack, the message is redelivered. Does nothing in a
-    /// transacted session, or if the message is already settled.
-    ///
-    /// Waits for the broker if the message is a redelivery or `jms.sendAcksAsync` is `false`. Once the future
-    /// has been polled, dropping it does not cancel the ack.
-    ///
-    /// # Errors
-    /// See [`Delivery::acknowledge`].
-    #[doc(hidden)]
-    pub async fn acknowledge_pipelined(&self) -> Result<(), JmsError> {
-        let session = self.session.inner();
-        session.check_usable("acknowledge")?;
-        if self.session.is_transacted() {
-            return Ok(());
-        }
-        session.take_turn("acknowledge", Access::Use).await?;
-        // Losing the ack of a redelivery would count as a failed attempt and could dead-letter the message.
-        if self.headers().redelivered() || !session.connection().factory().sends_acks_async() {
-            return Box::pin(self.acknowledge_individually()).await;
-        }
-        if session.acknowledge_batched(self.subscription, self.number..self.number + 1) {
-            yield_now().await;
-        }
-        Ok(())
-    }
-
     /// Acknowledges only this message. Waits for the broker, unless the consumer acknowledges lazily.
     async fn acknowledge_individually(&self) -> Result<(), JmsError> {
         let session = self.session.inner();
@@ -320,6 +290,52 @@ impl Delivery {
     async fn settle(&self, kind: AckKind) -> Result<(), JmsError> {
         if let Some(receipt) = self.session.inner().settle_one(self.subscription, self.number, kind) {
             receipt.await?;
+        }
+        Ok(())
+    }
+}
+
+/// The methods of [`Delivery`] that only Corriere's own crates call.
+#[ext(DeliveryInternals)]
+pub impl Delivery {
+    /// Makes [`Delivery::acknowledge`] acknowledge only this message, even in `Client` mode.
+    fn with_individual_ack(self) -> Self {
+        Self { ack_style: AckStyle::Individual, ..self }
+    }
+
+    /// Makes [`Delivery::acknowledge`] behave like [`Delivery::acknowledge_pipelined`]. Listener containers use
+    /// this, also because a cumulative ack could include another message that is still being processed.
+    fn with_pipelined_ack(self) -> Self {
+        Self { ack_style: AckStyle::Pipelined, ..self }
+    }
+
+    /// Returns `true` if the message has been acknowledged, committed or released.
+    fn is_settled(&self) -> bool {
+        !self.session.inner().is_unsettled(self.subscription, self.number)
+    }
+
+    /// Acknowledges only this message, without waiting for the broker. Inside `pipeline_acks`,
+    /// consecutive acks are combined. If a crash loses the ack, the message is redelivered. Does nothing in a
+    /// transacted session, or if the message is already settled.
+    ///
+    /// Waits for the broker if the message is a redelivery or `jms.sendAcksAsync` is `false`. Once the future
+    /// has been polled, dropping it does not cancel the ack.
+    ///
+    /// # Errors
+    /// See [`Delivery::acknowledge`].
+    async fn acknowledge_pipelined(&self) -> Result<(), JmsError> {
+        let session = self.session.inner();
+        session.check_usable("acknowledge")?;
+        if self.session.is_transacted() {
+            return Ok(());
+        }
+        session.take_turn("acknowledge", Access::Use).await?;
+        // Losing the ack of a redelivery would count as a failed attempt and could dead-letter the message.
+        if self.headers().redelivered() || !session.connection().factory().sends_acks_async() {
+            return Box::pin(self.acknowledge_individually()).await;
+        }
+        if session.acknowledge_batched(self.subscription, self.number..self.number + 1) {
+            yield_now().await;
         }
         Ok(())
     }

@@ -20,7 +20,8 @@ impl FlushTimer {
         session: &Arc<SessionInner>,
         subscription: SubscriptionId,
     ) -> Option<Self> {
-        let (clock, session) = (session.connection.clock().clone(), Arc::downgrade(session));
+        let clock = session.connection.clock().clone();
+        let session = Arc::downgrade(session);
         let Ok(runtime) = Handle::try_current() else {
             tracing::warn!(
                 "consumer created outside a tokio runtime; ignoring \

@@ -11,6 +11,7 @@ use super::handler::run_handler;
 use super::receiver::{Next, Receiver};
 use super::{AcknowledgeMode, Delivery, Release, Session, SessionInner};
 use crate::client::buffer::CloseReason;
+use crate::internal::DeliveryInternals;
 use crate::panic::catch_panic;
 use crate::provider::Cause;
 

@@ -28,7 +28,8 @@ impl LossWatch {
     #[must_use]
     pub fn is_lost(&self) -> bool {
         let Some(session) = self.session.upgrade() else { return false };
-        let (sink, state) = (session.connection().sink(), session.state.lock());
+        let sink = session.connection().sink();
+        let state = session.state.lock();
         let Some(tracker) = state.subscriptions.get(&self.subscription) else { return false };
         (self.first..=self.last).any(|number| {
             (sink.is_stale(number) || tracker.buffer.is_revoked(number)) && tracker.unsettled.contains(number)
@@ -41,7 +42,7 @@ impl LossWatch {
         self.session.upgrade().is_some_and(|session| session.connection().sink().failure().is_some())
     }
 
-    /// Waits until `condition` holds, which must depend only on the other methods. Cancel safe.
+    /// Waits until `condition` holds, which must depend only on the other methods of this type. Cancel safe.
     pub async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
         let sink = self.session.upgrade().map(|session| Arc::clone(session.connection().sink()));
         let Some(sink) = sink else { return pending().await };

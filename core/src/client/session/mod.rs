@@ -5,12 +5,12 @@ mod ack_policy;
 mod adaptive_prefetch;
 mod blocked_time;
 mod browser;
-mod capture;
+pub(crate) mod capture;
 mod close;
 mod connection;
-mod consumer;
+pub(crate) mod consumer;
 mod delay;
-mod delivery;
+pub(crate) mod delivery;
 mod flush_timer;
 mod handler;
 mod listener;
@@ -34,6 +34,7 @@ use std::time::Duration;
 use crate::collections::LookupMap;
 use crate::dead_letter::Subscriber;
 
+use easy_ext::ext;
 use parking_lot::Mutex;
 
 use self::handler::{Handlers, ListenerLock};
@@ -173,36 +174,10 @@ impl Session {
         self.inner.mode == AcknowledgeMode::Transacted
     }
 
-    /// Moves `message`, which has waited in a data source, to its dead-letter queue. See [`Command::DeadLetter`].
-    ///
-    /// # Errors
-    /// Fails if the broker refuses the letter.
-    #[doc(hidden)]
-    pub async fn dead_letter(
-        &self,
-        subscribed: Destination,
-        subscriber: Subscriber,
-        message: Arc<Message>,
-        cause: Cause,
-        failures: u32,
-    ) -> Result<(), JmsError> {
-        self.inner().check_open("dead_letter")?;
-        let letter =
-            DeadLetter { session: self.inner().id, subscribed, subscriber, message, cause, failures };
-        self.inner().connection().submit(Command::DeadLetter(Box::new(letter))).await?;
-        Ok(())
-    }
-
     /// Returns `true` until the session is closed or its connection is lost.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.inner().is_open() && self.connection().is_open()
-    }
-
-    /// Returns `true` if `other` is a handle to the same session.
-    #[must_use]
-    pub fn is_same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.inner, &other.inner)
     }
 
     /// Returns the connection that created this session.
@@ -234,20 +209,6 @@ impl Session {
         options: &SendOptions,
     ) -> Result<MessageId, JmsError> {
         self.send_owned(destination, message.clone(), options).await
-    }
-
-    /// Sends a message like [`Session::send`], but without copying it.
-    ///
-    /// # Errors
-    /// See [`Producer::send`].
-    pub fn send_owned(
-        &self,
-        destination: &Destination,
-        message: impl Into<Arc<Message>>,
-        options: &SendOptions,
-    ) -> impl Future<Output = Result<MessageId, JmsError>> {
-        // Not an `async fn`, whose state would store the message.
-        self.inner.send(None, destination, message.into(), options)
     }
 
     /// Acknowledges all messages received by this session, including messages from consumers that are now
@@ -296,15 +257,6 @@ impl Session {
         let cause = Cause::failure("the session was recovered");
         receipts.extend(self.inner.settle_all(&AckKind::Redelivered { delay: None, cause }, None));
         confirm_all(receipts).await
-    }
-
-    /// Returns the number of times that this session has requested redelivery, including rollbacks. A
-    /// listener container uses this number to detect that a handler has already requested redelivery of the
-    /// current message.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn redelivery_requests(&self) -> u64 {
-        self.inner.redelivery_requests.load(Ordering::Relaxed)
     }
 
     /// Returns all unsettled messages to the broker for immediate redelivery. Their current delivery attempts
@@ -374,6 +326,55 @@ impl Session {
             return Ok(());
         }
         self.inner.close().await
+    }
+}
+
+/// The methods of [`Session`] that only Corriere's own crates call.
+#[ext(SessionInternals)]
+pub impl Session {
+    /// Moves `message`, which has waited in a data source, to its dead-letter queue. See [`Command::DeadLetter`].
+    ///
+    /// # Errors
+    /// Fails if the broker refuses the letter.
+    async fn dead_letter(
+        &self,
+        subscribed: Destination,
+        subscriber: Subscriber,
+        message: Arc<Message>,
+        cause: Cause,
+        failures: u32,
+    ) -> Result<(), JmsError> {
+        self.inner().check_open("dead_letter")?;
+        let letter =
+            DeadLetter { session: self.inner().id, subscribed, subscriber, message, cause, failures };
+        self.inner().connection().submit(Command::DeadLetter(Box::new(letter))).await?;
+        Ok(())
+    }
+
+    /// Returns `true` if `other` is a handle to the same session.
+    fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.inner, &other.inner)
+    }
+
+    /// Sends a message like [`Session::send`], but without copying it.
+    ///
+    /// # Errors
+    /// See [`Producer::send`].
+    fn send_owned(
+        &self,
+        destination: &Destination,
+        message: impl Into<Arc<Message>>,
+        options: &SendOptions,
+    ) -> impl Future<Output = Result<MessageId, JmsError>> {
+        // Not an `async fn`, whose state would store the message.
+        self.inner.send(None, destination, message.into(), options)
+    }
+
+    /// Returns the number of times that this session has requested redelivery, including rollbacks. A
+    /// listener container uses this number to detect that a handler has already requested redelivery of the
+    /// current message.
+    fn redelivery_requests(&self) -> u64 {
+        self.inner.redelivery_requests.load(Ordering::Relaxed)
     }
 }
 

@@ -107,7 +107,8 @@ mod tests {
     fn number_set_matches_a_btree_set_after_any_five_operations() {
         const OPERATIONS: u64 = 7;
         for history in 0..OPERATIONS.pow(5) {
-            let (mut set, mut model) = (NumberSet::default(), BTreeSet::new());
+            let mut set = NumberSet::default();
+            let mut model = BTreeSet::new();
             for step in 0..5 {
                 let operation = history / OPERATIONS.pow(step) % OPERATIONS;
                 let number = operation % 3;

@@ -11,6 +11,7 @@ use crate::destination::Destination;
 use crate::error::JmsError;
 use crate::id::{MessageId, ProducerId};
 use crate::identity;
+use crate::internal::{MessageInternals, PropertiesInternals};
 use crate::message::{DELIVERY_COUNT, DELIVERY_TIME, DeliveryMode, Message, Priority};
 use crate::provider::{Command, ProviderError};
 use crate::schedule::long;
@@ -233,7 +234,6 @@ impl ProducerIdentity {
 }
 
 /// Sets the send-time headers of `message` (Jakarta Messaging 3.1, section 3.4.11).
-#[doc(hidden)]
 pub fn set_send_headers(
     message: &mut Message,
     destination: &Destination,

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use super::{Delivery, Session, SessionInner};
 use crate::client::buffer::{Buffer, CloseReason};
 use crate::id::SubscriptionId;
+use crate::internal::ClockInternals;
 use crate::provider::{Command, Dispatch};
 use crate::time::Timestamp;
 

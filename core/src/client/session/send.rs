@@ -13,6 +13,7 @@ use super::{Access, AcknowledgeMode, Session, SessionInner, SessionState};
 use crate::destination::Destination;
 use crate::error::JmsError;
 use crate::id::{MessageId, ProducerId, TransactionId};
+use crate::internal::ConnectionFactoryInternals;
 use crate::message::{DeliveryMode, Message};
 use crate::provider::{
     Capability, Command, Confirmation, ProviderError, Receipt, RollbackReason, SendMessage,
@@ -199,7 +200,8 @@ impl SessionInner {
                 None => (self.anonymous_producer(state), None),
             },
         };
-        let (producer, id) = (identity.id(), identity.next_message_id());
+        let producer = identity.id();
+        let id = identity.next_message_id();
         set_send_headers(
             Arc::make_mut(&mut message),
             destination,

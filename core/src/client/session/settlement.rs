@@ -20,6 +20,7 @@ use super::number_set::NumberSet;
 use super::receiver::DispatchFilter;
 use super::{SessionInner, SessionState};
 use crate::id::{SubscriptionId, TransactionId};
+use crate::internal::ClockInternals;
 use crate::provider::{Ack, AckKind, Command, Dispatch, PREFETCH_REPORT_BYTES, ProviderError, Receipt};
 
 /// The delivery and acknowledgement state of one consumer.
@@ -131,7 +132,8 @@ impl DeliveryTracker {
     /// that trigger the next `MarkDelivered` command.
     pub(super) fn on_acknowledged(&mut self, number: u64) {
         if number == self.last_delivered {
-            (self.unreported, self.unreported_bytes) = (0, 0);
+            self.unreported = 0;
+            self.unreported_bytes = 0;
         }
     }
 
@@ -214,7 +216,8 @@ impl SessionInner {
         };
         let bytes = dispatch.message.size();
         self.adapt_prefetch(subscription, tracker, Some(bytes));
-        let (number, is_redelivered) = (dispatch.number, dispatch.delivery_count > 1);
+        let number = dispatch.number;
+        let is_redelivered = dispatch.delivery_count > 1;
         if is_redelivered {
             // `MarkDelivered` is cumulative, so a crash would otherwise count against the batched messages too.
             self.flush_batch(subscription, tracker);

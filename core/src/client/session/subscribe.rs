@@ -14,6 +14,9 @@ use crate::dead_letter;
 use crate::destination::{Destination, DestinationKind};
 use crate::error::JmsError;
 use crate::id::SubscriptionId;
+use crate::internal::{
+    ClockInternals, ConnectionFactoryInternals, CursorInternals, DestinationInternals, SelectorInternals,
+};
 use crate::provider::{
     Capability, Command, Confirmation, Cursor, ProviderError, Subscribe, SubscriptionKind,
     SubscriptionOptions,
@@ -61,7 +64,7 @@ pub struct ConsumerOptions {
     pub redelivery: Option<RedeliveryOverrides>,
     /// The Kafka consumer group or the NATS consumer, and where a new one starts. Default: as the URL says.
     pub cursor: Cursor,
-    /// What a listener tells its provider.
+    /// The options that a listener passes to its provider.
     #[doc(hidden)]
     pub subscription: SubscriptionOptions,
 }
@@ -166,7 +169,8 @@ impl Session {
         self.inner.check_open(OPERATION)?;
         self.check_supported(Capability::DurableSubscriptions)?;
         let reject = |reason: &str| {
-            let (destination, reason) = (topic.to_string(), reason.to_owned());
+            let destination = topic.to_string();
+            let reason = reason.to_owned();
             Err(ProviderError::InvalidDestination { destination, reason }.into())
         };
         if !topic.is_topic() {
@@ -241,7 +245,7 @@ impl Session {
             && let Some(fixed) = factory.profile().fixed_prefetch
         {
             let size = limit.unwrap_or(fixed);
-            // Resizing takes a new consumer at the broker, which would cost an exclusive one its turn.
+            // Resizing takes a new consumer at the broker, which would cost an exclusive consumer its turn.
             if size > 0 && factory.profile().limits_returns && !destination.consumer_exclusive() {
                 cautious = Some(AdaptivePrefetch::cautious(size));
             } else {

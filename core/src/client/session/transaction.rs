@@ -8,6 +8,7 @@ use super::settlement::remove_if_settled;
 use super::{SessionInner, SessionState, confirm_all};
 use crate::error::JmsError;
 use crate::id::{SubscriptionId, TransactionId};
+use crate::internal::CauseInternals;
 use crate::provider::{AckKind, Cause, Command, Confirmation, ProviderError, Receipt, RollbackReason};
 
 /// A range of deliveries: the subscription id, the first delivery number and the last delivery number.

@@ -173,7 +173,8 @@ impl XaSession {
         xid: &Xid,
     ) -> Result<Confirmation, JmsError> {
         self.inner.check_usable(operation)?;
-        let (connection, xid) = (Arc::clone(&self.inner.connection), xid.clone());
+        let connection = Arc::clone(&self.inner.connection);
+        let xid = xid.clone();
         let transaction = TransactionId::Xa(xid.clone());
         // A rollback is allowed while other sessions work on the branch, because their work then fails.
         let is_associated = if request == BranchRequest::Rollback {

@@ -163,7 +163,8 @@ impl Account {
             return Ok(());
         }
         let limit = self.limit(Resource::BufferedBytes);
-        let (reserve, bytes) = (limit / RESERVE_DIVISOR, amount.saturating_mul(resource.unit_bytes()));
+        let reserve = limit / RESERVE_DIVISOR;
+        let bytes = amount.saturating_mul(resource.unit_bytes());
         // Buffers fill the budget in ordinary flow control, which must leave room for new objects.
         let buffers = self.counter(Resource::BufferedBytes).load(Ordering::Relaxed);
         let buffers = buffers.min(limit).saturating_sub(reserve);
@@ -189,7 +190,8 @@ impl Account {
             None => "the connection".to_owned(),
         };
         let table = group.map(|group| format!(".groups.{group}")).unwrap_or_default();
-        let (noun, key) = (resource.plural_noun(), resource.key());
+        let noun = resource.plural_noun();
+        let key = resource.key();
         let reason = format!(
             "{holder} uses {used} of {limit} {noun} and needs {amount} more (`broker.quotas{table}.{key}`)"
         );
@@ -253,7 +255,8 @@ impl Charge {
         if amount > 0 {
             self.account.check(self.resource, amount)?;
         }
-        let (counter, limit) = (self.account.counter(self.resource), self.account.limit(self.resource));
+        let counter = self.account.counter(self.resource);
+        let limit = self.account.limit(self.resource);
         let mut used = counter.load(Ordering::Relaxed);
         while used.saturating_add(amount) <= limit {
             match counter.compare_exchange_weak(used, used + amount, Ordering::Relaxed, Ordering::Relaxed) {

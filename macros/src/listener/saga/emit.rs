@@ -72,8 +72,8 @@ impl Listeners<'_> {
         } else {
             (constant_name(&first), format!("{name}_{first}"))
         };
-        let (return_queue, is_topic) =
-            (format!("saga.{name}.{first}"), input.listener.get("topic").is_some());
+        let return_queue = format!("saga.{name}.{first}");
+        let is_topic = input.listener.get("topic").is_some();
         let (kind, timeouts) = if inputs.has_one_queue() {
             (quote!(Only), inputs.timeouts.as_slice())
         } else if is_topic {
@@ -92,7 +92,8 @@ impl Listeners<'_> {
             return;
         }
         let mut listener = on_queue(input.listener.clone(), &return_queue);
-        let (main, invocation) = (format_ident!("{constant}"), local("invocation"));
+        let main = format_ident!("{constant}");
+        let invocation = local("invocation");
         let kind = quote!(Internal { queue: #return_queue });
         let handler = Handler {
             default_id: format!("{}_held", listener.id.take().as_deref().unwrap_or(&handler.default_id)),
@@ -145,12 +146,14 @@ pub(super) fn timeout_constants(block: &ItemImpl) -> TokenStream {
     if !block.generics.params.is_empty() {
         return constants;
     }
-    let (private, owner) = (quote!(::corriere::__private), &block.self_ty);
+    let private = quote!(::corriere::__private);
+    let owner = &block.self_ty;
     for item in &block.items {
         if let ImplItem::Fn(item) = item
             && is_timeout(item)
         {
-            let (name, visibility) = (item.sig.ident.unraw().to_string(), &item.vis);
+            let name = item.sig.ident.unraw().to_string();
+            let visibility = &item.vis;
             let constant = format_ident!("{}", constant_name(&name));
             let payload = replace_self(timeout_payload(item), owner);
             constants.extend(quote! {
@@ -176,7 +179,8 @@ fn timeout_payload(item: &ImplItemFn) -> TokenStream {
     });
     match first {
         Some(argument) if !argument.attrs.iter().any(|attribute| has_name(attribute, "header")) => {
-            let (ty, is_payload) = (&argument.ty, is_payload(&argument.ty));
+            let ty = &argument.ty;
+            let is_payload = is_payload(&argument.ty);
             quote!(<#ty as ::corriere::__private::TimeoutArgument<{ #is_payload }>>::Payload)
         }
         _ => quote!(()),
@@ -185,7 +189,9 @@ fn timeout_payload(item: &ImplItemFn) -> TokenStream {
 
 fn state_impl(owner: &Type, options: &Options) -> TokenStream {
     let private = quote!(::corriere::__private);
-    let (name, version, json) = (&options.name, local("version"), local("json"));
+    let name = &options.name;
+    let version = local("version");
+    let json = local("json");
     let former = (1_u32..).zip(&options.upgrades_from).map(|(number, ty)| {
         quote_spanned!(ty.span()=> if #version == #number { return #private::upgrade_state::<#ty, Self>(#json); })
     });

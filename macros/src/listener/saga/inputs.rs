@@ -95,7 +95,8 @@ fn identity(listener: &Listener) -> [Option<String>; 3] {
 }
 
 fn add_to_route<'a>(routes: &mut Vec<Route<'a>>, options: &'a Options, method: &'a Method) -> Result<()> {
-    let (variant, own_key) = (method.attribute.variant.as_ref(), method.attribute.correlation.as_ref());
+    let variant = method.attribute.variant.as_ref();
+    let own_key = method.attribute.correlation.as_ref();
     if routes.iter().any(|route| route.variant.is_some() != variant.is_some()) {
         return Err(method.error(
             "either all methods of a destination name a variant, such as `Event::Paid`, or none does",

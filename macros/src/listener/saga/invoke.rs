@@ -51,7 +51,8 @@ impl Calls<'_> {
             );
         }
         let bodies = routes.iter().map(|route| {
-            let (key, step) = (self.key(route), self.step(&route.methods, route.needs_payload()));
+            let key = self.key(route);
+            let step = self.step(&route.methods, route.needs_payload());
             quote!(#key #step)
         });
         if first.variant.is_none() {
@@ -115,7 +116,8 @@ impl Calls<'_> {
     /// Generates the code that calls a method, and evaluates to the new state and the outcome. The arguments are
     /// extracted once the instance is locked, because an `Inbox` shares that transaction.
     fn call(&self, method: &Method, has_payload: bool) -> TokenStream {
-        let (private, function) = (quote!(::corriere::__private), &method.function);
+        let private = quote!(::corriere::__private);
+        let function = &method.function;
         let [invocation, call, saga, state] = ["invocation", "call", "saga", "state"].map(local);
         let mut values = invoke::argument_names(function);
         let mut arguments = invoke::extract_arguments(function, &invocation, &values);
@@ -127,7 +129,8 @@ impl Calls<'_> {
         if method.role == Role::Timeout {
             checks.extend(function.extractors().skip(method.payload.is_some().into()).map(check_not_payload));
             if let Some(ty) = &method.payload {
-                let (value, metadata) = (&values[0], invoke::metadata(&function.arguments[0].0));
+                let value = &values[0];
+                let metadata = invoke::metadata(&function.arguments[0].0);
                 let extracted = or_fail(&quote_spanned! {ty.span()=>
                     #private::SagaCall::timeout_argument::<#ty, _>(#invocation.for_argument(&#metadata)).await
                 });
@@ -147,11 +150,15 @@ impl Calls<'_> {
 
     /// Generates the code around `result`, the call of a method.
     fn state_and_outcome(&self, method: &Method, result: &TokenStream) -> TokenStream {
-        let (private, owner, function) = (quote!(::corriere::__private), self.owner, &method.function);
+        let private = quote!(::corriere::__private);
+        let owner = self.owner;
+        let function = &method.function;
         let [invocation, state, reply, outcome] = ["invocation", "state", "reply", "outcome"].map(local);
         let convert = |value| invoke::into_outcome(function, value, &quote!(&**#invocation.converter()));
         if let Some(Constructor { returned, has_reply }) = &method.constructor {
-            let (ty, reply_type, reply) = (&returned.ty, &function.returned.ty, quote!(#reply));
+            let ty = &returned.ty;
+            let reply_type = &function.returned.ty;
+            let reply = quote!(#reply);
             let (pattern, expected, converted) = if *has_reply {
                 (quote!((#state, #reply)), quote!((#owner, #reply_type)), convert(&reply))
             } else {
@@ -182,7 +189,8 @@ fn descriptor(methods: &[&Method]) -> TokenStream {
     let mut entries = Vec::new();
     for method in methods {
         for situation in method.situations() {
-            let (role, name) = (format_ident!("{situation}"), method.name());
+            let role = format_ident!("{situation}");
+            let name = method.name();
             entries.push(quote!((#private::SagaRole::#role, #name)));
         }
     }

@@ -258,13 +258,15 @@ fn parse_attribute(attribute: &Attribute, role: Role) -> Result<MethodAttribute>
         Meta::List(list) => list.tokens.clone(),
         Meta::Path(_) | Meta::NameValue(_) => TokenStream::new(),
     };
-    let (mut parsed, mut settings) = (MethodAttribute::default(), Vec::new());
+    let mut parsed = MethodAttribute::default();
+    let mut settings = Vec::new();
     for item in NestedMeta::parse_meta_list(tokens)? {
         let NestedMeta::Meta(meta) = &item else {
             settings.push(item);
             continue;
         };
-        let (is_key, is_variant) = (has_key(&item, &["key", "header"]), meta.path().segments.len() > 1);
+        let is_key = has_key(&item, &["key", "header"]);
+        let is_variant = meta.path().segments.len() > 1;
         let is_bare = matches!(meta, Meta::Path(_));
         let reject = |text: &str| Err(Error::custom(text).with_span(meta));
         if role == Role::Timeout && (is_key || is_variant || has_key(&item, SOURCE_KEYS)) {

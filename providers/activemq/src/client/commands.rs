@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use corriere_core::dead_letter::Subscriber;
 use corriere_core::id::{ProducerId, SessionId, SubscriptionId, TransactionId};
+use corriere_core::internal::RedeliveryOverridesInternals;
 use corriere_core::provider::{
     Capability, Command, Confirmation, Credit, ProviderError, Receipt, Subscribe, SubscriptionKind,
 };
@@ -323,7 +324,8 @@ impl State {
             return Ok(self.remove_subscription(subscription, true).unwrap_or_else(done));
         }
         if closing.is_listener() {
-            // It would otherwise take what other stopping workers return, and return that behind the rest of its group.
+            // The closing consumer would otherwise take what other stopping workers return, and return that behind the
+            // rest of its group.
             drop(self.set_prefetch(subscription, 0, Some(0))?);
             return Ok(done());
         }
@@ -332,7 +334,8 @@ impl State {
         if !closing.broker_redelivers() || std::mem::replace(&mut closing.is_removed, true) {
             return Ok(done());
         }
-        let (consumer, last_delivered) = (closing.consumer.clone(), closing.last_delivered());
+        let consumer = closing.consumer.clone();
+        let last_delivered = closing.last_delivered();
         Ok(self.remove(consumer, last_delivered))
     }
 
@@ -345,7 +348,8 @@ impl State {
             return None;
         }
         self.prepare_handover(&subscription);
-        let (last_delivered, consumer) = (subscription.last_delivered(), subscription.consumer);
+        let last_delivered = subscription.last_delivered();
+        let consumer = subscription.consumer;
         if is_awaited {
             return Some(self.remove(consumer, last_delivered));
         }

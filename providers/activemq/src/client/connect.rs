@@ -4,6 +4,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::internal::CapabilitiesInternals;
 use corriere_core::provider::{Capabilities, Capability, ConnectOptions, DeliverySink, Event, ProviderError};
 use corriere_socket::{ReadHalf, WriteHalf};
 use tokio::net::TcpStream;

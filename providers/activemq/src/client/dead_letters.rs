@@ -37,7 +37,7 @@ impl State {
         Some(receipt)
     }
 
-    /// Sends the letter of a message that has waited in a data source.
+    /// Sends the dead letter of a message that has waited in a data source.
     pub(super) fn send_stored_letter(&mut self, stored: &DeadLetter) -> Result<Receipt, ProviderError> {
         let DeadLetter { session, subscriber, message, cause, failures, .. } = stored;
         let queue = cause

@@ -16,13 +16,14 @@ use super::state::{PendingAction, State};
 use super::subscription::Subscription;
 use crate::codec::structures::{ConsumerControl, ConsumerId, ConsumerInfo, RemoveInfo};
 
-/// A prefetch with room for what other consumers have returned. The consumer ends before a backlog can fill it.
+/// A prefetch size with room for what other consumers have returned. The consumer ends before a backlog can fill it.
 const COLLECTING_PREFETCH: i32 = 30_000;
 
 impl State {
     /// Prepares the broker for the removal of `leaving`, which must follow next.
     pub(super) fn prepare_handover(&mut self, leaving: &Subscription) {
-        // What the worker holds does not decide, because a message can be on its way to it.
+        // The messages that the worker holds do not decide whether order matters, because a grouped message can be on its
+        // way to it.
         let has_order = (leaving.is_listener() && self.has_seen_groups) || leaving.orders_ungrouped();
         if !has_order || !leaving.has_window || leaving.destination.kind != DestinationKind::Queue {
             return;
@@ -34,7 +35,8 @@ impl State {
         }
     }
 
-    /// Artemis executes no further command until its writes are done, if it removes a consumer with a prefetch above 1.
+    /// Makes Artemis finish its pending writes. When it removes a consumer with a prefetch above 1, it executes no further
+    /// command until they are done.
     fn await_writes(&mut self, leaving: &Subscription) {
         let selector = Some("1 = 0".into());
         self.open_and_remove(
@@ -52,7 +54,7 @@ impl State {
             prefetch: COLLECTING_PREFETCH,
             ..ConsumerControl::default()
         });
-        // The queue would use the new room only later, but it dispatches at once when any consumer is removed.
+        // The queue would use the larger prefetch only later, but it dispatches at once when any consumer is removed.
         self.open_and_remove(leaving, ConsumerInfo { prefetch_size: 0, ..ConsumerInfo::default() });
     }
 

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use corriere_core::ConnectionId;
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::provider::{
     AcknowledgeMode, Command, ConnectOptions, DeliverySink, Dispatch, Event, Provider, ProviderConnection,
     ProviderError,

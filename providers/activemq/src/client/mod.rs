@@ -70,6 +70,7 @@ mod transactions;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::{
     ConnectOptions, DeliverySink, Profile, Provider, ProviderConnection, ProviderError, ProviderScheme,
 };

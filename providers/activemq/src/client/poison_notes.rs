@@ -6,6 +6,7 @@
 use corriere_core::dead_letter::{
     CAUSE, CLIENT_ID, LISTENER, ORIGINAL_DESTINATION, SUBSCRIPTION, Subscriber, TIME,
 };
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Clock, Message, Value};
 
 use crate::codec::structures::Destination as WireDestination;
@@ -15,7 +16,7 @@ const SEPARATOR: &str = "\n-- ";
 /// What ActiveMQ puts before the text.
 const CLASS_PREFIX: &str = "java.lang.Throwable: ";
 
-/// Returns the end of the text with which `listener` gives up on a message. `origin` is for a broker that does not tell
+/// Returns the end of the text with which `listener` dead-letters a message. `origin` is for a broker that does not tell
 /// its clients where a letter comes from.
 pub(super) fn write(listener: &str, subscriber: &Subscriber, origin: Option<&str>) -> String {
     let time = Clock::system().now().0.to_string();
@@ -34,7 +35,7 @@ pub(super) fn read(message: &mut Message, original: Option<&WireDestination>) {
         (None, original) => original.and_then(|original| original.to_core().ok()),
     };
     let Some(original) = original else { return };
-    // The broker's own retry leaves the cause on the message.
+    // When the broker moves a dead letter back to its queue for a retry, it leaves the cause on the message.
     if message.headers().destination.as_ref() == Some(&original) {
         return;
     }

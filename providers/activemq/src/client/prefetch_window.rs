@@ -23,8 +23,8 @@ impl State {
         let dialect = self.peer.dialect;
         let subscription = self.subscription(id)?;
         let size = i32::try_from(prefetch).unwrap_or(i32::MAX);
-        let (consumer_id, destination) =
-            (subscription.consumer.clone(), Some(subscription.destination.clone()));
+        let consumer_id = subscription.consumer.clone();
+        let destination = Some(subscription.destination.clone());
         let change = PendingAction::Confirm(Confirmation::Done);
         if !subscription.has_window {
             return Ok(done());

@@ -65,11 +65,11 @@ pub(super) fn capabilities(dialect: Dialect) -> Capabilities {
     if dialect.has_send_options() {
         capabilities.extend([Capability::DuplicateIds, Capability::ReplaceKeys, Capability::Scheduling]);
     }
-    // Artemis's scheduler stays a choice of the URL, because it cannot list or cancel messages as a data source can.
+    // An application must enable Artemis's scheduler in the URL, because it cannot list or cancel messages as a data source can.
     if dialect.is_artemis() {
         capabilities.push(Capability::DuplicateIds);
     }
-    // Artemis ignores these flags of a consumer, because they are settings of its queues and addresses.
+    // Artemis ignores the following consumer flags, because they are settings of its queues and addresses.
     if !dialect.is_artemis() {
         capabilities.extend([Capability::ExclusiveConsumers, Capability::RetroactiveConsumers]);
     }

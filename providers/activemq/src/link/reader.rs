@@ -29,7 +29,8 @@ impl CommandReader {
 
     /// Switches to the negotiated format and inactivity timeout.
     pub(crate) fn set_format(&mut self, format: WireFormat, inactivity_timeout: Option<Duration>) {
-        (self.format, self.max_frame_bytes) = (format, format.maximum_frame_size);
+        self.format = format;
+        self.max_frame_bytes = format.maximum_frame_size;
         self.socket.set_idle_timeout(inactivity_timeout.map(IdleTimeout::Bytes));
     }
 

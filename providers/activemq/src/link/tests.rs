@@ -20,14 +20,16 @@ fn shutdown(command_id: i32) -> Structure {
 #[tokio::test]
 async fn handshake_switches_both_sides_to_negotiated_format() {
     let (ours, theirs) = duplex(4_096);
-    let ((mut reader, mut writer), (mut their_reader, mut their_writer)) = (endpoint(ours), endpoint(theirs));
+    let (mut reader, mut writer) = endpoint(ours);
+    let (mut their_reader, mut their_writer) = endpoint(theirs);
     let wire_options = WireFormatOptions { maximum_frame_size: 5_000, ..WireFormatOptions::default() };
     let default = WireFormatOptions::default();
     let (negotiated, theirs) = tokio::join!(
         handshake(&mut reader, &mut writer, &wire_options),
         handshake(&mut their_reader, &mut their_writer, &default),
     );
-    let (negotiated, theirs) = (negotiated.unwrap(), theirs.unwrap());
+    let negotiated = negotiated.unwrap();
+    let theirs = theirs.unwrap();
     assert_eq!((negotiated.format, negotiated.format.maximum_frame_size), (theirs.format, 5_000));
 
     let writing = async {

@@ -49,7 +49,8 @@ fn corruption_at_every_offset_neither_panics_nor_over_allocates() {
 
 /// Corrupts the recorded frames at one in `stride` offsets. Returns the number of corrupt frames.
 fn corrupt_recordings(stride: usize) -> u64 {
-    let (mut tried, mut first) = (0, 0);
+    let mut tried = 0;
+    let mut first = 0;
     for (file, format) in files::all() {
         for recording in files::frames(&file) {
             let origin = format!("{file}, {}", recording.label);

@@ -53,8 +53,9 @@ pub(super) async fn dead_letter_has_the_properties_and_the_cause(fixture: &Fixtu
 }
 
 pub(super) async fn consumer_can_name_its_dead_letter_queue(fixture: &Fixture) -> Outcome {
-    let (queue, failed, session) =
-        (fixture.queue("q")?, fixture.queue("failed")?, fixture.session(Individual).await?);
+    let queue = fixture.queue("q")?;
+    let failed = fixture.queue("failed")?;
+    let session = fixture.session(Individual).await?;
     let redelivery = RedeliveryOverrides::default().with_maximum_redeliveries(Some(0));
     let options =
         ConsumerOptions::default().with_redelivery(redelivery.with_dead_letter_queue(failed.clone()));
@@ -79,7 +80,8 @@ pub(super) async fn consumer_can_name_its_dead_letter_queue(fixture: &Fixture) -
 
 pub(super) async fn only_the_committed_attempt_takes_effect(fixture: &Fixture) -> Outcome {
     let (input, consumer) = fixture.consume(Transacted, &["a"]).await?;
-    let (output, session) = (fixture.queue("out")?, consumer.session());
+    let output = fixture.queue("out")?;
+    let session = consumer.session();
     expect(&consumer, &["a"]).await?;
     send(session, &output, &["rolled back"]).await?;
     session.rollback().await?;
@@ -92,7 +94,8 @@ pub(super) async fn only_the_committed_attempt_takes_effect(fixture: &Fixture) -
 }
 
 pub(super) async fn close_rolls_back_a_transaction_larger_than_the_prefetch(fixture: &Fixture) -> Outcome {
-    let (queue, session) = (fixture.queue("q")?, fixture.session(Transacted).await?);
+    let queue = fixture.queue("q")?;
+    let session = fixture.session(Transacted).await?;
     let texts = ["a", "b", "c", "d", "e", "f"];
     send(&session, &queue, &texts).await?;
     session.commit().await?;

@@ -12,7 +12,8 @@ use crate::fixture::{
 };
 
 pub(super) async fn selector_leaves_other_messages_in_the_queue(fixture: &Fixture) -> Outcome {
-    let (queue, session) = (fixture.queue("q")?, fixture.session(Auto).await?);
+    let queue = fixture.queue("q")?;
+    let session = fixture.session(Auto).await?;
     let consumer = session.create_consumer_with_selector(&queue, "region = 'eu'").await?;
     for region in ["us", "eu"] {
         send_with(&session, &queue, region, ("region", region)).await?;
@@ -53,7 +54,8 @@ pub(super) async fn unsettled_group_stays_with_one_consumer(fixture: &Fixture) -
 }
 
 pub(super) async fn delayed_message_arrives_when_it_is_due(fixture: &Fixture) -> Outcome {
-    let (queue, session) = (fixture.queue("q")?, fixture.session(Auto).await?);
+    let queue = fixture.queue("q")?;
+    let session = fixture.session(Auto).await?;
     for (text, seconds) in [("later", 3_600), ("soon", 1)] {
         let options = SendOptions::default().with_delivery_delay(Duration::from_secs(seconds));
         session.send(&queue, &Message::from_text(text), &options).await?;
@@ -62,7 +64,8 @@ pub(super) async fn delayed_message_arrives_when_it_is_due(fixture: &Fixture) ->
 }
 
 pub(super) async fn repeated_duplicate_id_is_discarded(fixture: &Fixture) -> Outcome {
-    let (queue, session) = (fixture.queue("q")?, fixture.session(Auto).await?);
+    let queue = fixture.queue("q")?;
+    let session = fixture.session(Auto).await?;
     let id = fixture.name();
     for text in ["original", "duplicate"] {
         send_with(&session, &queue, text, (DUPLICATE_ID, &id)).await?;
@@ -71,7 +74,8 @@ pub(super) async fn repeated_duplicate_id_is_discarded(fixture: &Fixture) -> Out
 }
 
 pub(super) async fn send_replaces_only_the_waiting_message_with_its_key(fixture: &Fixture) -> Outcome {
-    let (queue, session) = (fixture.queue("q")?, fixture.session(Client).await?);
+    let queue = fixture.queue("q")?;
+    let session = fixture.session(Client).await?;
     send_with(&session, &queue, "running", (REPLACE_KEY, "a")).await?;
     let consumer = session.create_consumer_with_prefetch(&queue, 0).await?;
     expect(&consumer, &["running"]).await?;
@@ -97,7 +101,8 @@ pub(super) async fn send_replaces_only_the_waiting_message_with_its_key(fixture:
 
 pub(super) async fn expired_message_is_not_delivered(fixture: &Fixture) -> Outcome {
     const TIME_TO_LIVE: Duration = Duration::from_millis(100);
-    let (queue, session) = (fixture.queue("q")?, fixture.session(Auto).await?);
+    let queue = fixture.queue("q")?;
+    let session = fixture.session(Auto).await?;
     let options = SendOptions::default().with_time_to_live(TIME_TO_LIVE);
     session.send(&queue, &Message::from_text("expired"), &options).await?;
     sleep(2 * TIME_TO_LIVE).await;
@@ -112,7 +117,7 @@ pub(super) async fn message_that_expires_during_its_delay_holds_back_nothing(fix
     consumer.session().send(&queue, &Message::from_text("expiring"), &options).await?;
     send(consumer.session(), &queue, &["later"]).await?;
     let mut delivery = next(&consumer).await?;
-    // On a slow machine, it may have expired already.
+    // On a slow machine, the message may have expired already.
     if text(&delivery) == "expiring" {
         delivery.release(redeliver(Some(Duration::from_secs(600)))).await?;
         delivery = next(&consumer).await?;
@@ -121,7 +126,8 @@ pub(super) async fn message_that_expires_during_its_delay_holds_back_nothing(fix
 }
 
 pub(super) async fn standby_takes_over_from_the_exclusive_consumer(fixture: &Fixture) -> Outcome {
-    let (queue, exclusive) = (fixture.queue("q")?, fixture.queue("q?consumer.exclusive=true")?);
+    let queue = fixture.queue("q")?;
+    let exclusive = fixture.queue("q?consumer.exclusive=true")?;
     let consumers = [
         fixture.session(Auto).await?.create_consumer(&exclusive).await?,
         fixture.session(Auto).await?.create_consumer(&exclusive).await?,
@@ -147,7 +153,8 @@ pub(super) async fn durable_acknowledgement_removes_only_its_message(fixture: &F
 }
 
 pub(super) async fn browser_does_not_consume(fixture: &Fixture) -> Outcome {
-    let (queue, session) = (fixture.queue("q")?, fixture.session(Auto).await?);
+    let queue = fixture.queue("q")?;
+    let session = fixture.session(Auto).await?;
     send(&session, &queue, &["a"]).await?;
     let mut browser = session.create_browser(&queue).await?;
     check_eq(browser.next().await?.as_ref().map(text), Some("a"))?;
@@ -166,7 +173,8 @@ pub(super) async fn values_keep_their_types(fixture: &Fixture) -> Outcome {
         ("double", Value::Double(-2.25)),
         ("text", Value::from("7")),
     ];
-    let (mut map, mut stream) = (MapBody::new(), StreamBody::new());
+    let mut map = MapBody::new();
+    let mut stream = StreamBody::new();
     map.set("total", Value::Long(7))?;
     for (_, value) in &values {
         stream.push(value.clone());

@@ -9,7 +9,8 @@ use crate::fixture::{
 };
 
 pub(super) async fn backlog_larger_than_the_prefetch_arrives_in_order(fixture: &Fixture) -> Outcome {
-    let (queue, session) = (fixture.queue("q")?, fixture.session(Auto).await?);
+    let queue = fixture.queue("q")?;
+    let session = fixture.session(Auto).await?;
     let texts = ["a", "b", "c", "d", "e", "f", "g", "h"];
     send(&session, &queue, &texts).await?;
     let consumer = session.create_consumer_with_prefetch(&queue, 2).await?;
@@ -30,7 +31,8 @@ pub(super) async fn headers_properties_and_bodies_are_preserved(fixture: &Fixtur
         check(received.body() == message.body(), "the body has changed")?;
         check_eq(received.properties().get("region"), message.properties().get("region"))?;
         check_eq(received.delivery_count(), 1)?;
-        let (actual, sent) = (received.headers(), message.headers());
+        let actual = received.headers();
+        let sent = message.headers();
         check_eq(&actual.correlation_id, &sent.correlation_id)?;
         check_eq(&actual.message_type, &sent.message_type)?;
         check_eq(&actual.reply_to, &sent.reply_to)?;
@@ -76,7 +78,8 @@ pub(super) async fn individual_acknowledgement_does_not_remove_an_earlier_messag
 }
 
 pub(super) async fn receive_without_waiting_reports_whether_there_is_a_message(fixture: &Fixture) -> Outcome {
-    let (queue, session) = (fixture.queue("q")?, fixture.session(Auto).await?);
+    let queue = fixture.queue("q")?;
+    let session = fixture.session(Auto).await?;
     let consumer = session.create_consumer_with_prefetch(&queue, 0).await?;
     check(consumer.receive_no_wait().await?.is_none(), "a new queue has a message")?;
     send(&session, &queue, &["a"]).await?;
@@ -87,7 +90,8 @@ pub(super) async fn receive_without_waiting_reports_whether_there_is_a_message(f
 }
 
 pub(super) async fn successive_pull_consumers_continue_in_order(fixture: &Fixture) -> Outcome {
-    let (queue, session) = (fixture.queue("q")?, fixture.session(Auto).await?);
+    let queue = fixture.queue("q")?;
+    let session = fixture.session(Auto).await?;
     send(&session, &queue, &["a", "b", "c"]).await?;
     for expected in ["a", "b", "c"] {
         let consumer = session.create_consumer_with_prefetch(&queue, 0).await?;
@@ -98,7 +102,8 @@ pub(super) async fn successive_pull_consumers_continue_in_order(fixture: &Fixtur
 }
 
 pub(super) async fn busy_worker_does_not_block_another(fixture: &Fixture) -> Outcome {
-    let (queue, session) = (fixture.queue("q")?, fixture.session(Client).await?);
+    let queue = fixture.queue("q")?;
+    let session = fixture.session(Client).await?;
     send(&session, &queue, &["a", "b", "c", "d"]).await?;
     let busy = session.create_consumer_with_prefetch(&queue, 1).await?;
     expect(&busy, &["a"]).await?;

@@ -8,7 +8,8 @@ use corriere_core::ConsumerOptions;
 use crate::fixture::{Fixture, Outcome, check, expect, next_of, send, send_with, text};
 
 pub(super) async fn each_subscriber_receives_what_is_sent_after_it_subscribed(fixture: &Fixture) -> Outcome {
-    let (topic, session) = (fixture.topic("t")?, fixture.session(Auto).await?);
+    let topic = fixture.topic("t")?;
+    let session = fixture.session(Auto).await?;
     let early = session.create_consumer(&topic).await?;
     send(&session, &topic, &["a"]).await?;
     let late = session.create_consumer(&topic).await?;
@@ -18,7 +19,8 @@ pub(super) async fn each_subscriber_receives_what_is_sent_after_it_subscribed(fi
 }
 
 pub(super) async fn durable_subscription_keeps_messages_until_it_is_deleted(fixture: &Fixture) -> Outcome {
-    let (topic, client_id) = (fixture.topic("t")?, format!("jms.clientID={}", fixture.name()));
+    let topic = fixture.topic("t")?;
+    let client_id = format!("jms.clientID={}", fixture.name());
     let session = fixture.session_with(&client_id, Auto).await?;
     session.create_durable_consumer(&topic, "audit").await?.close().await?;
     send(&session, &topic, &["offline"]).await?;
@@ -38,13 +40,16 @@ pub(super) async fn durable_subscription_keeps_messages_until_it_is_deleted(fixt
 }
 
 pub(super) async fn shared_subscription_divides_its_messages(fixture: &Fixture) -> Outcome {
-    let (topic, session) = (fixture.topic("t")?, fixture.session(Auto).await?);
-    let (other, name) = (fixture.session(Auto).await?, fixture.name());
+    let topic = fixture.topic("t")?;
+    let session = fixture.session(Auto).await?;
+    let other = fixture.session(Auto).await?;
+    let name = fixture.name();
     let consumers = [
         session.create_shared_durable_consumer(&topic, &name).await?,
         other.create_shared_durable_consumer(&topic, &name).await?,
     ];
-    let (mut seen, mut duplicates) = (HashSet::new(), 0);
+    let mut seen = HashSet::new();
+    let mut duplicates = 0;
     for number in 0..10 {
         send(&session, &topic, &[number.to_string().as_str()]).await?;
         while seen.len() <= number {
@@ -70,7 +75,8 @@ pub(super) async fn wildcard_matches_several_topics(fixture: &Fixture) -> Outcom
 }
 
 pub(super) async fn selector_filters_a_subscription(fixture: &Fixture) -> Outcome {
-    let (topic, session) = (fixture.topic("t")?, fixture.session(Auto).await?);
+    let topic = fixture.topic("t")?;
+    let session = fixture.session(Auto).await?;
     let consumer = session.create_consumer_with_selector(&topic, "region = 'eu'").await?;
     for region in ["us", "eu"] {
         send_with(&session, &topic, region, ("region", region)).await?;
@@ -79,7 +85,8 @@ pub(super) async fn selector_filters_a_subscription(fixture: &Fixture) -> Outcom
 }
 
 pub(super) async fn no_local_skips_the_messages_of_its_connection(fixture: &Fixture) -> Outcome {
-    let (topic, session) = (fixture.topic("t")?, fixture.session(Auto).await?);
+    let topic = fixture.topic("t")?;
+    let session = fixture.session(Auto).await?;
     let consumer =
         session.create_consumer_with(&topic, &ConsumerOptions::default().with_no_local(true)).await?;
     send(&session, &topic, &["own"]).await?;

@@ -116,7 +116,8 @@ async fn converse(
     let (api, body) = encode(request);
     let mut response = call(&mut stream, api, &body).await?;
     // Each of the responses begins with the throttle time, the number of results, and the first one's name and code.
-    let (_throttle_millis, _results) = (response.try_get_i32()?, response.try_get_i32()?);
+    let _throttle_millis = response.try_get_i32()?;
+    let _results = response.try_get_i32()?;
     let name_bytes = usize::from(response.try_get_u16()?);
     response.advance(name_bytes.min(response.len()));
     read_code(&mut response)

@@ -82,7 +82,8 @@ impl Endpoint {
         client: &str,
         secret: Password,
     ) -> Result<(Password, Option<Duration>), String> {
-        let (endpoint, client) = (self.clone(), client.to_owned());
+        let endpoint = self.clone();
+        let client = client.to_owned();
         let response = blocking::start(move || endpoint.post(&client, &secret)).await;
         response.unwrap_or_else(|_| Err("was not asked, because no thread could start".to_owned())).map_err(
             |problem| {

@@ -151,7 +151,8 @@ impl Tokens {
     }
 
     fn store(&self, fetched: Result<(Password, Option<Duration>), ProviderError>) {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         match fetched {
             Ok((token, lifetime)) => {
                 let lifetime = lifetime.map(|lifetime| lifetime.min(MAX_LIFETIME));

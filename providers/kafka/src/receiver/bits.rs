@@ -1,4 +1,4 @@
-//! Elias's gamma code, which writes a number from 1 on with twice as many bits as it has, less one.
+//! Elias's gamma code, which encodes a positive number of `n` bits in `2n - 1` bits.
 //!
 //! A commit has 4 KiB for thousands of small numbers. A compressor would pack them too, but could not promise their size in
 //! advance.
@@ -28,7 +28,7 @@ impl BitWriter {
         }
     }
 
-    /// Appends a number of either sign. Its code is the shorter the nearer it is to 0.
+    /// Appends a number of either sign. Numbers near 0 have the shortest codes.
     pub(super) fn put_signed(&mut self, number: i64) {
         self.put(number.unsigned_abs().saturating_mul(2).saturating_add(u64::from(number <= 0)));
     }

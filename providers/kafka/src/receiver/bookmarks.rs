@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Body, Destination, Message};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use tokio::time::{Instant, timeout_at};
@@ -27,7 +28,8 @@ pub(super) fn is_bookmark(message: &Message) -> bool {
     matches!(message.body(), Body::Empty) && message.properties().get(COMMIT).is_some()
 }
 
-/// Appends the bookmark for `checkpoint`, and settles it there, so that the group does not count it as a letter.
+/// Appends the bookmark for `checkpoint`, and marks it as settled in the checkpoint, so that the group does not count it
+/// as a letter.
 pub(super) async fn write(
     cluster: &Cluster,
     queue: &Destination,
@@ -64,14 +66,15 @@ pub(super) async fn find(
     let reader =
         Reader::create(properties, cluster.tokens.clone(), names::topic(queue).into(), Arc::default())
             .await?;
-    let (queue, group) = (queue.clone(), group.to_owned());
+    let queue = queue.clone();
+    let group = group.to_owned();
     blocking::run(move || {
         logs.into_iter().map(|(id, log)| Ok((id, search(&reader, &queue, &group, id, log)?))).collect()
     })
     .await
 }
 
-/// This function blocks.
+/// Searches the partitions for the group's bookmarks. This function blocks.
 fn search(
     reader: &Reader,
     queue: &Destination,
@@ -83,7 +86,8 @@ fn search(
     if log.is_empty() {
         return Ok(latest);
     }
-    let (records, mut decoder) = (reader.split_queue(partition)?, Decoder::new(queue));
+    let records = reader.split_queue(partition)?;
+    let mut decoder = Decoder::new(queue);
     reader.start(&[(partition, log.start)])?;
     let mut next = log.start;
     while next < log.end {
@@ -93,9 +97,11 @@ fn search(
             Some(Err(error)) => return Err(error),
             None => return Err(KafkaError::MessageConsumption(Code::OperationTimedOut)),
         };
-        let (message, offset) = (&incoming.message, incoming.tag.offset);
+        let message = &incoming.message;
+        let offset = incoming.tag.offset;
         let text = |name| message.properties().get(name)?.as_str();
-        // A letter has the headers that its sender chose, and must not be able to hide the others.
+        // A dead letter has the headers that its sender chose. It must not be able to pass for a bookmark and hide the
+        // other letters.
         if is_bookmark(message)
             && message.original_destination().is_none()
             && text(GROUP) == Some(group)

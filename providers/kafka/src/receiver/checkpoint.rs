@@ -11,29 +11,30 @@ use serde::{Deserialize, Serialize};
 
 use super::bits::{self, BitReader, BitWriter};
 
-/// The size of both lists. With the JSON, they stay within the default of a broker's `offset.metadata.max.bytes`, 4,096.
+/// The maximum size of the lists of settled ranges and of retries together. With the JSON, they stay within the default of
+/// a broker's `offset.metadata.max.bytes`, 4,096.
 const LIST_BYTES: usize = 2_880;
-/// The part of that which the ledger may reserve. The last record and range can exceed it by their own codes.
+/// The part of `LIST_BYTES` that the ledger may reserve, in bits. The last record and range can exceed it by their own codes.
 pub(super) const MAX_RESERVED_BITS: usize = 21_000;
-/// The units in seconds to which the times of retries are rounded up. The first with which all fit is used.
+/// The units in seconds to which the times of retries are rounded up. A commit uses the first unit with which all retries fit.
 const TIME_UNITS: [i64; 3] = [1, 10, 60];
 const METADATA_PREFIX: &str = "corriere:";
 
 /// Checkpoints by partition.
 pub(super) type Commit = Vec<(i32, Checkpoint)>;
 
-/// Returns the room that an unsettled record needs at `distance` from the previous one. The sum over all of them bounds the
-/// list of settled ranges, and does not grow when any of them is settled.
+/// Returns the number of bits that an unsettled record needs at `distance` from the previous one. The sum over all of them
+/// bounds the list of settled ranges, and does not grow when any of them is settled.
 pub(super) fn reserved_bits(distance: i64) -> usize {
     bits::length(distance.unsigned_abs()) + 1
 }
 
-/// What has happened to an unsettled record.
+/// The retry state of an unsettled record that has failed or been postponed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Retry {
     /// The number of failed attempts.
     pub(super) failures: u32,
-    /// The end of its delay in seconds since 1970, or 0.
+    /// The end of the record's delay in seconds since 1970, or 0.
     pub(super) due: i64,
 }
 
@@ -79,7 +80,8 @@ impl Checkpoint {
             return None;
         }
         let mut next_list = || BASE64.decode(parts.next().unwrap_or_default()).ok().map(BitReader::new);
-        let (mut settled, mut retries) = (next_list()?, next_list()?);
+        let mut settled = next_list()?;
+        let mut retries = next_list()?;
         while let Some(range) = checkpoint.read_range(&mut settled) {
             checkpoint.settled.push(range);
         }
@@ -142,7 +144,8 @@ impl Checkpoint {
             );
             settled.truncate(LIST_BYTES);
         }
-        let (room, mut retries) = (LIST_BYTES - settled.len(), Vec::new());
+        let room = LIST_BYTES - settled.len();
+        let mut retries = Vec::new();
         for unit in TIME_UNITS {
             retries = self.write_retries(unit);
             if retries.len() <= room {
@@ -152,7 +155,7 @@ impl Checkpoint {
         let mut delivered_end = self.delivered_end;
         if retries.len() > room {
             retries.truncate(room);
-            // The next owner must still flag those records.
+            // The next owner must still flag the records that have a retry as redelivered.
             delivered_end = delivered_end.max(self.retries.last().map_or(0, |(offset, _)| offset + 1));
         }
         let numbers = Self { settled: Vec::new(), retries: Vec::new(), delivered_end, ..*self };
@@ -162,7 +165,8 @@ impl Checkpoint {
 
     /// Writes each range as its distance from the previous one, and its length.
     fn write_settled(&self) -> Vec<u8> {
-        let (mut list, mut previous_end) = (BitWriter::default(), self.offset - 1);
+        let mut list = BitWriter::default();
+        let mut previous_end = self.offset - 1;
         for range in &self.settled {
             list.put(range.start.abs_diff(previous_end));
             list.put(range.end.abs_diff(range.start));
@@ -175,14 +179,18 @@ impl Checkpoint {
     fn write_retries(&self, unit: i64) -> Vec<u8> {
         let mut list = BitWriter::default();
         list.put(unit.unsigned_abs());
-        let (mut previous_offset, mut previous_failures, mut previous_due) = (self.offset - 1, 0, 0);
+        let mut previous_offset = self.offset - 1;
+        let mut previous_failures = 0;
+        let mut previous_due = 0;
         for &(offset, retry) in &self.retries {
-            let (failures, due) =
-                (i64::from(retry.failures), retry.due.max(0).saturating_add(unit - 1) / unit);
+            let failures = i64::from(retry.failures);
+            let due = retry.due.max(0).saturating_add(unit - 1) / unit;
             list.put(offset.abs_diff(previous_offset));
             list.put_signed(failures - previous_failures);
             list.put_signed(due - previous_due);
-            (previous_offset, previous_failures, previous_due) = (offset, failures, due);
+            previous_offset = offset;
+            previous_failures = failures;
+            previous_due = due;
         }
         list.into_bytes()
     }

@@ -50,8 +50,10 @@ impl Counter {
         group: &str,
         logs: &[Range<i64>],
     ) -> KafkaResult<Vec<Option<Checkpoint>>> {
-        let (topic, partitions) = (&*names::topic(queue), &Vec::from_iter(0..logs.len() as i32));
-        let (mut members, key) = (self.0.lock().await, (topic.to_owned(), group.to_owned()));
+        let topic = &*names::topic(queue);
+        let partitions = &Vec::from_iter(0..logs.len() as i32);
+        let mut members = self.0.lock().await;
+        let key = (topic.to_owned(), group.to_owned());
         let member = if let Some(member) = members.remove(&key) {
             member
         } else {
@@ -69,7 +71,7 @@ impl Counter {
         if !forgotten.is_empty() {
             let found = HashMap::from_iter(bookmarks::find(cluster, queue, group, forgotten).await?);
             match member.commit_missing(&found).await {
-                // The group has a member, whose own count has restored it.
+                // The group has a member, whose own count has restored the commit.
                 Err(KafkaError::ConsumerCommit(Code::UnknownMemberId | Code::IllegalGeneration)) => {}
                 result => result?,
             }

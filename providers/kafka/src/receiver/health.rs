@@ -22,11 +22,11 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
 /// instance of a service is affected at once, so none could take the others' requests.
 const FAILOVER_TIME: Duration = Duration::from_secs(30);
 
-/// Why the receiver cannot work.
-enum Obstacle {
-    /// A new connection may help, which the kit opens before long.
+/// The reason why the receiver cannot work.
+enum ReceiverProblem {
+    /// A problem that a new connection may solve. The kit opens one before long.
     Doubt(String),
-    /// Only the cluster can end it.
+    /// A problem that only the cluster can solve, so the receiver waits.
     Wait(String),
 }
 
@@ -45,7 +45,8 @@ impl KafkaReceiver {
             None | Some(Err(TryRecvError::Empty)) => return Ok(()),
             Some(result) => result.unwrap_or(Err(KafkaError::Canceled)),
         };
-        (self.survey, self.next_survey) = (None, now + SURVEY_INTERVAL);
+        self.survey = None;
+        self.next_survey = now + SURVEY_INTERVAL;
         let survey = match result {
             Ok(survey) => survey,
             Err(error) => {
@@ -58,7 +59,7 @@ impl KafkaReceiver {
                 }
                 // Only the node that was asked may be silent. The connection's probes notice if all are.
                 self.report(
-                    Some(Obstacle::Doubt(format!("Kafka does not answer its consumer: {error}"))),
+                    Some(ReceiverProblem::Doubt(format!("Kafka does not answer its consumer: {error}"))),
                     None,
                 );
                 return Ok(());
@@ -106,50 +107,54 @@ impl KafkaReceiver {
             .first()
             .map(|id| format!("partition {id} of topic `{}` has no leader", self.topic));
 
-        let obstacle = if let Some(id) = survey.unanswered {
-            Some(Obstacle::Doubt(format!(
+        let receiver_problem = if let Some(id) = survey.unanswered {
+            Some(ReceiverProblem::Doubt(format!(
                 "Kafka does not answer its consumer: the leader of partition {id} is silent"
             )))
         } else if let Membership::Joining(since) = self.membership {
             let reason = format!("the {object} has not assigned its partitions yet");
-            Some(if since.elapsed() < patience { Obstacle::Wait(reason) } else { Obstacle::Doubt(reason) })
+            Some(if since.elapsed() < patience {
+                ReceiverProblem::Wait(reason)
+            } else {
+                ReceiverProblem::Doubt(reason)
+            })
         } else if self.membership == Membership::Evicted {
-            Some(Obstacle::Doubt(format!("the {object} has evicted this member")))
+            Some(ReceiverProblem::Doubt(format!("the {object} has evicted this member")))
         } else if let Some(error) = &survey.coordinator_error {
-            Some(Obstacle::Doubt(format!("the coordinator of the {object} does not answer: {error}")))
+            Some(ReceiverProblem::Doubt(format!("the coordinator of the {object} does not answer: {error}")))
         } else if let Some(id) = stalled {
-            Some(Obstacle::Doubt(format!("partition {id} has records that do not arrive")))
+            Some(ReceiverProblem::Doubt(format!("partition {id} has records that do not arrive")))
         } else if commit_problem.is_some() && uncommitted_for > patience {
-            commit_problem.clone().map(Obstacle::Doubt)
+            commit_problem.clone().map(ReceiverProblem::Doubt)
         } else if leader_problem.is_some() && survey.ends.is_empty() {
-            leader_problem.clone().map(Obstacle::Wait)
+            leader_problem.clone().map(ReceiverProblem::Wait)
         } else if !self.has_fetched
             && !self.partitions.is_empty()
             && window.has_demand()
             && !self.awaits_commit
         {
-            Some(Obstacle::Doubt("Kafka has not answered a fetch yet".to_owned()))
+            Some(ReceiverProblem::Doubt("Kafka has not answered a fetch yet".to_owned()))
         } else {
             None
         };
         let stuck = commit_problem.or(leader_problem).or_else(|| self.describe_paused_partition());
-        if obstacle.is_none() {
+        if receiver_problem.is_none() {
             self.last_redundant = (survey.node_count > 1).then(Instant::now);
         }
-        self.report(obstacle, stuck);
+        self.report(receiver_problem, stuck);
     }
 
-    fn report(&self, obstacle: Option<Obstacle>, mut stuck: Option<String>) {
+    fn report(&self, receiver_problem: Option<ReceiverProblem>, mut stuck: Option<String>) {
         let health = &self.subscription.health;
         let may_be_failing_over = self.last_redundant.is_some_and(|time| time.elapsed() < FAILOVER_TIME);
-        match obstacle {
+        match receiver_problem {
             None => health.confirm(),
-            Some(Obstacle::Doubt(reason) | Obstacle::Wait(reason)) if may_be_failing_over => {
+            Some(ReceiverProblem::Doubt(reason) | ReceiverProblem::Wait(reason)) if may_be_failing_over => {
                 stuck = Some(reason);
                 health.confirm();
             }
-            Some(Obstacle::Doubt(reason)) => health.doubt(reason),
-            Some(Obstacle::Wait(reason)) => health.wait(reason),
+            Some(ReceiverProblem::Doubt(reason)) => health.doubt(reason),
+            Some(ReceiverProblem::Wait(reason)) => health.wait(reason),
         }
         health.set_stuck(stuck);
     }

@@ -11,11 +11,11 @@ const PROPERTY: &str = "group.instance.id";
 /// The group and the id of each static member.
 static IN_USE: Mutex<BTreeSet<(String, String)>> = Mutex::new(BTreeSet::new());
 
-/// Keeps an id from the other members until it is dropped.
+/// A static member's group and id, which no other member of this process gets until this value is dropped.
 pub(super) struct InstanceId((String, String));
 
 impl InstanceId {
-    /// Replaces the configured id, if there is one, with `ID.TOPIC.NUMBER`. A restarted process arrives at the same ones.
+    /// Replaces the configured id, if there is one, with `ID.TOPIC.NUMBER`. A restarted process arrives at the same ids.
     pub(super) fn assign(
         properties: &mut ClientConfig,
         subscription: &Subscription,
@@ -25,7 +25,8 @@ impl InstanceId {
             // A static member keeps its partitions after it has closed, but any process may read the dead letters next.
             properties.remove(PROPERTY);
         }
-        let (group, configured) = (properties.get("group.id")?, properties.get(PROPERTY)?);
+        let group = properties.get("group.id")?;
+        let configured = properties.get(PROPERTY)?;
         let mut in_use = IN_USE.lock();
         let mut keys =
             (0..=in_use.len()).map(|number| (group.to_owned(), format!("{configured}.{topic}.{number}")));

@@ -101,7 +101,8 @@ impl Member {
         if partitions.is_empty() {
             return Ok(Vec::new());
         }
-        let (consumer, request) = (Arc::clone(&self.0.consumer), self.0.list(partitions, Offset::Invalid));
+        let consumer = Arc::clone(&self.0.consumer);
+        let request = self.0.list(partitions, Offset::Invalid);
         let response = blocking::run(move || consumer.committed_offsets(request, REQUEST_TIMEOUT)).await?;
         self.0.read(&response, partitions, convert)
     }

@@ -105,7 +105,7 @@ pub(crate) struct KafkaReceiver {
     next_held_update: Instant,
     survey: Option<oneshot::Receiver<KafkaResult<Survey>>>,
     next_survey: Instant,
-    /// The last time at which the receiver was able to work, on a cluster that had a node to spare.
+    /// The last time at which the receiver was able to work, on a cluster that could afford to lose a node.
     last_redundant: Option<Instant>,
 }
 
@@ -115,13 +115,15 @@ impl KafkaReceiver {
         subscription: &Subscription,
         client_id: Option<&str>,
     ) -> Result<Self, ProviderError> {
-        let (destination, settings) = (&subscription.destination, &cluster.settings);
+        let destination = &subscription.destination;
+        let settings = &cluster.settings;
         let ids = Vec::from_iter(0..cluster.declare(destination, Purpose::Receive).await?);
         cluster.prepare_dead_letter_topic(subscription).await;
 
         let topic: Arc<str> = names::topic(destination).into();
         let group = group_of(settings, destination, &subscription.kind, client_id, &subscription.cursor);
-        let (mut properties, wake) = (cluster.properties.clone(), Arc::new(Notify::new()));
+        let mut properties = cluster.properties.clone();
+        let wake = Arc::new(Notify::new());
         // A reader needs some name. This one is the most likely to be permitted, and nothing depends on that.
         let name = group.clone().or_else(|| settings.queue_group(&topic));
         properties.set("group.id", name.as_deref().unwrap_or(&topic));
@@ -369,13 +371,15 @@ impl KafkaReceiver {
                 );
             }
             starts.push((id, ledger.next_offset()));
-            let (queue, destination) = (self.reader.split_queue(id)?, &self.subscription.destination);
+            let queue = self.reader.split_queue(id)?;
+            let destination = &self.subscription.destination;
             let records = Records::new(queue, Decoder::new(destination), Arc::clone(&self.wake));
             self.partitions.push(Partition::new(&self.subscription, id, ledger, records));
         }
         self.membership = Membership::Joined;
         // A survey in flight could have an end from before the previous owner's last records.
-        (self.survey, self.next_survey) = (None, Instant::now());
+        self.survey = None;
+        self.next_survey = Instant::now();
         self.reader.start(&starts)?;
         self.complete_rebalance()
     }
@@ -419,7 +423,8 @@ impl KafkaReceiver {
         let revoked = self.partitions.extract_if(.., |partition| partition.is_revoked);
         let revoked =
             Vec::from_iter(revoked.map(|it| (it.id, it.ledger.final_checkpoint(), it.needs_bookmark)));
-        let (queue, mut commit) = (&self.subscription.destination, Commit::new());
+        let queue = &self.subscription.destination;
+        let mut commit = Commit::new();
         let mut group = self.group.as_deref();
         for (id, mut checkpoint, needs_bookmark) in revoked {
             if needs_bookmark
@@ -427,7 +432,7 @@ impl KafkaReceiver {
                 && let Err(error) = bookmarks::write(&self.cluster, queue, name, id, &mut checkpoint).await
             {
                 tracing::warn!(%queue, %error, "cannot write a bookmark; removed letters return if Kafka forgets their group");
-                // The commit matters more, and must not wait for a timeout in each partition.
+                // The commit matters more than the bookmarks, and must not wait for a timeout in each partition.
                 group = None;
             }
             commit.push((id, checkpoint));
@@ -440,7 +445,7 @@ impl KafkaReceiver {
         Ok(())
     }
 
-    /// Returns `false` if the group has moved on without this member.
+    /// Makes the receiver's last commit. Returns `false` if the group has moved on without this member.
     async fn commit_last(&mut self, commit: Commit) -> Result<bool, ProviderError> {
         // An evicted member's commit cannot succeed, and waiting for it would only delay the next join.
         if self.commit.is_some() && !self.is_evicted() {
@@ -452,7 +457,7 @@ impl KafkaReceiver {
         }
         while !member.is_evicted() {
             match member.commit(commit.clone()).await {
-                // A deleted topic has nothing to repeat.
+                // A deleted topic has no records that a failed commit could repeat.
                 Ok(()) | Err(KafkaError::ConsumerCommit(Code::UnknownTopicOrPartition)) => return Ok(true),
                 Err(KafkaError::ConsumerCommit(Code::UnknownMemberId)) => break,
                 Err(error) => self.tolerate(&error)?,
@@ -495,7 +500,8 @@ impl Receiver for KafkaReceiver {
             return Ok(());
         }
         self.commit_if_due(Instant::now());
-        let (wake, next_commit) = (Arc::clone(&self.wake), self.next_commit);
+        let wake = Arc::clone(&self.wake);
+        let next_commit = self.next_commit;
         tokio::select! {
             () = wake.notified() => {}
             () = sleep_until(next_commit) => {}

@@ -18,7 +18,7 @@ use super::records::Records;
 use super::turn::Turn;
 use crate::record::Tag;
 
-/// The longest delay that is taken from a commit, which keeps its end from overflowing.
+/// The longest delay that is taken from a commit, which keeps the due time from overflowing.
 const MAX_DELAY: Duration = Duration::from_hours(365 * 24);
 /// The number of finished offsets from which a seek is cheaper than fetching them.
 const MIN_SEEK_OFFSETS: i64 = 1_000;
@@ -33,7 +33,7 @@ pub(super) struct Partition {
     pub(super) followers: Followers,
     /// Whether the group keeps [bookmarks].
     has_bookmarks: bool,
-    /// Whether such a group has had a record that its last bookmark does not cover.
+    /// Whether a group that keeps bookmarks has had a record that its last bookmark does not cover.
     pub(super) needs_bookmark: bool,
     destination: Destination,
     records: Records,
@@ -57,11 +57,11 @@ struct Progress {
     has_starved: bool,
     /// An end that the fetches have reached, even if its last offsets have no records.
     reached: i64,
-    /// The end that the last survey has found.
+    /// The end of the partition's log that the last survey has found.
     log_end: i64,
     /// Whether the last survey has found records that had not arrived.
     was_behind: bool,
-    /// The watermark at the last survey, and whether the one before had found the same.
+    /// The watermark at the last survey, and whether the survey before it had found the same value.
     watermark: i64,
     has_stood_still: bool,
 }
@@ -106,11 +106,13 @@ impl Partition {
             Some(incoming) => incoming,
             None => match self.records.poll() {
                 Poll::Ready(Some(Ok(incoming))) => {
-                    (self.progress.has_news, self.progress.is_at_end) = (true, false);
+                    self.progress.has_news = true;
+                    self.progress.is_at_end = false;
                     incoming
                 }
                 Poll::Ready(Some(Err(KafkaError::PartitionEOF(_)))) => {
-                    (self.progress.has_news, self.progress.is_at_end) = (true, true);
+                    self.progress.has_news = true;
+                    self.progress.is_at_end = true;
                     return Ok(true);
                 }
                 Poll::Ready(Some(Err(error))) => return Err(error),
@@ -130,7 +132,7 @@ impl Partition {
             (self.ledger, self.followers, self.progress.reached) = Default::default();
         }
         let is_bookmark = bookmarks::is_bookmark(&incoming.message);
-        // A reader of dead letters has counted those of other groups, and passes over them itself.
+        // A reader of dead letters has counted the bookmarks of other groups, and passes over them itself.
         if is_bookmark && !self.has_bookmarks {
             self.ledger.advance(offset + 1);
             return Ok(true);
@@ -140,7 +142,7 @@ impl Partition {
         if !is_bookmark && self.ledger.detect_replacement(offset, timestamp.map_or(0, |time| time.0)) {
             let destination = &self.destination;
             tracing::warn!(%destination, partition = self.id, offset, "finished records have been replaced; delivering the new ones");
-            // A seek may have passed others.
+            // An earlier seek may have skipped other records that have been replaced.
             self.seek(reader, self.ledger.next_offset())?;
             return Ok(true);
         }
@@ -179,7 +181,7 @@ impl Partition {
         self.has_fetched = false;
         self.records.discard_after(|| reader.seek(self.id, offset)).map_err(|error| {
             tracing::warn!(%error, destination = %self.destination, partition = self.id, offset, "cannot seek");
-            // Continuing could lose records.
+            // Continuing after a failed seek could lose records.
             KafkaError::MessageConsumptionFatal(Code::Inconsistent)
         })
     }
@@ -212,7 +214,8 @@ impl Partition {
         self.ledger.on_log_end(end);
         let progress = &mut self.progress;
         progress.log_end = end;
-        let (has_news, has_starved) = (take(&mut progress.has_news), take(&mut progress.has_starved));
+        let has_news = take(&mut progress.has_news);
+        let has_starved = take(&mut progress.has_starved);
         if has_news && progress.is_at_end {
             progress.reached = end;
         }

@@ -26,7 +26,7 @@ pub(super) struct Survey {
     pub(super) leaderless: Vec<i32>,
     /// The offset after the last readable record of each other one.
     pub(super) ends: Vec<(i32, i64)>,
-    /// A partition whose leader has not told its end.
+    /// A partition whose leader has not answered the query for the end offset.
     pub(super) unanswered: Option<i32>,
     /// Why the group's coordinator has not answered. It is asked only if there are no partitions.
     pub(super) coordinator_error: Option<KafkaError>,
@@ -115,7 +115,7 @@ impl Reader {
         result
     }
 
-    /// Returns a survey without ends, and those of `partitions` that have a leader.
+    /// Returns a survey without end offsets, and those of `partitions` that have a leader.
     fn ask_for_metadata(&self, partitions: Vec<i32>) -> oneshot::Receiver<KafkaResult<(Survey, Vec<i32>)>> {
         let client = self.0.clone();
         blocking::start(move || {

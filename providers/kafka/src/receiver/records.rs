@@ -83,7 +83,7 @@ impl Records {
 
     /// Calls `seek`, and discards the records that were taken from librdkafka before then.
     pub(super) fn discard_after(&mut self, seek: impl FnOnce() -> KafkaResult<()>) -> KafkaResult<()> {
-        // The lock keeps the helper from mixing records of both positions.
+        // The lock keeps the helper from mixing records from before and after the seek.
         let mut source = self.source.lock();
         seek()?;
         source.next_batch.clear();
@@ -92,7 +92,8 @@ impl Records {
     }
 
     fn spawn_helper(&self) {
-        let (source, wake) = (Arc::clone(&self.source), Arc::clone(&self.wake));
+        let source = Arc::clone(&self.source);
+        let wake = Arc::clone(&self.wake);
         tokio::task::spawn_blocking(move || {
             source.lock().decode_batch();
             wake.notify_one();

@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn partitions_that_always_have_another_suspect_alternate() {
-        let (mut running, mut waiting) = (Turn::default(), Turn::default());
+        let mut running = Turn::default();
+        let mut waiting = Turn::default();
         let mut now = Instant::now();
         assert!(running.try_begin(now));
         for _ in 0..3 {

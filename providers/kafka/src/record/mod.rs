@@ -6,6 +6,7 @@ use std::panic::catch_unwind;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{GROUP_ID, group_of_key, keep_in_broker};
 use corriere_core::{Body, Destination, Message, MessageId, NativeRecord, Timestamp, Value};
 use corriere_provider_kit::{Incoming, plain};
@@ -107,7 +108,8 @@ impl Record {
             record.payload = Some(payload.clone());
         }
         let mut amendment = plain::amend(raw, &original, message);
-        let (old_spring, new_spring) = (spring::headers(&original), spring::headers(message));
+        let old_spring = spring::headers(&original);
+        let new_spring = spring::headers(message);
         let stale = old_spring.iter().filter(|header| !new_spring.contains(header));
         amendment.removed.extend(stale.map(|(name, _)| (*name).to_owned()));
 
@@ -174,8 +176,10 @@ impl Decoder {
     }
 
     pub(crate) fn decode(&mut self, record: &BorrowedMessage<'_>) -> Incoming<Tag> {
-        let (partition, offset, key, payload) =
-            (record.partition(), record.offset(), record.key(), record.payload());
+        let partition = record.partition();
+        let offset = record.offset();
+        let key = record.key();
+        let payload = record.payload();
         let timestamp =
             record.timestamp().to_millis().and_then(|millis| millis.try_into().ok()).map(Timestamp);
         let mut native = NativeRecord::new(
@@ -239,13 +243,15 @@ fn complete(message: &mut Message, record: &NativeRecord, is_tombstone: bool) {
     {
         message.properties_mut_unchecked().set_unchecked(GROUP_ID, (&*group).into());
     }
-    let (headers, stored_at) = (message.headers_mut(), record.timestamp().unwrap_or_default());
+    let headers = message.headers_mut();
+    let stored_at = record.timestamp().unwrap_or_default();
     if headers.timestamp == Timestamp(0) {
         headers.timestamp = stored_at;
     }
     if headers.message_id.is_none() {
         // An inbox needs the same id for each delivery. The time distinguishes the records of a recreated topic.
-        let (topic, partition) = (record.topic(), record.partition().unwrap_or(0));
+        let topic = record.topic();
+        let partition = record.partition().unwrap_or(0);
         let producer = format!("ID:KAFKA:{topic}:{}:{partition}", stored_at.0).into();
         headers.message_id = Some(MessageId::new(producer, record.sequence().unwrap_or(0)));
     }

@@ -1,5 +1,6 @@
 //! The headers that Spring Kafka uses for types, requests and replies.
 
+use corriere_core::internal::MessageInternals;
 use corriere_core::{Destination, Message, Properties, Value};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
@@ -15,7 +16,8 @@ const BINARY_PREFIX: &str = "kafka-bytes:";
 
 /// Returns the headers from which Spring reads the type, the reply destination and the correlation id of `message`.
 pub(super) fn headers(message: &Message) -> Vec<(&'static str, Vec<u8>)> {
-    let (jms, properties) = (message.headers(), message.properties());
+    let jms = message.headers();
+    let properties = message.properties();
     let mut headers = Vec::new();
     if let Some(type_id) = properties.get(Properties::TYPE_NAME).and_then(Value::as_str) {
         headers.push((TYPE_ID, Vec::from(type_id)));
@@ -39,7 +41,8 @@ pub(super) fn headers(message: &Message) -> Vec<(&'static str, Vec<u8>)> {
 /// the sender has set those too.
 pub(super) fn adopt_headers(message: &mut Message) {
     let properties = message.properties_mut_unchecked();
-    let (topic, id) = (properties.remove(REPLY_TOPIC), properties.remove(CORRELATION_ID));
+    let topic = properties.remove(REPLY_TOPIC);
+    let id = properties.remove(CORRELATION_ID);
     let jms = message.headers_mut();
     if jms.reply_to.is_none()
         && let Some(Value::String(topic)) = topic

@@ -62,7 +62,8 @@ async fn relay(mut client: TcpStream, state: Arc<ProxyState>) -> io::Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kafka; run `cargo xtask interop`"]
 async fn client_logs_in_over_tls_and_explains_a_refusal() {
-    let (ca, valid) = (SERVER.certificates.path("ca"), SERVER.certificates.path("valid"));
+    let ca = SERVER.certificates.path("ca");
+    let valid = SERVER.certificates.path("valid");
     let url =
         format!("kafka+ssl://127.0.0.1:{}?tls.certificate={valid}&jms.userName=shop", SERVER.secure_port);
     for mechanism in ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"] {
@@ -95,7 +96,8 @@ async fn idle_connection_ends_when_the_cluster_is_unreachable() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kafka; run `cargo xtask interop`"]
 async fn standby_is_down_while_its_coordinator_is_lost_and_takes_over_afterwards() {
-    let (_turn, state) = (PROXY_PORT.lock().await, Arc::<ProxyState>::default());
+    let _turn = PROXY_PORT.lock().await;
+    let state = Arc::<ProxyState>::default();
     let proxy = start_proxy(Arc::clone(&state)).await;
     let listener = ListenerDef::new("standby", async |_: u32| {}).queue("standby");
     let handled = |app: &Application| app.listener_registry().get("standby").unwrap().status().handled;

@@ -18,7 +18,8 @@ pub(crate) const SECRET: &str = "hunter2";
 pub(crate) const TOKEN_LIFETIME: Duration = Duration::from_secs(10);
 
 static KEY: LazyLock<EcdsaKeyPair> = LazyLock::new(|| {
-    let (algorithm, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
+    let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
+    let random = SystemRandom::new();
     let key = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
     EcdsaKeyPair::from_pkcs8(algorithm, key.as_ref(), &random).unwrap()
 });
@@ -26,11 +27,13 @@ static KEY: LazyLock<EcdsaKeyPair> = LazyLock::new(|| {
 /// Returns the settings of the listener `OAUTH`. It closes a connection whose token expires without a new login.
 pub(crate) fn listener_config() -> String {
     let (x, y) = KEY.public_key().as_ref()[1..].split_at(32);
-    let (x, y) = (URL_SAFE_NO_PAD.encode(x), URL_SAFE_NO_PAD.encode(y));
+    let x = URL_SAFE_NO_PAD.encode(x);
+    let y = URL_SAFE_NO_PAD.encode(y);
     let keys =
         json!({ "keys": [{ "kty": "EC", "crv": "P-256", "kid": "key", "use": "sig", "x": x, "y": y }] });
     let port = http_stub::listen(move |stream| http_stub::answer(stream, |_| Some((200, keys.clone()))));
-    let (listener, package) = ("listener.name.oauth", "org.apache.kafka.common.security.oauthbearer");
+    let listener = "listener.name.oauth";
+    let package = "org.apache.kafka.common.security.oauthbearer";
     format!(
         "{listener}.sasl.enabled.mechanisms=OAUTHBEARER
         {listener}.oauthbearer.sasl.jaas.config={package}.OAuthBearerLoginModule required;

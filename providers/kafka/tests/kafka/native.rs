@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use corriere::prelude::*;
+use corriere_core::internal::MessageInternals;
 use corriere_core::{Clock, SendOptions, dead_letter};
 use parking_lot::Mutex;
 use proptest::collection::vec;

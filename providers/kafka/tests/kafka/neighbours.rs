@@ -69,7 +69,8 @@ async fn spring_kafka_and_a_listener_agree_on_types_keys_partitions_and_replies(
 
     let classes = tempfile::tempdir().unwrap();
     let class_path = std::env::join_paths([&*fixture::class_path(), classes.path()]).unwrap();
-    let (mut javac, mut java) = (Command::new("javac"), Command::new("java"));
+    let mut javac = Command::new("javac");
+    let mut java = Command::new("java");
     javac.args(["-J-XX:TieredStopAtLevel=1", "-proc:none", "-d"]).arg(classes.path());
     javac.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/java/SpringPeer.java"));
     java.args(["-XX:TieredStopAtLevel=1", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "SpringPeer"]);
@@ -90,7 +91,8 @@ async fn spring_kafka_and_a_listener_agree_on_types_keys_partitions_and_replies(
 #[ignore = "needs Kafka; run `cargo xtask interop`"]
 async fn dead_letter_keeps_the_bytes_of_a_record_that_is_too_large_to_send() {
     let session = connect(&url("")).await.unwrap();
-    let (binary, payload) = (&[0_u8, 255][..], "x".repeat(2_000_000));
+    let binary = &[0_u8, 255][..];
+    let payload = "x".repeat(2_000_000);
     let error = send(&session, "large", &payload).await.unwrap_err().to_string();
     assert!(error.contains("`kafka.message.max.bytes` (1000000)"), "{error}");
 

@@ -13,12 +13,15 @@ use crate::identity_provider::{IdentityProvider, SECRET, sign_token};
 use crate::support::{SERVER, connect, next_text, or_timeout, queue, send, start, wait_until};
 
 fn url_without_login() -> String {
-    let (port, ca) = (SERVER.oauth_port, SERVER.certificates.path("ca"));
+    let port = SERVER.oauth_port;
+    let ca = SERVER.certificates.path("ca");
     format!("kafka+ssl://127.0.0.1:{port}?tls.ca={ca}&kafka.sasl.mechanism=OAUTHBEARER")
 }
 
 fn url(provider: &IdentityProvider, scope: &str, secret: &str) -> String {
-    let (url, endpoint, option) = (url_without_login(), &provider.url, "kafka.sasl.oauthbearer");
+    let url = url_without_login();
+    let endpoint = &provider.url;
+    let option = "kafka.sasl.oauthbearer";
     format!(
         "{url}&{option}.token.endpoint.url={endpoint}&{option}.scope={scope}&jms.userName=shop&jms.password={secret}"
     )
@@ -27,7 +30,8 @@ fn url(provider: &IdentityProvider, scope: &str, secret: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kafka; run `cargo xtask interop`"]
 async fn connection_outlives_the_tokens_of_a_callback() {
-    let (url, calls) = (url_without_login(), Arc::new(AtomicUsize::new(0)));
+    let url = url_without_login();
+    let calls = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&calls);
     let factory = ConnectionFactory::from_url(&url).unwrap().with_password_source(move || {
         counted.fetch_add(1, Ordering::Relaxed);

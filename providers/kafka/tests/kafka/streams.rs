@@ -55,7 +55,8 @@ async fn inbox_handles_each_record_that_kafka_streams_splits_off_and_skips_a_rep
         .set("data_sources.db.url", format!("sqlite:{}", directory.path().join("db").display()))
         .listeners([orders.queue(ORDERS_TOPIC), lines.queue(LINES_TOPIC)]);
     let app = or_timeout(Box::pin(builder.start())).await.unwrap();
-    let (template, pool) = (app.template().unwrap(), app.bean::<AnyPool>("db").unwrap());
+    let template = app.template().unwrap();
+    let pool = app.bean::<AnyPool>("db").unwrap();
 
     let mut transaction = pool.begin_write().await.unwrap();
     template.to(ORDERS_TOPIC).convert_and_send_in(&mut transaction, &[1, 1, 1]).await.unwrap();

@@ -43,14 +43,19 @@ pub(crate) struct Server {
 
 pub(crate) static SERVER: LazyLock<Server> = LazyLock::new(|| {
     let certificates = Certificates::generate();
-    let (ca, valid) = (certificates.path("ca"), certificates.path("valid"));
-    let (secure_port, proxied_port, proxy_port) = (free_port(), free_port(), free_port());
-    let (oauth_port, oauth_config) = (free_port(), crate::identity_provider::listener_config());
+    let ca = certificates.path("ca");
+    let valid = certificates.path("valid");
+    let secure_port = free_port();
+    let proxied_port = free_port();
+    let proxy_port = free_port();
+    let oauth_port = free_port();
+    let oauth_config = crate::identity_provider::listener_config();
     let listeners = format!(
         "PLAINTEXT://{{address}},CONTROLLER://{{controller}},SECURE://127.0.0.1:{secure_port},\
          OAUTH://127.0.0.1:{oauth_port}"
     );
-    let (secure, package) = ("listener.name.secure", "org.apache.kafka.common.security");
+    let secure = "listener.name.secure";
+    let package = "org.apache.kafka.common.security";
     let restricted = RESTRICTED_USERS.map(|user| format!("user_{user}=\"secret\"")).join(" ");
     let config = format!(
         r#"listeners={listeners},PROXIED://127.0.0.1:{proxied_port}
@@ -85,7 +90,8 @@ pub(crate) fn url(options: &str) -> String {
 
 /// Returns the URL with which one of the [`RESTRICTED_USERS`] logs in.
 pub(crate) fn url_of(user: &str) -> String {
-    let (ca, valid) = (SERVER.certificates.path("ca"), SERVER.certificates.path("valid"));
+    let ca = SERVER.certificates.path("ca");
+    let valid = SERVER.certificates.path("valid");
     format!(
         "kafka+ssl://127.0.0.1:{}?tls.ca={ca}&tls.certificate={valid}&jms.userName={user}&jms.password=secret\
          &kafka.heartbeat.interval.ms=200&kafka.session.timeout.ms=60000",

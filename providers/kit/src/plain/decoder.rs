@@ -1,5 +1,6 @@
 //! Decodes only the headers in which a message differs from an earlier one.
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Body, Destination, Message, Properties, Value};
 
 use super::{
@@ -7,14 +8,15 @@ use super::{
     decode_body, guess_body_type, set_jms_header,
 };
 
-/// The most headers of a model, whose names are compared with each other.
+/// The maximum number of headers in a message that later ones are compared with. The names of its headers are compared
+/// with each other.
 const MAX_HEADERS: usize = 64;
 
 /// Decodes a series of messages. Most have the same headers as their predecessor, apart from a few values such as the id,
 /// the time and the trace context, and can then share the rest of its properties.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    /// The headers of the model.
+    /// The headers of the message in `model`.
     headers: Vec<Header>,
     /// The last message that was decoded in full, without its body, and the declared or guessed type of that body.
     model: Option<(Message, String)>,
@@ -27,12 +29,12 @@ struct Header {
     role: Role,
 }
 
-/// What another value of a header changes.
+/// The part of a decoded message that changes when a header has another value.
 #[derive(Clone, Copy, Debug, Default)]
 enum Role {
-    /// Only the JMS header that it stands for.
+    /// The value affects only the JMS header that the header stands for.
     JmsHeader,
-    /// Only the string property of the same name.
+    /// The value affects only the string property of the same name.
     Text,
     #[default]
     Anything,
@@ -112,7 +114,7 @@ impl Decoder {
 
 /// Returns the role of a header of `message` that occurs once and has no declared type.
 fn role_of(name: &str, message: &Message) -> Role {
-    // These decide the type of the body, other properties, or whether the ids count.
+    // These headers decide the type of the body, other properties, or whether the ids count.
     let has_effects = name.starts_with("jms-")
         || name.starts_with("dlq")
         || name == Properties::CONTENT_TYPE
@@ -154,7 +156,8 @@ mod tests {
 
     #[test]
     fn any_change_to_any_three_headers_is_decoded_as_without_a_model() {
-        let (queue, count) = (Destination::queue("q").unwrap(), HEADERS.len());
+        let queue = Destination::queue("q").unwrap();
+        let count = HEADERS.len();
         for choice in 0..count.pow(3) {
             let chosen = [choice, choice / count, choice / count / count].map(|index| HEADERS[index % count]);
             let with_values =
@@ -174,7 +177,8 @@ mod tests {
 
     #[test]
     fn trace_context_of_its_own_needs_no_full_decoding() {
-        let (queue, mut decoder) = (Destination::queue("q").unwrap(), Decoder::default());
+        let queue = Destination::queue("q").unwrap();
+        let mut decoder = Decoder::default();
         _ = decoder.decode(&queue, &[("traceparent", b"1")], b"");
         assert!(decoder.decode_similar(&queue, &[("traceparent", b"2")], b"").is_some());
     }

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::fmt::{self, Write};
 
 use bytes::Bytes;
+use corriere_core::internal::MessageInternals;
 use corriere_core::message::{amqp_properties, amqp_sections, set_amqp_properties, set_amqp_sections};
 use corriere_core::{Message, MessageId, Value};
 use percent_encoding::percent_encode;
@@ -23,9 +24,9 @@ const AMQP_PROPERTIES: &str = "jms-amqp-properties";
 /// The two columns of a message.
 #[derive(Clone, Debug)]
 pub struct Stored {
-    /// JSON in ASCII, which is valid in every database encoding.
+    /// The headers as JSON in ASCII, which is valid in every database encoding.
     pub headers: String,
-    /// See [`Record::payload`](super::Record::payload).
+    /// The message's payload. See [`Record::payload`](super::Record::payload).
     pub body: Bytes,
 }
 
@@ -46,10 +47,10 @@ impl Stored {
             if name == DESTINATION
                 && let Some(destination) = &message.headers().destination
             {
-                // No broker tells the reader of a row whether that is a queue or a topic.
+                // No broker tells the reader of a row whether the destination is a queue or a topic.
                 *text = destination.to_string();
             } else if text.contains('\0') {
-                // PostgreSQL cannot read JSON that has this character.
+                // PostgreSQL cannot read JSON that has a NUL character.
                 *text = percent_encode(text.as_bytes(), ESCAPED_IN_VALUES).to_string();
                 writer.types.push((index, "escaped"));
             }
@@ -67,7 +68,8 @@ impl Stored {
     #[must_use]
     pub fn decode(&self) -> Option<Message> {
         let entries = serde_json::Deserializer::from_str(&self.headers).deserialize_map(Entries).ok()?;
-        let (mut destination, mut headers) = (None, Vec::with_capacity(entries.len()));
+        let mut destination = None;
+        let mut headers = Vec::with_capacity(entries.len());
         for (Text(name), Text(text)) in &entries {
             if name == DESTINATION {
                 destination = Some(text.parse().ok()?);
@@ -131,7 +133,7 @@ fn push_string(json: &mut String, text: &str) {
 #[derive(Deserialize)]
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// Reads an object in its order, and with its repeated names.
+/// A visitor that reads the entries of a JSON object in order, including those with repeated names.
 struct Entries;
 
 impl<'a> Visitor<'a> for Entries {
@@ -152,6 +154,8 @@ impl<'a> Visitor<'a> for Entries {
 
 #[cfg(test)]
 mod tests {
+    use corriere_core::internal::PropertiesInternals;
+
     use super::*;
 
     #[test]

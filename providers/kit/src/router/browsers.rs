@@ -69,7 +69,8 @@ impl Task {
     }
 
     async fn deliver_all(&mut self) -> Result<(), ProviderError> {
-        let (subscription, mut number) = (self.subscription, 0);
+        let subscription = self.subscription;
+        let mut number = 0;
         while !self.credit.is_closed() {
             let page = self.browser.next_page().await?;
             if page.is_empty() {

@@ -223,7 +223,8 @@ impl<L: Link> Router<L> {
     /// and the second step only updates the windows.
     fn commit(&mut self, id: TransactionId, confirmer: Confirmer) {
         let Transaction { sends, timeout, acks } = self.transactions.remove(&id).unwrap_or_default();
-        let (mut commands, mut atomic_acks) = (Vec::new(), Vec::new());
+        let mut commands = Vec::new();
+        let mut atomic_acks = Vec::new();
         for ack in acks {
             let Some(source) = self.subscriptions.source(ack.subscription) else { continue };
             if L::HAS_ATOMIC_COMMITS {

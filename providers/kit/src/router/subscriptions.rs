@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use corriere_core::internal::RedeliveryOverridesInternals;
 use corriere_core::provider::{Command, LagGauge, ProviderError, Receipt, Subscribe, SubscriptionKind};
 use corriere_core::redelivery::RedeliveryPolicy;
 use corriere_core::{Destination, SessionId, SubscriptionId};

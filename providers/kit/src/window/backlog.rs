@@ -26,9 +26,9 @@ pub(crate) struct Entry<T> {
     pub(super) is_revoked: bool,
     /// Whether the message was postponed, and has let other messages pass.
     pub(super) takes_turns: bool,
-    /// Whether its consumer receives nothing else during its delay.
+    /// Whether the message's consumer receives nothing else during the delay.
     pub(super) is_blocking: bool,
-    /// The end of its latest delay.
+    /// The end of the message's latest delay.
     due: Option<Instant>,
     /// Whether an attempt to send its dead letter has failed.
     is_stuck: bool,
@@ -61,7 +61,7 @@ enum Place {
         owner: SubscriptionId,
         has_turn: bool,
     },
-    /// Awaiting redelivery or its turn, or being dead-lettered.
+    /// The message awaits its redelivery or its turn, or is being dead-lettered.
     Failed,
 }
 
@@ -74,13 +74,14 @@ pub(super) struct KeyState {
     pub(super) failed: usize,
 }
 
-/// Spreads the ordering keys, which are hashes already. Each message looks up its key four times.
+/// A cheap hasher for the ordering keys, which are hashes already. Each message looks up its key four times.
 #[derive(Default)]
 pub(super) struct KeyHasher(u64);
 
 impl Hasher for KeyHasher {
     fn write_u64(&mut self, key: u64) {
-        // The table also needs the high bits, which a provider's own keys may not use.
+        // The multiplier that spreads a key over all bits. A hash table also needs the high bits, which a provider's own
+        // keys may not use.
         const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
         self.0 = (self.0 ^ key).wrapping_mul(GOLDEN_RATIO);
     }
@@ -265,7 +266,7 @@ impl<T> Backlog<T> {
         self.relocate(entry, Place::Outside).map(|entry| entry.incoming.tag)
     }
 
-    /// Makes the messages available whose redelivery is due.
+    /// Makes each message available whose redelivery is due.
     pub(super) fn end_delays(&mut self, now: Instant) {
         while let Some((&(due, arrival), _)) = self.delayed.first_key_value()
             && due <= now
@@ -296,7 +297,8 @@ impl<T> Backlog<T> {
 
     /// Removes the [`Self::retries`] that can wait at the broker now. Returns them, and the other messages with their keys.
     pub(crate) fn take_postponed(&mut self, now: Instant) -> (Vec<Incoming<T>>, Vec<Incoming<T>>) {
-        let (mut postponed, mut keys) = (Vec::new(), HashSet::new());
+        let mut postponed = Vec::new();
+        let mut keys = HashSet::new();
         for retry @ (due, _) in take(&mut self.retries) {
             let Some(entry) = self.delayed.get(&retry) else { continue };
             let key = entry.incoming.key;

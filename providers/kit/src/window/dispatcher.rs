@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::attempts::{self, FailureOutcome};
+use corriere_core::internal::RedeliveryOverridesInternals;
 use corriere_core::provider::{
     Ack, AckKind, Cause, CauseKind, Command, Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subscribe,
 };
@@ -111,7 +112,7 @@ impl<T> Consumer<T> {
         self.prefetched.iter().map(|(_, entry)| entry).chain(self.delivered.values())
     }
 
-    /// Marks the matching messages as revoked, and returns the delivery numbers of all that are.
+    /// Marks the matching messages as revoked, and returns the delivery numbers of all revoked messages.
     pub(super) fn revoke(&mut self, mut matches: impl FnMut(&T) -> bool) -> Vec<u64> {
         let prefetched = self.prefetched.iter_mut().map(|(number, entry)| (&*number, entry));
         let mut numbers = Vec::new();
@@ -178,7 +179,7 @@ impl<T> Window<T> {
                 if self.keeps_messages
                     && subscribe.redelivery.as_ref().is_some_and(|it| it.listener.is_some())
                 {
-                    self.keepers.insert(subscribe.session, subscribe.subscription);
+                    self.keeping_consumers.insert(subscribe.session, subscribe.subscription);
                 }
                 self.consumers.insert(subscribe.subscription, Consumer::new(&subscribe));
                 self.activate_consumers();
@@ -206,7 +207,7 @@ impl<T> Window<T> {
                 self.activate_consumers();
             }
             Command::CloseSession { session } => {
-                self.keepers.remove(&session);
+                self.keeping_consumers.remove(&session);
                 for consumer in self.consumers.values_mut().filter(|consumer| consumer.session == session) {
                     consumer.close(&mut self.backlog);
                     for mut entry in take(&mut consumer.delivered).into_values() {
@@ -376,7 +377,6 @@ impl<T> Window<T> {
     }
 
     /// [Withdraws](Self::withdraw) all waiting messages, and lets the consumers that waited for their retries continue.
-    #[doc(hidden)]
     pub fn abandon_delays(&mut self) -> Vec<Incoming<T>> {
         self.ordered_retry_at = None;
         for consumer in self.consumers.values_mut() {
@@ -484,7 +484,7 @@ impl<T> Window<T> {
                 if consumer.policy.orders_ungrouped() {
                     self.ordered_retry_at = self.ordered_retry_at.max(Some(due));
                 }
-                // As after a failure here, it must pass through the broker again before it runs.
+                // As after a failure in this process, the message must pass through the broker again before it runs.
                 if self.stores_attempts && entry.incoming.may_be_replaced() {
                     self.backlog.unrecorded.push((due, entry.arrival));
                 }
@@ -537,7 +537,7 @@ impl<T> Window<T> {
             .extract_if(.., |id, consumer| {
                 !consumer.is_open
                     && consumer.unsettled() == 0
-                    && self.keepers.get(&consumer.session) != Some(id)
+                    && self.keeping_consumers.get(&consumer.session) != Some(id)
             })
             .map(|(id, _)| id)
             .collect()

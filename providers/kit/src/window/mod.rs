@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
+use corriere_core::internal::{MessageInternals, RedeliveryOverridesInternals};
 use corriere_core::provider::{Cause, Dispatch, Event, Subscribe};
 use corriere_core::{
     ConnectionId, Destination, Message, RedeliveryPolicy, Selector, SessionId, SubscriptionId,
@@ -105,7 +106,7 @@ pub struct Window<T> {
     consumers: BTreeMap<SubscriptionId, Consumer<T>>,
     /// Whether the oldest ready message must run alone, and waits for earlier ones. No message may pass it.
     is_held_up: bool,
-    /// Whether a postponed message is next, if one is due.
+    /// Whether the next turn goes to a postponed message, provided that one is due.
     is_postponed_next: bool,
     /// The end of the delay for which a listener waits to keep its order. It outlasts the listener's consumer.
     ordered_retry_at: Option<Instant>,
@@ -119,8 +120,9 @@ pub struct Window<T> {
     pub(crate) stores_attempts: bool,
     /// Whether the receiver [keeps messages](crate::Receiver::keeps_messages).
     pub(crate) keeps_messages: bool,
-    /// The latest consumer of each worker for which it does. Even if closed, that one stays until its session ends.
-    keepers: HashMap<SessionId, SubscriptionId>,
+    /// The latest consumer of each worker whose messages the receiver keeps. Even if it is closed, that consumer stays
+    /// until its session ends.
+    keeping_consumers: HashMap<SessionId, SubscriptionId>,
     pub(crate) backlog: Backlog<T>,
     /// The deliveries to pass to the client.
     pub(crate) dispatched: Vec<Dispatch>,
@@ -149,7 +151,7 @@ impl<T> Window<T> {
             unreported_overflow: Some(subscribe.destination.clone()),
             stores_attempts: false,
             keeps_messages: false,
-            keepers: HashMap::new(),
+            keeping_consumers: HashMap::new(),
             backlog: Backlog::new(),
             dispatched: Vec::new(),
             events: Vec::new(),
@@ -191,8 +193,8 @@ impl<T> Window<T> {
         }
     }
 
-    /// Returns how many messages are missing to take turns with the postponed ones that the consumers have prefetched.
-    /// Those could otherwise use up all credit for ever.
+    /// Returns how many ordinary messages must still be fetched to alternate with the postponed messages that the
+    /// consumers have prefetched. The postponed messages could otherwise use up all credit for ever.
     fn lookahead(&self) -> usize {
         let turns = self.backlog.dispatched_turns;
         if turns == 0 || self.prefetch() == 0 {
@@ -216,7 +218,7 @@ impl<T> Window<T> {
         self.consumers.values().map(Consumer::room).max().unwrap_or(0)
     }
 
-    /// Returns how many consumers have room for at least as many messages as they hold, and the number of all.
+    /// Returns how many consumers have room for at least as many messages as they hold, and the total number of consumers.
     #[must_use]
     pub fn half_empty_consumers(&self) -> (usize, usize) {
         let is_half_empty = |consumer: &&Consumer<T>| consumer.room() >= consumer.unsettled().max(1);
@@ -300,7 +302,7 @@ impl<T> Window<T> {
     /// Returns `true` if a running or paused listener [keeps the messages](crate::Receiver::keeps_messages).
     #[must_use]
     pub fn is_reserved(&self) -> bool {
-        !self.keepers.is_empty()
+        !self.keeping_consumers.is_empty()
     }
 
     /// Returns `true` if more than one consumer prefetches, in which case only keys guarantee an order.

@@ -69,7 +69,9 @@ impl Connection {
             return Err(endpoint.unreachable(format!("NATS {version} is too old; 2.12 or later is required")));
         }
         endpoint.remember_max_payload(client.max_payload());
-        let (inbox, counter, replies) = (client.new_inbox(), AtomicU64::new(0), Replies::default());
+        let inbox = client.new_inbox();
+        let counter = AtomicU64::new(0);
+        let replies = Replies::default();
         let connection = Arc::new(Self { endpoint, context, client, inbox, counter, replies });
         let inbox = connection.subscribe(format!("{}.*", connection.inbox)).await?;
         // The server reports a refused subscription only now, and the echo must exist by then to be told.

@@ -64,7 +64,8 @@ pub(crate) struct PullReceiver {
     arrived: Vec<Incoming<Tag>>,
     /// The stream positions of the unsettled messages.
     held: HashSet<u64>,
-    /// When the oldest of their acknowledgement timeouts began, at the earliest. `None` while there are none.
+    /// The earliest time at which the acknowledgement timeout of a held message can have begun. `None` while the receiver
+    /// holds no message.
     extended_at: Option<Instant>,
     /// The due times and the positions of the messages that this receiver has left on the server for a retry.
     retries: BTreeSet<(Instant, u64)>,
@@ -103,14 +104,16 @@ struct Pull {
 impl Pull {
     fn new(number: u64, request: BatchConfig, epoch: u64) -> Self {
         let now = Instant::now();
-        let (deadline, check_at) = (now + PULL_TIMEOUT, now + INTERRUPTED_PULL_TIMEOUT);
+        let deadline = now + PULL_TIMEOUT;
+        let check_at = now + INTERRUPTED_PULL_TIMEOUT;
         Self { number, remaining: request.batch, request, deadline, check_at, epoch, is_broken: false }
     }
 
     fn count_message(&mut self) {
         let now = Instant::now();
         self.remaining = self.remaining.saturating_sub(1);
-        (self.deadline, self.check_at) = (now + PULL_TIMEOUT, now + INTERRUPTED_PULL_TIMEOUT);
+        self.deadline = now + PULL_TIMEOUT;
+        self.check_at = now + INTERRUPTED_PULL_TIMEOUT;
     }
 }
 
@@ -124,7 +127,8 @@ impl PullReceiver {
             declared.map_err(|failure| connection.error(&subscription.destination, failure))?;
         let inbox = connection.client.new_inbox();
         let deliveries = connection.subscribe(format!("{inbox}.*")).await?;
-        let (search, config) = (Search::new(&info), info.config);
+        let search = Search::new(&info);
+        let config = info.config;
         let is_unfiltered = subscription.cursor.group.is_some() && consumers::filters(&config) == [">"];
         let is_foreign = consumers::is_foreign(&config, subscription);
         let mut receiver = Self {
@@ -203,7 +207,8 @@ impl PullReceiver {
                 return Break::Unexplained;
             }
         };
-        let (mut found, mut outcome) = (Vec::new(), Break::Unexplained);
+        let mut found = Vec::new();
+        let mut outcome = Break::Unexplained;
         if let Err(failure) = self.search.run(&self.consumer, &info, &known, &mut found).await {
             let reason = format!(
                 "the connection broke while {} was delivering the sequences {} to {}, which cannot be searched for a \
@@ -263,7 +268,7 @@ impl PullReceiver {
         }
     }
 
-    /// Returns the messages that have arrived, with only their attempts left in their `requeues`.
+    /// Returns the messages that have arrived, after subtracting from their `requeues` the deliveries that were not attempts.
     async fn take_arrived(&mut self) -> Vec<Incoming<Tag>> {
         let mut messages = take(&mut self.arrived);
         if self.is_foreign() || messages.iter().all(|message| message.requeues == 0) {
@@ -389,12 +394,12 @@ impl PullReceiver {
         self.config.ack_wait / 3
     }
 
-    /// Returns whether this process has stood still for so long that NATS considers its messages abandoned.
+    /// Returns whether this process has been paused for so long that NATS considers its messages abandoned.
     fn has_lapsed(&self) -> bool {
         self.extended_at.is_some_and(|time| time.elapsed() > self.config.ack_wait)
     }
 
-    /// Gives the messages up if another process can have received them. NATS does not tell whether one has.
+    /// Gives up the held messages if another process may have received them. NATS does not tell whether that has happened.
     async fn resolve_lapse(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         self.extended_at = None;
         if !self.consumer.is_in_use_within(INTERRUPTED_PULL_TIMEOUT).await.unwrap_or(false) {
@@ -412,7 +417,7 @@ impl PullReceiver {
 
     pub(super) async fn extend(&mut self, tags: Vec<&Tag>) -> Result<(), ProviderError> {
         if self.has_lapsed() {
-            // The next `adjust` decides whose messages they are.
+            // The next `adjust` decides whether this process still owns the messages.
             return Ok(());
         }
         self.extended_at = Some(Instant::now());
@@ -507,7 +512,8 @@ impl PullReceiver {
             request.batch = 1;
         }
         let number = self.pull.number + 1;
-        let (reply_to, body) = (format!("{}.{number}", self.inbox), json!(request).to_string());
+        let reply_to = format!("{}.{number}", self.inbox);
+        let body = json!(request).to_string();
         self.pull = Pull::new(number, request, self.consumer.connection.epoch());
         let client = &self.consumer.connection.client;
         let sent = client.publish_with_reply(self.pull_subject.clone(), reply_to, body.into()).await;
@@ -558,7 +564,8 @@ impl PullReceiver {
         }
         let now = Instant::now();
         if now >= self.pull.deadline || self.is_interrupted() {
-            (self.pull.remaining, self.pull.is_broken) = (0, true);
+            self.pull.remaining = 0;
+            self.pull.is_broken = true;
         } else {
             self.pull.check_at = now + INTERRUPTED_PULL_TIMEOUT;
         }

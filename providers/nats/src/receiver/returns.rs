@@ -10,7 +10,8 @@ use crate::consumers::Consumer;
 use crate::error::Failure;
 
 const KEY: &str = "corriere.returns";
-/// Keeps the entry well below the 128 KiB that NATS allows for metadata. The oldest ranges are dropped first.
+/// The maximum number of ranges, which keeps the metadata entry well below the 128 KiB that NATS allows for metadata. The
+/// oldest ranges are dropped first.
 const MAX_RANGES: usize = 2_000;
 /// The most positions in one range, which bounds the work of reading a damaged entry.
 const MAX_RANGE_POSITIONS: u64 = 1_000;

@@ -99,8 +99,10 @@ impl Search {
         held: &HashSet<u64>,
         messages: &mut Vec<Unreadable>,
     ) -> Result<(), Failure> {
-        let (floor, last) = (info.ack_floor.stream_sequence, info.delivered.stream_sequence);
-        let (filters, deadline) = (consumers::filters(&info.config), Instant::now() + SEARCH_TIME);
+        let floor = info.ack_floor.stream_sequence;
+        let last = info.delivered.stream_sequence;
+        let filters = consumers::filters(&info.config);
+        let deadline = Instant::now() + SEARCH_TIME;
         self.found = self.found.split_off(&floor);
         let mut next = self.start(floor);
         while next <= last {

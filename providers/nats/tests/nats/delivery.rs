@@ -8,6 +8,7 @@ use async_nats::jetstream::consumer::pull;
 use corriere::listener::Shutdown;
 use corriere::observability::HealthStatus;
 use corriere::prelude::{ListenerDef, ListenerError};
+use corriere_core::internal::ScheduleInternals;
 use corriere_core::provider::LagGauge;
 use corriere_core::{Clock, Message, Schedule, SendOptions};
 use futures_util::StreamExt;
@@ -107,8 +108,10 @@ async fn oversized_message_is_rejected_but_one_at_the_limit_can_be_dead_lettered
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn subscription_in_use_by_another_connection_is_neither_replaced_nor_deleted() {
     let nats = Nats::start(1, "");
-    let (owner, other) = (connect(&nats.url()).await.unwrap(), connect(&nats.url()).await.unwrap());
-    let (old, new) = (destination("topic://a.>"), destination("topic://a"));
+    let owner = connect(&nats.url()).await.unwrap();
+    let other = connect(&nats.url()).await.unwrap();
+    let old = destination("topic://a.>");
+    let new = destination("topic://a");
     let consumer = owner.create_shared_durable_consumer(&old, "s").await.unwrap();
     assert_fails(other.create_shared_durable_consumer(&new, "s").await, "is in use");
     assert_fails(other.unsubscribe_shared("s").await, "is in use");
@@ -120,7 +123,8 @@ async fn subscription_in_use_by_another_connection_is_neither_replaced_nor_delet
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn lag_is_the_number_of_undelivered_messages() {
     let nats = Nats::start(1, "");
-    let (session, queue) = (connect(&nats.url()).await.unwrap(), destination("lagging"));
+    let session = connect(&nats.url()).await.unwrap();
+    let queue = destination("lagging");
     for _ in 0..3 {
         send(&session, queue.name(), &Message::from_text("m")).await.unwrap();
     }
@@ -201,7 +205,8 @@ async fn often_requeued_message_is_dead_lettered_only_if_a_process_crashes_while
 async fn expired_message_is_dead_lettered() {
     let nats = Nats::start(1, "");
     let session = connect(&nats.url()).await.unwrap();
-    let (clock, time_to_live) = (Clock::system(), Duration::from_millis(1));
+    let clock = Clock::system();
+    let time_to_live = Duration::from_millis(1);
     let options = SendOptions::default().with_time_to_live(time_to_live);
     session.send(&destination("q"), &Message::from_text("stale"), &options).await.unwrap();
     clock.sleep_until(clock.now().saturating_add(time_to_live)).await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use async_nats::HeaderMap;
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::{Config, DiscardPolicy};
+use corriere_core::internal::{MessageInternals, ScheduleInternals};
 use corriere_core::{JmsError, Message, Schedule, Value, identity};
 use futures_util::StreamExt;
 
@@ -20,7 +21,8 @@ fn shop() -> Config {
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn native_client_requests_and_replies_with_plain_messages() {
     let nats = Nats::start(1, "");
-    let (jetstream, session) = (native(&nats).await, connect(&nats.url()).await.unwrap());
+    let jetstream = native(&nats).await;
+    let session = connect(&nats.url()).await.unwrap();
     let consumer = consume(&session, "orders").await.unwrap();
     let mut replies = jetstream.client().subscribe("_INBOX.native").await.unwrap();
     let mut headers = HeaderMap::new();
@@ -86,8 +88,10 @@ async fn consumer_that_would_strand_messages_is_rejected() {
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn no_stream_is_created_on_the_subject_of_a_core_service() {
     let nats = Nats::start(1, "");
-    let (jetstream, session) = (native(&nats).await, connect(&nats.url()).await.unwrap());
-    let (client, message) = (jetstream.client(), Message::from_text("m"));
+    let jetstream = native(&nats).await;
+    let session = connect(&nats.url()).await.unwrap();
+    let client = jetstream.client();
+    let message = Message::from_text("m");
     let mut requests = client.queue_subscribe("prices.*", "service".to_owned()).await.unwrap();
     let service = client.clone();
     tokio::spawn(async move {
@@ -116,7 +120,8 @@ async fn no_stream_is_created_on_the_subject_of_a_core_service() {
 async fn copied_ids_identify_a_message_only_on_the_subject_that_it_was_sent_to() {
     let nats = Nats::start(1, "");
     let url = format!("{}?jms.redeliveryPolicy.maximumRedeliveries=0", nats.url());
-    let (jetstream, session) = (native(&nats).await, connect(&url).await.unwrap());
+    let jetstream = native(&nats).await;
+    let session = connect(&url).await.unwrap();
     let stream = jetstream.create_stream(shop()).await.unwrap();
     let mut message = Message::from_text("order");
     message.set_property("corriereMessageKey", "row 1").unwrap();
@@ -132,7 +137,8 @@ async fn copied_ids_identify_a_message_only_on_the_subject_that_it_was_sent_to()
         jetstream.publish_with_headers(subject, headers, payload.into()).await.unwrap().await.unwrap();
     }
 
-    let (consumer, mut identities) = (consume(&session, "shop.*").await.unwrap(), Vec::new());
+    let consumer = consume(&session, "shop.*").await.unwrap();
+    let mut identities = Vec::new();
     for _ in 0..5 {
         let delivery = next(&consumer).await;
         let sent_id = stored.headers.get("jms-message-id").map(ToString::to_string);
@@ -153,7 +159,8 @@ async fn copied_ids_identify_a_message_only_on_the_subject_that_it_was_sent_to()
 
     // Neither do the ids of a dead letter count in the copies that are made of it.
     let letter = jetstream.get_stream("corriere-queue-DLQ~shop~=2A").await.unwrap().get_raw_message(1).await;
-    let (mut headers, copies) = (letter.unwrap().headers, consume(&session, "parts").await.unwrap());
+    let mut headers = letter.unwrap().headers;
+    let copies = consume(&session, "parts").await.unwrap();
     for id in ["a", "b"] {
         headers.insert("Nats-Msg-Id", id);
         jetstream.publish_with_headers("parts", headers.clone(), "part".into()).await.unwrap().await.unwrap();

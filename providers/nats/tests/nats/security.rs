@@ -25,7 +25,8 @@ async fn user_logs_in_with_a_password_and_is_told_the_missing_permission() {
         |user: &str, password: &str| format!("{}?jms.userName={user}&jms.password={password}", nats.url());
     assert_fails(connect(&url("admin", "wrong")).await, "access denied");
     let consumer = consume(&connect(&url("admin", "a")).await.unwrap(), "orders").await.unwrap();
-    let (sender, message) = (connect(&url("sender", "s")).await.unwrap(), Message::from_text("m"));
+    let sender = connect(&url("sender", "s")).await.unwrap();
+    let message = Message::from_text("m");
     assert_fails(send(&sender, "secrets", &message).await, "may not publish to `secrets`");
     assert_fails(consume(&sender, "orders").await, "may not publish to `$JS.API.STREAM.NAMES`");
     send(&sender, "orders", &message).await.unwrap();
@@ -59,8 +60,10 @@ fn jwt(issuer: &KeyPair, subject: &KeyPair, mut claims: Value) -> String {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn user_logs_in_with_a_credentials_file() {
-    let (operator, user) = (KeyPair::new_operator(), KeyPair::new_user());
-    let (system, account) = (KeyPair::new_account(), KeyPair::new_account());
+    let operator = KeyPair::new_operator();
+    let user = KeyPair::new_user();
+    let system = KeyPair::new_account();
+    let account = KeyPair::new_account();
     let preload = |account: &KeyPair, storage: i64| {
         let limits = json!({ "subs": -1, "data": -1, "payload": -1, "conn": -1, "disk_storage": storage });
         let token = jwt(&operator, account, json!({ "type": "account", "limits": limits }));

@@ -32,7 +32,8 @@ pub(crate) fn group(name: &str) -> Cursor {
 async fn wildcard_queue_has_one_stream_for_its_subjects_and_one_for_their_dead_letters() {
     let nats = Nats::start(1, "");
     let url = format!("{}?jms.redeliveryPolicy.maximumRedeliveries=0", nats.url());
-    let (jetstream, session) = (native(&nats).await, connect(&url).await.unwrap());
+    let jetstream = native(&nats).await;
+    let session = connect(&url).await.unwrap();
     let consumer = consume(&session, "jobs.>").await.unwrap();
     send(&session, "jobs.mail", &Message::from_text("ours")).await.unwrap();
     jetstream.publish("jobs.pdf.7", "native".into()).await.unwrap().await.unwrap();
@@ -59,7 +60,8 @@ async fn wildcard_queue_has_one_stream_for_its_subjects_and_one_for_their_dead_l
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn consumer_is_taken_over_without_changing_it_or_taking_a_native_workers_message() {
     let nats = Nats::start(1, "");
-    let (jetstream, session) = (native(&nats).await, connect(&nats.url()).await.unwrap());
+    let jetstream = native(&nats).await;
+    let session = connect(&nats.url()).await.unwrap();
     let stream = jetstream.create_stream(jobs(RetentionPolicy::WorkQueue)).await.unwrap();
     let config = pull::Config {
         durable_name: Some("workers".to_owned()),
@@ -93,7 +95,8 @@ async fn consumer_is_taken_over_without_changing_it_or_taking_a_native_workers_m
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn new_consumer_begins_at_its_start_position_and_an_unsuitable_one_is_refused() {
     let nats = Nats::start(1, "");
-    let (jetstream, session) = (native(&nats).await, connect(&nats.url()).await.unwrap());
+    let jetstream = native(&nats).await;
+    let session = connect(&nats.url()).await.unwrap();
     let stream = jetstream.create_stream(jobs(RetentionPolicy::Limits)).await.unwrap();
     send(&session, "jobs.mail", &Message::from_text("old")).await.unwrap();
     for (name, start, expected) in [

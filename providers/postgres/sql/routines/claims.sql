@@ -147,7 +147,7 @@ BEGIN
                 FROM unnest(p_ids, p_groups) WITH ORDINALITY AS candidate (id, key, place)
                 WHERE key IS NOT NULL AND key NOT IN (SELECT unnest(p_busy_groups))
             ) AS candidate
-            -- A priority may have put a message before an earlier one of its group.
+            -- A higher priority may have put a message before an earlier one of its group.
             WHERE id = lowest_from_here
             GROUP BY key
         ) AS candidates,
@@ -180,7 +180,7 @@ RETURNS TABLE (level smallint, first_id bigint) LANGUAGE sql STABLE AS $$
 $$;
 
 -- Visits the `p_count` groups whose keys follow `rotation`, and returns those of their first messages that are ready and
--- have the priority `p_level`. Each visit is one look into an index, however many groups and messages wait.
+-- have the priority `p_level`. Each visit is one index lookup, however many groups and messages wait.
 CREATE OR REPLACE FUNCTION corriere.queue_rotate(
     p_queue text, p_floor bigint, p_level smallint, p_count integer, INOUT rotation bigint, OUT ids bigint[]
 ) LANGUAGE plpgsql AS $$
@@ -188,7 +188,7 @@ DECLARE
     v_first record;
 BEGIN
     ids := '{}';
-    -- The floor saves reading dead rows, but a visit would then pass each parked message below it.
+    -- The lower bound on the ids saves reading dead rows, but a visit would then pass each parked message below it.
     IF EXISTS (SELECT FROM corriere.queue_messages WHERE queue = p_queue AND state = 'parked') THEN
         p_floor := 0;
     END IF;
@@ -205,8 +205,8 @@ BEGIN
     END LOOP;
 END $$;
 
--- Locks and returns ready messages in the order of delivery: `p_first`, and then the oldest of each priority in `p_levels`.
--- A locked row stays at its address, which saves a look into the index.
+-- Locks and returns ready messages in the order of delivery: `p_first`, and then the oldest of each priority in
+-- `p_levels`. A locked row stays at its address, which saves an index lookup.
 CREATE OR REPLACE FUNCTION corriere.queue_candidates(
     p_queue text, p_floor bigint, p_first bigint[], p_levels smallint[], p_count integer,
     OUT ids bigint[], OUT addresses tid[], OUT groups bigint[], OUT sizes integer[], OUT has_groups boolean,
@@ -276,7 +276,7 @@ DECLARE
 BEGIN
     parked := 0;
 
-    -- 1. Find candidates.
+    -- 1. Find the candidate messages.
     SELECT array_agg(level), min(first_id) INTO v_levels, lowest FROM corriere.queue_heads(p_queue, p_floor);
     has_more := lowest IS NOT NULL;
     IF NOT has_more THEN
@@ -287,7 +287,7 @@ BEGIN
     END IF;
     v_found := corriere.queue_candidates(p_queue, lowest, v_first, v_levels, p_limit + p_lookahead);
 
-    -- 2. Leave them to the next call if they need the exclusive lock, or if some have been replaced.
+    -- 2. Leave the candidates to the next call if they need the exclusive lock, or if some have been replaced.
     IF v_found.has_groups AND NOT has_groups THEN
         has_groups := true;
         RETURN;
@@ -301,7 +301,7 @@ BEGIN
         RETURN;
     END IF;
 
-    -- 3. Take the first ones that their groups allow.
+    -- 3. Take the first candidates that their groups allow.
     v_claimable := v_found.ids;
     IF v_found.has_groups THEN
         v_claimable := corriere.queue_claimable(p_queue, p_consumer, v_found.ids, v_found.groups, p_busy_groups, p_group_limit);
@@ -322,7 +322,7 @@ BEGIN
         array_agg(corriere.queue_ms_until(due_at)), array_agg(headers), array_agg(body)
     INTO ids, priorities, group_keys, failure_counts, flag_sets, delays_ms, header_sets, bodies FROM claimed;
 
-    -- 4. Park those that were in the way, so that no claim reads them again.
+    -- 4. Park the candidates that were in the way, so that no claim reads them again.
     has_more := cardinality(v_taken) = p_limit OR cardinality(v_taken) < cardinality(v_claimable);
     v_passed := v_found.ids;
     IF has_more THEN

@@ -43,7 +43,7 @@ BEGIN
     RETURN v_count;
 END $$;
 
--- Returns the end of a queue's first delay from `p_from` on. It is over while a retry waits for its turn.
+-- Returns the end of a queue's first delay from `p_from` on. That time is in the past while a retry waits for its turn.
 CREATE OR REPLACE FUNCTION corriere.queue_next_due(p_queue text, p_from timestamptz) RETURNS timestamptz LANGUAGE plpgsql AS $$
 BEGIN
     RETURN least(
@@ -58,8 +58,8 @@ BEGIN
     );
 END $$;
 
--- Makes the scheduled messages of a queue ready that are due, and the `p_retries` retries that have been due the longest.
--- It ignores the delays that ended before `p_from`. Returns the lowest id that has become ready, the number of replaced
+-- Makes ready the due scheduled messages of a queue, and the `p_retries` retries that have been due the longest. It
+-- ignores the delays that ended before `p_from`. Returns the lowest id that has become ready, the number of replaced
 -- messages, the end of the next delay, and whether retries have been left waiting for their turn.
 CREATE OR REPLACE FUNCTION corriere.queue_end_delays(
     p_queue text, p_from timestamptz, p_retries integer,

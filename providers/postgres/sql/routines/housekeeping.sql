@@ -1,7 +1,7 @@
 -- HOUSEKEEPING
 
--- Looks for work in all queues of a process: the lowest ready id of each, and the time until its next delay ends. One look
--- into an index passes all the empty queues up to the next that has messages.
+-- Looks for work in all queues of a process: the lowest ready id of each, and the time until its next delay ends. One
+-- index lookup skips all the empty queues up to the next that has messages.
 CREATE OR REPLACE FUNCTION corriere.queue_poll(
     p_queues text[], OUT ending_clients bigint[], OUT first_ids bigint[], OUT delays_ms bigint[]
 ) LANGUAGE plpgsql AS $$

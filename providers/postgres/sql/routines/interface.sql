@@ -196,7 +196,7 @@ BEGIN
     RETURN convert_to(jsonb_strip_nulls(v_headers || jsonb_build_object('jms-header-types', v_types))::text, 'UTF8');
 END $$;
 
--- Returns the form of a text in a key column of the outbox.
+-- Returns a text in the form that a key column of the outbox stores.
 CREATE OR REPLACE FUNCTION corriere.send_bounded(p_text text) RETURNS text LANGUAGE sql STABLE AS $$
     SELECT CASE
         WHEN octet_length(convert_to(p_text, 'UTF8')) <= 255 THEN p_text

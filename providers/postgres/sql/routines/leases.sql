@@ -182,7 +182,7 @@ BEGIN
         SELECT unnest(p_clients)
         EXCEPT SELECT id FROM corriere.queue_clients WHERE process = p_process AND ending IS NULL AND v_lease IS NOT NULL
     );
-    -- The process has failed to close such a client, or has never learnt that it was opened.
+    -- The process has failed to close the clients that this statement ends, or has never learnt that it was opened.
     UPDATE corriere.queue_clients SET ending = 'lost' WHERE id IN (
         SELECT id FROM corriere.queue_clients
         WHERE process = p_process AND ending IS NULL AND opened_at < now() - v_lease AND id NOT IN (SELECT unnest(p_clients))

@@ -28,7 +28,7 @@ CREATE OR REPLACE FUNCTION corriere.queue_shown_state(
     END
 $$;
 
--- Returns the queues that have messages. Each costs one look into each index, however many messages it has.
+-- Returns the queues that have messages. Each costs one lookup in each index, however many messages it has.
 CREATE OR REPLACE FUNCTION corriere.queue_names() RETURNS SETOF text LANGUAGE plpgsql STABLE AS $$
 DECLARE
     v_queue text COLLATE "C" := '';
@@ -45,8 +45,9 @@ BEGIN
     END LOOP;
 END $$;
 
--- Returns the census, which the first caller renews when it is older than `p_max_age` and than 20 times what it took.
--- It reads at most 50,000 messages of a queue from each index, so that a backlog neither slows it nor hides other queues.
+-- Returns the stored counts of all queues. The first caller renews them when they are older than both `p_max_age` and 20
+-- times the duration of the last count. It reads at most 50,000 messages of a queue from each index, so that a backlog
+-- neither slows it nor hides other queues.
 CREATE OR REPLACE FUNCTION corriere.queue_count(p_max_age interval) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     v_limit constant integer := 50000;
@@ -227,7 +228,7 @@ BEGIN
     RETURN v_ids;
 END $$;
 
--- Ends the delays of messages, and returns their number. One that is due already keeps its place.
+-- Ends the delays of messages, and returns their number. A message that is due already keeps its place.
 CREATE OR REPLACE FUNCTION corriere.queue_run_now(p_queue text, p_state text, p_ids bigint[]) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     v_ids bigint[] := corriere.queue_changeable(p_queue, p_state, p_ids);

@@ -130,7 +130,8 @@ BEGIN
         DELETE FROM corriere.queue_messages WHERE id = v_message.id;
         CONTINUE WHEN NOT FOUND;
         v_groups := v_groups || v_message.group_key;
-        -- As in `queue_send`, the successor takes the place. A key that is sent often would otherwise never get its turn.
+        -- As in `queue_send`, the successor takes the place of the replaced message. A key that is sent often would
+        -- otherwise never get its turn.
         IF v_message.state = 'ready' AND v_successor > v_message.id THEN
             UPDATE corriere.queue_messages SET id = v_message.id WHERE id = (
                 SELECT id FROM corriere.queue_messages
@@ -172,8 +173,8 @@ BEGIN
     );
 END $$;
 
--- Makes the calling transaction notify the consumers of a destination, and returns true, unless another open one notifies.
--- Two such transactions would commit one after the other.
+-- Makes the calling transaction notify the consumers of a destination, and returns true, unless another open transaction
+-- notifies. Two such transactions would commit one after the other.
 CREATE OR REPLACE FUNCTION corriere.queue_try_notify(p_destination text) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
     IF NOT pg_try_advisory_xact_lock(corriere.queue_lock_key('notifier')) THEN

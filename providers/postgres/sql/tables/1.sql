@@ -12,7 +12,7 @@ CREATE TABLE corriere.queue_leases (
     version bigint NOT NULL DEFAULT pg_current_xact_id()::text::bigint,
     renewed_at timestamptz NOT NULL,
     lease interval NOT NULL,
-    -- When somebody first noticed that a whole lease has passed. A renewal still saves it.
+    -- When a process first noticed that a whole lease has passed without a renewal. A late renewal still keeps the lease.
     missed_at timestamptz
 );
 
@@ -24,7 +24,7 @@ CREATE TABLE corriere.queue_clients (
     opened_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     -- `lost` or `crashed`, once no lease covers the client. Any process may then end it.
     ending text,
-    -- Whether its messages have been returned, except for those that an open transaction has locked.
+    -- Whether the client's messages have been returned, except for those that an open transaction has locked.
     has_ended boolean NOT NULL DEFAULT false
 );
 
@@ -36,9 +36,9 @@ CREATE TABLE corriere.queue_receipts (client bigint, request bigint, PRIMARY KEY
 CREATE TABLE corriere.queue_consumers (
     id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     client bigint NOT NULL REFERENCES corriere.queue_clients,
-    -- The request that has opened it.
+    -- The request that has opened the consumer.
     request bigint NOT NULL,
-    -- See `queue_recover`.
+    -- The number of the consumer's recoveries. See `queue_recover`.
     epoch bigint NOT NULL DEFAULT 0,
     queue text COLLATE "C" NOT NULL,
     is_exclusive boolean NOT NULL,
@@ -96,8 +96,8 @@ CREATE TABLE corriere.queue_messages (
     -- keeps it when its retry has had its turn.
     due_at timestamptz,
     state corriere.queue_state NOT NULL,
-    -- `scheduled` or `retrying`, if the message has been that. To an operator it stays so until it runs, and so a purge
-    -- of the waiting messages spares it.
+    -- `scheduled` or `retrying`, if the message has been in that state. An operator sees that state until the message
+    -- runs, and so a purge of the waiting messages spares it.
     delayed_as corriere.queue_state,
     failures integer NOT NULL DEFAULT 0,
     priority smallint NOT NULL,
@@ -112,7 +112,7 @@ CREATE TABLE corriere.queue_messages (
     -- Orders the messages of one replace key. Their ids do not, because a message inherits the id of one that it replaces.
     revision bigint,
     last_error text,
-    -- A JSON object of strings.
+    -- The message's headers, as a JSON object of strings.
     headers text NOT NULL,
     body bytea NOT NULL
 ) WITH (
@@ -158,7 +158,7 @@ CREATE TABLE corriere.queue_replacements (
 CREATE TABLE corriere.send_target (
     id integer PRIMARY KEY CHECK (id = 1),
     broker text NOT NULL,
-    -- Null unless the broker is a schema of this database.
+    -- The schema of the queues. It is null unless the broker is a schema of this database.
     queue_schema text,
     -- The arguments of `send` that the broker cannot honour, and the characters that its destinations cannot have.
     refused_arguments text[] NOT NULL,
@@ -170,7 +170,7 @@ CREATE TABLE corriere.queue_census (
     id integer PRIMARY KEY CHECK (id = 1),
     counted_at timestamptz NOT NULL,
     took interval NOT NULL,
-    -- Whether an operator has changed messages since.
+    -- Whether an operator has changed messages since the count.
     is_outdated boolean NOT NULL,
     counts jsonb NOT NULL
 );

@@ -23,11 +23,12 @@ const INTERVAL: Duration = Duration::from_millis(5);
 const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(2);
 /// Stands for a transaction that has committed, and for a process that has not woken its own receivers.
 const NONE: i64 = 0;
-/// Stands for a transaction of another driver, whose end cannot be observed. It is announced after each of these times.
+/// The id that stands for a transaction of another driver, whose end cannot be observed. Such a transaction is announced
+/// after each of the `UNKNOWN_COMMIT_TIMES`.
 const UNKNOWN: i64 = -1;
 const UNKNOWN_COMMIT_TIMES: [Duration; 3] =
     [Duration::from_millis(10), Duration::from_millis(50), Duration::from_millis(250)];
-/// How long a process leaves its transactions to the announcements, once one of them could not notify.
+/// How long a process leaves its transactions to the announcements, once one of the transactions could not notify.
 const CONTENTION_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
@@ -132,7 +133,8 @@ impl Instance {
         if due.is_empty() {
             return Ok(());
         }
-        let (mut notifications, mut transactions) = (Vec::new(), Vec::new());
+        let mut notifications = Vec::new();
+        let mut transactions = Vec::new();
         for ((destination, transaction), _) in &due {
             let destination = destination.as_ref().map(ToString::to_string).unwrap_or_default();
             notifications.push(format!("{} {destination}", self.process));

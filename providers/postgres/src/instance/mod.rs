@@ -31,7 +31,7 @@ use crate::failure::Failure;
 use crate::migrations::migrate;
 use crate::record::millis;
 use crate::settings::Settings;
-use corriere_database::lease::{Renewal, Witness};
+use corriere_database::lease::{LeaseMonitor, Renewal};
 
 static INSTANCES: Mutex<Vec<Weak<Instance>>> = Mutex::new(Vec::new());
 
@@ -51,7 +51,7 @@ pub(crate) struct Instance {
     /// Whether a probe has shown that `LISTEN` does not work.
     misses_notifications: AtomicBool,
     /// The renewals of this instance's lease, and the leases of the other processes.
-    witness: Mutex<Witness<i64>>,
+    lease_monitor: Mutex<LeaseMonitor<i64>>,
 }
 
 #[derive(Default)]
@@ -84,7 +84,7 @@ impl Instance {
             announcements: Mutex::default(),
             poll_requested: Notify::new(),
             misses_notifications: AtomicBool::new(false),
-            witness: Mutex::new(Witness::new(settings.lease, Instant::now())),
+            lease_monitor: Mutex::new(LeaseMonitor::new(settings.lease, Instant::now())),
         });
         instances.push(Arc::downgrade(&instance));
         instance
@@ -95,7 +95,7 @@ impl Instance {
     }
 
     fn last_renewal(&self) -> Renewal {
-        self.witness.lock().own()
+        self.lease_monitor.lock().own()
     }
 
     pub(crate) fn is_lease_in_doubt(&self) -> bool {
@@ -116,7 +116,7 @@ impl Instance {
             let mut connection = within(self.settings().lease, self.database.connect()).await?;
             // This may wait for the migration of another process.
             within(10 * self.settings().lease, migrate(&mut connection, self.settings())).await?;
-            // A pooler that does not track prepared statements shows that only with a second connection.
+            // A pooler that does not track prepared statements causes errors only with a second connection.
             _ = timeout(self.settings().poll_interval(), connection.close()).await;
             self.is_migrated.store(true, Ordering::Relaxed);
         }
@@ -128,7 +128,8 @@ impl Instance {
         self: &Arc<Self>,
         context: Arc<Context>,
     ) -> Result<Arc<Client>, ProviderError> {
-        let (url, client_id) = (&self.settings().url, context.options().client_id.clone());
+        let url = &self.settings().url;
+        let client_id = context.options().client_id.clone();
         self.migrate().await.map_err(|failure| failure.into_connect_error(url))?;
         let insert = async {
             match self.insert_client(client_id.as_deref()).await {
@@ -154,7 +155,7 @@ impl Instance {
         let mut clients = self.clients.lock();
         clients.all.push(Arc::clone(&client));
         if !std::mem::replace(&mut clients.has_upkeep, true) {
-            *self.witness.lock() = Witness::new(self.settings().lease, Instant::now());
+            *self.lease_monitor.lock() = LeaseMonitor::new(self.settings().lease, Instant::now());
             self.final_id.store(0, Ordering::Release);
             self.database.runtime().spawn(Arc::clone(self).keep_up());
         }
@@ -184,7 +185,7 @@ impl Instance {
             .find(|it| it.context.options().connection == *connection && !it.context.has_ended())
     }
 
-    /// Forgets what may not hold for the server that answers now.
+    /// Forgets what the instance has learnt about the server, because another server may be answering now.
     fn on_reconnected(&self) {
         self.database.mark_stale();
         self.is_migrated.store(false, Ordering::Relaxed);

@@ -21,26 +21,26 @@ use corriere_database::lease::{LeaseRow, patience, renewal_interval, run_on_own_
 /// The number of attempts that can wait at once, which determines their timeout.
 const MAX_ATTEMPTS: u32 = 5;
 
-/// Renews until there are no clients, or the future is dropped. Fails if the thread cannot start, or panics.
+/// Renews the lease until there are no clients, or the future is dropped. Fails if the thread cannot start, or panics.
 pub(super) async fn keep_renewing(instance: Arc<Instance>) -> io::Result<()> {
     run_on_own_thread(Renewer::new(instance).run()).await
 }
 
-/// The answer to an attempt.
+/// The database's answer to an attempt to renew the lease.
 struct Renewal {
     connection: PgConnection,
     sent_at: Instant,
     /// Whether an earlier attempt has failed or is still unanswered.
     is_repeat: bool,
-    /// The clients that had been ended.
+    /// The clients that the lease no longer covers, because they have been ended.
     lost: Vec<i64>,
     /// The leases of the other processes.
     others: Vec<LeaseRow<i64>>,
-    horizon: Horizon,
+    id_watermark: IdWatermark,
 }
 
 /// A message id, and the open transactions that may yet commit a message up to it.
-struct Horizon {
+struct IdWatermark {
     last_id: i64,
     senders: Vec<String>,
 }
@@ -53,25 +53,26 @@ struct Renewer {
     attempts: JoinSet<Result<Renewal, Failure>>,
     next_attempt: Instant,
     /// Why there has been no renewal, from the start of an attempt until one succeeds.
-    obstacle: Option<String>,
+    renewal_problem: Option<String>,
     /// When the instance last had an open connection.
     last_needed: Instant,
-    /// The oldest horizon whose senders have not all ended.
-    horizon: Option<Horizon>,
+    /// The oldest watermark whose senders have not all ended.
+    id_watermark: Option<IdWatermark>,
 }
 
 impl Renewer {
     fn new(instance: Arc<Instance>) -> Self {
-        let (length, now) = (instance.settings().lease, Instant::now());
+        let length = instance.settings().lease;
+        let now = Instant::now();
         Self {
             instance,
             length,
             connection: None,
             attempts: JoinSet::new(),
             next_attempt: now,
-            obstacle: None,
+            renewal_problem: None,
             last_needed: now,
-            horizon: None,
+            id_watermark: None,
         }
     }
 
@@ -95,9 +96,9 @@ impl Renewer {
     }
 
     fn suspend_receivers(&self, is_in_doubt: bool) {
-        let obstacle = self.obstacle.as_deref().unwrap_or("the last renewal is too old");
+        let renewal_problem = self.renewal_problem.as_deref().unwrap_or("the last renewal is too old");
         for watch in self.instance.watches() {
-            watch.set_suspended(is_in_doubt.then(|| format!("cannot renew the lease: {obstacle}")));
+            watch.set_suspended(is_in_doubt.then(|| format!("cannot renew the lease: {renewal_problem}")));
         }
     }
 
@@ -116,39 +117,42 @@ impl Renewer {
     }
 
     fn start_attempt(&mut self, clients: Vec<i64>) {
-        let is_repeat = self.obstacle.is_some();
-        self.obstacle.get_or_insert_with(|| "the database does not answer".to_owned());
+        let is_repeat = self.renewal_problem.is_some();
+        self.renewal_problem.get_or_insert_with(|| "the database does not answer".to_owned());
         self.next_attempt = Instant::now() + patience(self.length);
         let attempt = Box::pin(renew(Arc::clone(&self.instance), self.connection.take(), clients, is_repeat));
         self.attempts.spawn(within(MAX_ATTEMPTS * patience(self.length), attempt));
     }
 
-    fn on_renewed(&mut self, Renewal { connection, sent_at, is_repeat, lost, others, horizon }: Renewal) {
+    fn on_renewed(
+        &mut self,
+        Renewal { connection, sent_at, is_repeat, lost, others, id_watermark }: Renewal,
+    ) {
         self.attempts = JoinSet::new();
         self.connection = Some(connection);
-        self.obstacle = None;
+        self.renewal_problem = None;
         self.next_attempt = sent_at + renewal_interval(self.length);
         for client in self.instance.clients().iter().filter(|client| lost.contains(&client.id)) {
             client.context.fail("its lease has ended, and other consumers may have its messages");
         }
-        let mut witness = self.instance.witness.lock();
-        witness.on_renewed(sent_at, Instant::now(), others);
-        if !witness.lapsed(Instant::now()).is_empty() {
+        let mut lease_monitor = self.instance.lease_monitor.lock();
+        lease_monitor.on_renewed(sent_at, Instant::now(), others);
+        if !lease_monitor.lapsed(Instant::now()).is_empty() {
             self.instance.poll_requested.notify_one();
         }
-        drop(witness);
+        drop(lease_monitor);
         if is_repeat {
             tracing::info!(database = self.instance.settings().url, "reconnected to the database");
-            self.horizon = None;
+            self.id_watermark = None;
             self.instance.on_reconnected();
         }
-        self.advance_final_id(horizon);
+        self.advance_final_id(id_watermark);
     }
 
     fn on_failed(&mut self, failure: &Failure) {
         tracing::debug!(%failure, "cannot renew the lease; retrying");
-        self.obstacle = Some(failure.to_string());
-        // They are broken too, or else they may use up the server's last connections.
+        self.renewal_problem = Some(failure.to_string());
+        // The idle connections are either broken too, or may use up the server's last connections.
         self.instance.database.close_idle();
         if self.attempts.is_empty() {
             self.next_attempt = Instant::now() + renewal_interval(self.length) / 2;
@@ -161,16 +165,18 @@ impl Renewer {
         }
     }
 
-    fn advance_final_id(&mut self, latest: Horizon) {
+    fn advance_final_id(&mut self, latest: IdWatermark) {
         if latest.senders.is_empty() {
-            self.horizon = None;
+            self.id_watermark = None;
             return self.instance.final_id.store(latest.last_id, Ordering::Release);
         }
         let has_ended = |sender: &String| !latest.senders.contains(sender);
-        if let Some(passed) = self.horizon.take_if(|horizon| horizon.senders.iter().all(has_ended)) {
+        if let Some(passed) =
+            self.id_watermark.take_if(|id_watermark| id_watermark.senders.iter().all(has_ended))
+        {
             self.instance.final_id.store(passed.last_id, Ordering::Release);
         }
-        self.horizon.get_or_insert(latest);
+        self.id_watermark.get_or_insert(latest);
     }
 }
 
@@ -187,11 +193,11 @@ async fn renew(
     let statement = instance.database.statement("SELECT * FROM corriere.queue_renew($1, $2)");
     let sent_at = Instant::now();
     let row = only_row(statement.bind(instance.process).bind(clients).run_on(&mut connection).await?)?;
-    let horizon = Horizon { last_id: row.try_get("last_id")?, senders: row.try_get("senders")? };
+    let id_watermark = IdWatermark { last_id: row.try_get("last_id")?, senders: row.try_get("senders")? };
     let mut others = Vec::new();
     for other in row.try_get::<Vec<i64>, _>("others")?.as_chunks().0 {
         let [id, version, length, missed_for] = *other;
         others.push(LeaseRow { id, version, length: duration(length), missed_for: duration(missed_for) });
     }
-    Ok(Renewal { connection, sent_at, is_repeat, lost: row.try_get("lost")?, others, horizon })
+    Ok(Renewal { connection, sent_at, is_repeat, lost: row.try_get("lost")?, others, id_watermark })
 }

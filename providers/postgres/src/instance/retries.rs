@@ -10,7 +10,7 @@ use crate::client::Client;
 use crate::database::{Statement, only_row};
 use crate::failure::Failure;
 
-/// The time for an answer. It doubles whenever it runs out, because the statement may only be slow.
+/// The initial timeout of a statement. The timeout doubles whenever it runs out, because the statement may only be slow.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
@@ -20,7 +20,7 @@ const SHORT_OUTAGE: Duration = Duration::from_secs(3);
 
 /// The attempts of one operation.
 pub(crate) struct Retries {
-    /// The time for the next attempt.
+    /// The timeout of the next attempt.
     pub(crate) timeout: Duration,
     pause: Duration,
     first_failure: Option<Instant>,

@@ -37,7 +37,7 @@ impl Instance {
 
     /// Ends the leases that the rules allow this instance to end, and returns their clients.
     pub(super) async fn end_lapsed_leases(&self) -> Result<Vec<i64>, Failure> {
-        let lapsed = self.witness.lock().lapsed(Instant::now());
+        let lapsed = self.lease_monitor.lock().lapsed(Instant::now());
         let mut clients = Vec::new();
         for lease in lapsed {
             clients.extend(self.end_lease(lease.id, lease.version).await?);
@@ -54,8 +54,8 @@ impl Instance {
         Ok(())
     }
 
-    /// Ends the holder of a client id if its lease has lapsed. Its successor cannot renew a lease of its own first, so it
-    /// only leaves the holder the time to return from an outage.
+    /// Ends the holder of a client id if its lease has lapsed. The new holder has no renewals of its own yet that would
+    /// rule out an outage, so it only gives the old holder time to return from one.
     pub(super) async fn free_client_id(&self, client_id: Option<&str>) -> Result<(), Failure> {
         let statement = self.database.statement("SELECT * FROM corriere.queue_lapsed_holder($1)");
         if let Some(holder) = self.database.fetch_all(statement.bind(client_id)).await?.pop() {

@@ -21,7 +21,8 @@ use crate::record::duration;
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time between two polls while notifications do not arrive.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Such polls pause for at least this multiple of their own duration, so that they do not burden a slow database.
+/// The polls at `FAST_POLL_INTERVAL` pause for at least this multiple of their own duration, so that they do not burden a
+/// slow database.
 const FAST_POLL_PAUSE_FACTOR: u32 = 10;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// The queue in which the scheduled messages of all topics wait.
@@ -72,7 +73,8 @@ impl Instance {
     /// Wakes the receivers that have work, and does the work that belongs to no receiver. Returns the time until the next poll.
     async fn poll(self: &Arc<Self>, sweep_at: &mut Instant) -> Result<Duration, Failure> {
         self.end_abandoned_clients().await?;
-        let (watches, interval) = (self.watches(), self.settings().poll_interval());
+        let watches = self.watches();
+        let interval = self.settings().poll_interval();
         let mut queues: Vec<&str> = watches.iter().map(|watch| watch.queue.as_str()).collect();
         queues.push(SCHEDULED_TOPICS);
         queues.sort_unstable();
@@ -133,7 +135,7 @@ impl Instance {
         Ok(())
     }
 
-    /// Passes a census on to the lag gauges of the consumers. Nothing is counted for those alone.
+    /// Passes the counts of the queues on to the lag gauges of the consumers. The gauges alone never cause a count.
     pub(crate) fn update_lags(&self, queues: &[QueueCounts]) {
         for watch in self.watches() {
             let Some(counts) = queues.iter().find(|counts| counts.queue == watch.queue) else { continue };

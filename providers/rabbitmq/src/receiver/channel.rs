@@ -34,7 +34,7 @@ const MAX_PENDING_COMMANDS: usize = 32;
 
 /// How a message leaves its queue.
 #[derive(Clone, Copy)]
-pub(super) enum Verdict {
+pub(super) enum Disposition {
     Acknowledge,
     /// RabbitMQ passes the message to the queue's dead-letter exchange.
     Reject,
@@ -140,7 +140,8 @@ impl QueueChannel {
         // RabbitMQ 3 requeues the messages of a channel in the order of their consumer tags.
         self.consumers_started += 1;
         let tag = format!("corriere-{:012}", self.consumers_started);
-        let (queue, options) = (self.queue.clone(), BasicConsumeOptions::default());
+        let queue = self.queue.clone();
+        let options = BasicConsumeOptions::default();
         let channel = self.open().await?;
         channel.basic_qos(prefetch, BasicQosOptions::default()).await?;
         let consumer = channel.basic_consume(queue, tag.into(), options, arguments).await?;
@@ -177,8 +178,8 @@ impl QueueChannel {
         self.open().await?.basic_qos(0, BasicQosOptions::default()).await
     }
 
-    pub(super) async fn settle(&mut self, tags: Vec<u64>, verdict: Verdict) -> Result<()> {
-        if let Verdict::Acknowledge = verdict {
+    pub(super) async fn settle(&mut self, tags: Vec<u64>, disposition: Disposition) -> Result<()> {
+        if let Disposition::Acknowledge = disposition {
             return self.ack(tags).await;
         }
         self.backlog.record_acks(tags.len(), tags.len());

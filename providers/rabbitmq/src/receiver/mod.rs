@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::{Cause, LagGauge, ProviderError, SubscriptionKind};
 use corriere_core::{Destination, DiscardReason, Message};
 use corriere_provider_kit::{Incoming, Receiver, Subscription, Window, invalid_destination};
@@ -24,9 +25,9 @@ use lapin::types::ShortString;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::channel::Verdict;
+use self::channel::Disposition;
 use self::reader::{Fetched, QueueReader, TRANSIT_TIMEOUT, Tag};
-use self::returns::{Intake, Returns};
+use self::returns::{FetchMode, Returns};
 use crate::connector::Connector;
 use crate::direct_reply::Replies;
 use crate::error::REPLY_SUCCESS;
@@ -36,9 +37,10 @@ use crate::{letter, message, names};
 
 /// The factor by which a listener may hold more than its workers ask for.
 const OVERSIZE_FACTOR: usize = 4;
-/// The room for waiting retries in a fixed window that nothing can be fetched beyond.
+/// The number of extra messages for waiting retries in a fixed window, if the queue allows no fetching beyond the window.
 const RETRY_ROOM: u16 = 32;
-/// The time between requests to an empty queue from beyond a fixed window. A further consumer might never be served.
+/// The time between two fetches beyond a fixed window while the queue is empty. The receiver polls because an additional
+/// consumer might never be served.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The time between checks whether a window that may grow is what limits its listener. Each takes two round trips.
 const GROWTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -49,7 +51,7 @@ const LAG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A delivery that has not been acknowledged.
 pub(crate) struct Unacked {
-    /// `None` for a direct reply, which RabbitMQ does not track.
+    /// The delivery's tag, or `None` for a direct reply, which RabbitMQ does not track.
     tag: Option<Tag>,
     was_returned: bool,
 }
@@ -76,7 +78,7 @@ pub(crate) struct RabbitReceiver {
     is_only_worker: bool,
     returns: Returns,
     reader: QueueReader,
-    /// Takes the place of the reader, if the queue gets direct replies.
+    /// The source of messages in place of the reader, if the queue gets direct replies.
     replies: Option<Replies>,
     next_growth_check: Instant,
     /// Whether a message has been settled since the listener last paused.
@@ -100,9 +102,9 @@ impl Receiver for RabbitReceiver {
             return Ok(());
         }
         if !self.needs_request(window) {
-            let wakeup = match self.returns.intake {
-                Intake::Isolating(until) => Some(until),
-                Intake::Single | Intake::Prefetching => self.warn_at.or(self.poll_at),
+            let wakeup = match self.returns.fetch_mode {
+                FetchMode::Isolating(until) => Some(until),
+                FetchMode::Single | FetchMode::Prefetching => self.warn_at.or(self.poll_at),
             };
             let delivery = tokio::select! {
                 delivery = self.reader.next() => delivery.map_err(|error| self.connector.report(&error))?,
@@ -122,11 +124,15 @@ impl Receiver for RabbitReceiver {
         tags: Vec<Unacked>,
         window: &mut Window<Unacked>,
     ) -> Result<(), ProviderError> {
-        self.settle(tags, Verdict::Acknowledge, window).await.map_err(|error| self.connector.report(&error))
+        self.settle(tags, Disposition::Acknowledge, window)
+            .await
+            .map_err(|error| self.connector.report(&error))
     }
 
     async fn reject(&mut self, tag: Unacked, window: &mut Window<Unacked>) -> Result<(), ProviderError> {
-        self.settle(vec![tag], Verdict::Reject, window).await.map_err(|error| self.connector.report(&error))
+        self.settle(vec![tag], Disposition::Reject, window)
+            .await
+            .map_err(|error| self.connector.report(&error))
     }
 
     async fn release(
@@ -169,7 +175,7 @@ impl Receiver for RabbitReceiver {
         }
         let prefetch = self.prefetch(window);
         let is_unused = (prefetch == 0 && !window.is_reserved()) || self.reader.is_idle();
-        (self.reader.prefetch() > prefetch && is_unused) || self.is_hoarding(window)
+        (self.reader.prefetch() > prefetch && is_unused) || self.holds_too_many(window)
     }
 
     fn keeps_messages(&self) -> bool {
@@ -273,7 +279,7 @@ impl RabbitReceiver {
     /// Returns the size of a listener's fixed window, whose first worker asks for `wanted` messages.
     fn fixed_size(&self, wanted: u16) -> u16 {
         let Subscription { options, is_exclusive, is_ordered, .. } = &self.subscription;
-        // Each deployment costs every prefetched message a return.
+        // Each deployment returns every prefetched message, which counts towards its delivery limit.
         let may_prefetch = !options.has_default_prefetch || (*is_exclusive && self.returns.are_free());
         let share = if may_prefetch { wanted.max(1) } else { 1 };
         let workers = if *is_exclusive { 1 } else { options.max_workers.try_into().unwrap_or(u16::MAX) };
@@ -312,10 +318,10 @@ impl RabbitReceiver {
         }
         self.receive_buffered(window)?;
         self.poll_at.take_if(|due| *due <= Instant::now());
-        if let Intake::Isolating(until) = self.returns.intake
+        if let FetchMode::Isolating(until) = self.returns.fetch_mode
             && (until <= Instant::now() || !window.has_runnable_messages())
         {
-            self.returns.intake = Intake::Single;
+            self.returns.fetch_mode = FetchMode::Single;
         }
         if self.is_resizable(window) {
             // A message that has failed did not crash the process, but the process can be killed during its delay.
@@ -341,7 +347,7 @@ impl RabbitReceiver {
         if expires
             && prefetch > 0
             && self.reader.prefetch() == 0
-            && self.returns.intake == Intake::Prefetching
+            && self.returns.fetch_mode == FetchMode::Prefetching
         {
             // A paused listener has no demand, but its subscription must not expire.
             self.reader.add_consumer(prefetch).await?;
@@ -398,13 +404,13 @@ impl RabbitReceiver {
         Ok(())
     }
 
-    /// Returns `true` if a listener that was fast has become slow, and should let other processes have its messages. That
-    /// costs them a return, so it happens only once to a message.
-    fn is_hoarding(&self, window: &Window<Unacked>) -> bool {
+    /// Returns `true` if a listener that was fast has become slow, and should let other processes have its messages.
+    /// RabbitMQ counts that as a return, so it happens only once to each message.
+    fn holds_too_many(&self, window: &Window<Unacked>) -> bool {
         // RabbitMQ 3 can requeue at the back, which would change the order of a queue's only worker.
-        let has_rivals =
+        let has_other_consumers =
             self.queue_consumers.load(Ordering::Relaxed) as usize > self.reader.consumers().max(1);
-        let may_reorder = !self.subscription.is_ordered || has_rivals;
+        let may_reorder = !self.subscription.is_ordered || has_other_consumers;
         self.is_advancing
             && window.is_reserved()
             && !self.is_fixed
@@ -418,7 +424,7 @@ impl RabbitReceiver {
     async fn settle(
         &mut self,
         tags: Vec<Unacked>,
-        verdict: Verdict,
+        disposition: Disposition,
         window: &mut Window<Unacked>,
     ) -> lapin::Result<()> {
         self.receive_buffered(window)?;
@@ -430,7 +436,7 @@ impl RabbitReceiver {
         }
         let is_oversized =
             usize::from(self.reader.prefetch()) > OVERSIZE_FACTOR * usize::from(self.prefetch(window));
-        let may_refill = !is_oversized && self.returns.intake == Intake::Prefetching;
+        let may_refill = !is_oversized && self.returns.fetch_mode == FetchMode::Prefetching;
         // Settling a pulled message makes no room in the window.
         let tags: Vec<_> = tags.into_iter().filter_map(|unacked| unacked.tag).collect();
         let makes_room = tags.iter().any(|tag| !tag.is_pulled);
@@ -438,7 +444,7 @@ impl RabbitReceiver {
             self.reader.retire_window();
         }
         let prefetch = if self.is_fixed { self.reader.prefetch() } else { self.prefetch(window) };
-        self.reader.settle(&tags, verdict, prefetch).await
+        self.reader.settle(&tags, disposition, prefetch).await
     }
 
     /// Reports a single active consumer that cannot receive until it settles a message. This is not an error, because
@@ -468,7 +474,7 @@ impl RabbitReceiver {
 
     /// Returns `true` if a local consumer could take a message, but RabbitMQ will send none unless asked.
     fn needs_request(&self, window: &Window<Unacked>) -> bool {
-        if self.replies.is_some() || matches!(self.returns.intake, Intake::Isolating(_)) {
+        if self.replies.is_some() || matches!(self.returns.fetch_mode, FetchMode::Isolating(_)) {
             return false;
         }
         if !self.reader.is_full() || !window.has_demand() {
@@ -478,7 +484,7 @@ impl RabbitReceiver {
         if !self.is_fixed || size == 0 {
             return true;
         }
-        // A listener makes up only for the part of its window that waiting retries occupy.
+        // A listener fetches extra messages only for the part of its window that waiting retries occupy.
         let has_its_share = window.is_reserved()
             && window.has_runnable_messages()
             && window.len() >= size + window.failed_and_waiting().count();
@@ -488,7 +494,7 @@ impl RabbitReceiver {
     /// Starts an AMQP consumer or, if the prefetch window is full, fetches one message from beyond it.
     async fn request(&mut self, window: &mut Window<Unacked>) -> lapin::Result<Supply> {
         let prefetch = self.prefetch(window);
-        if self.returns.intake == Intake::Single {
+        if self.returns.fetch_mode == FetchMode::Single {
             self.reader.retire_window();
             return self.reader.add_consumer(1).await.map(|()| Supply::More);
         }
@@ -527,7 +533,7 @@ impl RabbitReceiver {
         // Workers have been added. A single local consumer gets no second AMQP consumer, because the deliveries to
         // the two would be out of order.
         if prefetch > self.reader.prefetch() && window.has_competing_consumers() && window.has_demand() {
-            // At least half of what is missing, so that the consumers stay few.
+            // A new consumer covers at least half of the missing prefetch, so that the consumers stay few.
             let missing = prefetch - self.reader.prefetch();
             self.reader.add_consumer(room(window).clamp(missing / 2, missing)).await?;
             supply = Supply::More;
@@ -567,7 +573,7 @@ impl RabbitReceiver {
             // A consumer may be opened for each receive, so nothing else remembers that its message has failed.
             incoming.requeues = count;
         }
-        // The kit need not guess at crashes too.
+        // The receiver detects crashes itself, so the kit must not estimate them too.
         incoming.crashes = Some(0);
         match self.returns.give_up(count) {
             Some(cause) => window.dead_letter(incoming, Cause::failure(cause)),
@@ -587,7 +593,8 @@ impl RabbitReceiver {
 /// Converts a delivery, and takes its body.
 fn decode(subscription: &Subscription, delivery: &mut Delivery) -> Message {
     let Delivery { exchange, routing_key, properties, data, .. } = delivery;
-    let (source, key) = (&subscription.destination, routing_key.as_str());
+    let source = &subscription.destination;
+    let key = routing_key.as_str();
     let topic = if source.is_wildcard() { names::matched_topic(source, key) } else { None };
     let mut message = message::decode(topic.unwrap_or_else(|| source.clone()), properties, take(data));
     // For a listener, `x-death` is only history, such as a wait in a delay queue.

@@ -24,18 +24,20 @@ use lapin::types::ShortString;
 use lapin::{Connection, Consumer, Result};
 use tokio::time::{Instant, timeout};
 
-use super::channel::{QueueChannel, Verdict};
+use super::channel::{Disposition, QueueChannel};
 use crate::error::{RESOURCE_LOCKED, reply};
 use crate::message::requeue_count;
 
 /// How long to wait for the messages that are in transit.
 pub(super) const TRANSIT_TIMEOUT: Duration = Duration::from_secs(5);
 const TRANSIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The most consumers that are kept only because their message waits for a retry. Each is a burden on the queue.
+/// The maximum number of consumers that are kept only because their message waits for a retry. Each is a burden on the queue.
 const MAX_SERVED_CONSUMERS: usize = 1_000;
-/// The most consumers that collect returned messages. RabbitMQ 3 requeues those of up to 32 in order.
+/// The maximum number of consumers that collect returned messages. RabbitMQ 3 requeues the messages of up to 32 consumers
+/// in order.
 const MAX_COLLECTORS: usize = 28;
-/// The largest prefetch count of such a consumer, which bounds the new messages that the last one takes.
+/// The largest prefetch count of a consumer that collects returned messages, which bounds the new messages that the last
+/// one takes.
 const MAX_COLLECTOR_PREFETCH: u16 = 32;
 
 /// The identity of an unacknowledged delivery.
@@ -58,7 +60,7 @@ pub(super) struct QueueReader {
     window: Window,
     /// The consumers of earlier windows. They are full, and are cancelled just before one of their messages is settled.
     retired: Vec<Consumer>,
-    /// The last delivery tag that they have had.
+    /// The last delivery tag that the `retired` consumers have had.
     retired_until: u64,
     pull_channel: QueueChannel,
     /// The consumer on the pull channel that waits for one message.
@@ -67,7 +69,8 @@ pub(super) struct QueueReader {
     served: HashMap<u64, Consumer>,
     /// Whether the queue is known to answer [`Self::get`] with [`Fetched::SingleActiveConsumer`].
     pub(super) refuses_get: bool,
-    /// How often the latest delivery had been returned. If at all, further returned messages may be in the queue.
+    /// How often the latest delivery had been returned. If it had been returned at all, further returned messages may be
+    /// in the queue.
     latest_returns: u32,
 }
 
@@ -176,7 +179,8 @@ impl QueueReader {
     /// Only a first delivery shows where they end, so this fills one small window after the other.
     pub(super) async fn collect_returned(&mut self, affordable: u32) -> Result<Vec<(Tag, Delivery)>> {
         let deadline = Instant::now() + TRANSIT_TIMEOUT;
-        let (mut collected, mut prefetch) = (Vec::new(), 1);
+        let mut collected = Vec::new();
+        let mut prefetch = 1;
         for _ in 0..MAX_COLLECTORS {
             while let Some(delivery) = self.next_in_transit(deadline).await? {
                 collected.push(delivery);
@@ -269,10 +273,15 @@ impl QueueReader {
 
     /// Settles `tags`. If that empties a full window whose size is not `prefetch`, ends the window instead of
     /// letting RabbitMQ refill it.
-    pub(super) async fn settle(&mut self, tags: &[Tag], verdict: Verdict, prefetch: u16) -> Result<()> {
+    pub(super) async fn settle(
+        &mut self,
+        tags: &[Tag],
+        disposition: Disposition,
+        prefetch: u16,
+    ) -> Result<()> {
         let (pulled, prefetched) = split(tags);
         self.cancel_served(&pulled).await?;
-        self.pull_channel.settle(pulled, verdict).await?;
+        self.pull_channel.settle(pulled, disposition).await?;
         if prefetched.is_empty() {
             return Ok(());
         }
@@ -290,7 +299,7 @@ impl QueueReader {
         if prefetched.iter().any(|tag| *tag <= self.retired_until) {
             self.cancel_retired().await?;
         }
-        self.window_channel.settle(prefetched, verdict).await
+        self.window_channel.settle(prefetched, disposition).await
     }
 
     /// Ends the prefetch window, and requeues `tags` and the messages in transit in their order of arrival.
@@ -397,7 +406,8 @@ fn tagged(is_pulled: bool, delivery: Delivery) -> (Tag, Delivery) {
 
 /// Returns the delivery tags of the pull channel and those of the window channel.
 fn split(tags: &[Tag]) -> (Vec<u64>, Vec<u64>) {
-    let (mut pulled, mut prefetched) = (Vec::new(), Vec::new());
+    let mut pulled = Vec::new();
+    let mut prefetched = Vec::new();
     for tag in tags {
         if tag.is_pulled {
             pulled.push(tag.delivery_tag);

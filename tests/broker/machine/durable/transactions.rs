@@ -1,9 +1,11 @@
 //! Tests of transactions on durable subscriptions, including across restarts.
 
 use corriere_broker::BrokerConfig;
+use corriere_broker::internal::DestinationStatsInternals;
 use corriere_broker::machine::Machine;
 use corriere_core::provider::{Command, Confirmation, ProviderError};
 use corriere_core::{TransactionId, Xid};
+use corriere_store::internal::LifetimeStatsInternals;
 use corriere_store::{
     DeliveryState, LifetimeStats, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
     RecoveredSubscription, StoredId, SubscriptionName,

@@ -6,6 +6,7 @@ use corriere_broker::OperationCounts as Managed;
 use corriere_broker::machine::{
     AdminAction, AdminRequest, ConnectionKey, Input, MessageOperation, RequestId,
 };
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit, Cursor, Dispatch, SendMessage,
     Subscribe, SubscriptionKind, SubscriptionOptions,

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_broker::internal::DestinationStatsInternals;
 use corriere_broker::machine::{
     Batch, BatchId, ConnectionKey, Discard, Effects, FlowWarning, Input, Machine, PageKey,
     QuarantinedMessage, RequestId,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use corriere_core::attempts::{Attempts, FailureOutcome};
+use corriere_core::internal::JmsErrorInternals;
 use corriere_core::provider::{AckKind, CauseKind, ProviderError};
 use corriere_core::{JmsError, RedeliveryPolicy};
 

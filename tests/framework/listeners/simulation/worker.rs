@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use corriere::listener::Disposition;
 use corriere::listener_container::DeliveryOutcome;
+use corriere_container::internal::DispositionInternals;
 use corriere_container::settlement::{
-    self, Action, Arrival, Custody, Ending, Machine, Remedy, Report, Resolution, Run, Step, Transaction, Turn,
+    self, Action, Arrival, Custody, Ending, Machine, OutputTransaction, Remedy, Report, Resolution,
+    SettlementRun, Step, Turn,
 };
 use corriere_core::JmsError;
 use corriere_core::client::{Access, Rejected, Rejection};
+use corriere_core::internal::JmsErrorInternals;
 use corriere_core::provider::{AckKind, Cause, CauseKind};
 use corriere_tests::random::Random;
 
@@ -479,13 +482,13 @@ impl Worker<'_> {
         answer
     }
 
-    fn send(&mut self, run: Run) -> Vec<Rejection> {
+    fn send(&mut self, run: SettlementRun) -> Vec<Rejection> {
         let mut rejections: Vec<Rejection> = Vec::new();
-        let session = (run.transaction == Transaction::Session).then(|| self.session_transaction());
+        let session = (run.transaction == OutputTransaction::Session).then(|| self.session_transaction());
         let mut transaction = session;
         for (position, (job, outputs)) in self.machine.oldest(run.len).enumerate() {
-            let is_shared = run.transaction == Transaction::Shared;
-            if run.transaction == Transaction::Each || (is_shared && position == 0) {
+            let is_shared = run.transaction == OutputTransaction::Shared;
+            if run.transaction == OutputTransaction::Each || (is_shared && position == 0) {
                 transaction = Some(self.provider.begin());
                 job.transaction = transaction;
             }
@@ -501,14 +504,16 @@ impl Worker<'_> {
         rejections
     }
 
-    fn commit(&mut self, run: Run) -> Vec<Rejection> {
+    fn commit(&mut self, run: SettlementRun) -> Vec<Rejection> {
         let jobs: Vec<_> =
             self.machine.oldest(run.len).map(|(job, _)| (job.transaction, job.messages.clone())).collect();
-        let size = if run.transaction == Transaction::Each { 1 } else { run.len };
+        let size = if run.transaction == OutputTransaction::Each { 1 } else { run.len };
         let mut rejections = Vec::new();
         for (position, jobs) in jobs.chunks(size).enumerate() {
             let transaction = match run.transaction {
-                Transaction::Session => self.transaction.take().unwrap_or_else(|| self.provider.begin()),
+                OutputTransaction::Session => {
+                    self.transaction.take().unwrap_or_else(|| self.provider.begin())
+                }
                 _ => jobs[0].0.expect("the run was sent in a transaction"),
             };
             let acked = if self.scenario.is_transacted() { jobs } else { &[] };
@@ -526,7 +531,7 @@ impl Worker<'_> {
         let result = self.provider.check_connection().and(error.map_or(Ok(()), Err));
         if let (Err(error), Step::Send(run) | Step::Commit(run)) = (&result, &step) {
             let what = if matches!(step, Step::Send(_)) { Rejected::Send } else { Rejected::Commit };
-            let count = if run.transaction == Transaction::Shared { 1 } else { run.len };
+            let count = if run.transaction == OutputTransaction::Shared { 1 } else { run.len };
             let lost = |position| Rejection { position, what, error: error.clone(), is_held: true };
             rejections = (0..count).map(lost).collect();
         }

@@ -22,6 +22,7 @@ pub(crate) use durable::{Definition, Origin};
 pub(crate) use message::{Location, MessageRecord};
 pub(crate) use transaction::{Outcome, TransactionKey};
 
+use corriere_core::internal::MessageInternals;
 use message::Event;
 use transaction::Transaction;
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use corriere::broker::Broker;
 use corriere::core::Clock;
 use corriere_broker::BrokerConfig;
+use corriere_broker::internal::BrokerInternals;
 use corriere_core::RedeliveryPolicy;
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};

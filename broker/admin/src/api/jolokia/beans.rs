@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{BrokerStatus, DestinationStats, DestinationStatus};
 use corriere_core::Destination;
 use corriere_store::DiskUsage;

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{ConsumerStatus, DurableSubscription};
 use corriere_core::{Destination, Selector};
 use serde_json::{Value, json};

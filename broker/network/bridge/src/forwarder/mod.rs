@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::future::pending;
 use std::time::{Duration, Instant};
 
+use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::{
     AckKind, Cause, CauseKind, Command, Credit, Dispatch, MAX_PREFETCH_BYTES, ProviderError,
 };

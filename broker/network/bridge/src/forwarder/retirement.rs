@@ -6,6 +6,7 @@
 
 use std::collections::HashSet;
 
+use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::{Command, MAX_PREFETCH_BYTES, ProviderError};
 use corriere_core::{Destination, JmsError, SubscriptionId};
 

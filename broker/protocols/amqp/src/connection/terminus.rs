@@ -1,5 +1,6 @@
 //! Interprets the source and the target of a link according to the AMQP JMS mapping.
 
+use corriere_core::internal::SelectorInternals;
 use corriere_core::provider::{Command, SubscriptionKind};
 use corriere_core::{Destination, DestinationKind, Selector};
 use fe2o3_amqp_types::messaging::{Modified, Outcome, Source, TerminusDurability};

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{BRIDGE_MESSAGE_ID, DELIVERY_TIME, GROUP_ID, GROUP_SEQUENCE, set_amqp_sections};
 use corriere_core::{Body, DeliveryMode, Destination, Message, Priority, Properties, Timestamp, schedule};
 

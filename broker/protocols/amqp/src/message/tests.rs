@@ -1,4 +1,5 @@
 use corriere_core::client::set_send_headers;
+use corriere_core::internal::MessageInternals;
 use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE, MapBody, StreamBody, set_amqp_sections};
 use corriere_core::schedule::REPEAT;
 use corriere_core::{Body, Destination, Message, Priority, SendOptions, Timestamp, Value as JmsValue};

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_amqp::Amqp;
+use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, DestinationPolicy, DestinationStats};
 use corriere_core::{Clock, ConnectionId, Destination};
 use corriere_net::{BrokerContext, Listener, Network};

@@ -20,6 +20,7 @@ use axum::extract::RawQuery;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
+use corriere_core::internal::SelectorInternals;
 use corriere_core::{Clock, Selector};
 use corriere_net::SMALL_FRAME_BYTES;
 use corriere_net::driver::Meter;

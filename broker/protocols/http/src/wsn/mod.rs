@@ -20,6 +20,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::ProviderError;
 use corriere_core::soap::{Envelope, Fault, FaultCode, Version};
 use corriere_core::{Destination, Message, Properties, Timestamp, xml};

@@ -7,6 +7,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::internal::ClockInternals;
 use corriere_core::{Clock, Destination, Timestamp};
 use corriere_net::shutdown_requested;
 use parking_lot::Mutex;

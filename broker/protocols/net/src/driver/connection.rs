@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use corriere_core::Clock;
+use corriere_core::internal::ClockInternals;
 use corriere_core::provider::Receipt;
 use corriere_socket::{
     Error, ReadEvent, Reader, SMALL_FRAME_BYTES, UNMETERED_BYTES, WriteEvent, Writer, metered,

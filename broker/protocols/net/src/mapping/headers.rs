@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{FORWARDED_FROM, FromValue, GROUP_SEQUENCE};
 use corriere_core::{DeliveryMode, Message, Priority, Properties, Timestamp, Value};
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use corriere_core::internal::UrlOptionErrorInternals;
 use corriere_core::nearest::nearest;
 use corriere_core::provider::Provider;
 use corriere_core::url_option::UrlOptionError;

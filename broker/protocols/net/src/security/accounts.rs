@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use corriere_core::Destination;
+use corriere_core::internal::ClockInternals;
 use corriere_core::provider::ProviderConnection;
 use corriere_core::virtual_topics::VirtualTopics;
 use parking_lot::Mutex;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use corriere_core::advisory::CONSUMER_TOPICS;
+use corriere_core::internal::MessageInternals;
 use corriere_core::provider::{
     AcceptorCommand, AccessCheck, Capabilities, Command, MailboxCommand, ProviderConnection, ProviderError,
     Receipt, SubscriptionKind,

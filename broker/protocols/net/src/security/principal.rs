@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use corriere_core::Destination;
+use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::{MAILBOX_TOPIC_PREFIX, ProviderError};
 use thiserror::Error;
 use tokio::sync::watch;

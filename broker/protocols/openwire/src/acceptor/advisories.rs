@@ -14,6 +14,7 @@ use corriere_activemq::conversion::advisory::destination_info;
 use corriere_activemq::primitive::PrimitiveMap;
 use corriere_activemq::structures::{self as wire, DestinationOperation};
 use corriere_core::advisory::is_advisory_topic;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Destination, DestinationKind, Message};
 use parking_lot::Mutex;
 

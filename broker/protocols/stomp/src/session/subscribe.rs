@@ -1,6 +1,7 @@
 //! Translates the headers of a `SUBSCRIBE` frame into a provider subscription.
 
 use corriere_core::destination::MAXIMUM_PREFETCH;
+use corriere_core::internal::{DestinationInternals, SelectorInternals};
 use corriere_core::nearest::{did_you_mean, nearest};
 use corriere_core::provider::{Command, Credit, Cursor, Subscribe, SubscriptionKind, SubscriptionOptions};
 use corriere_core::{Destination, Selector, SubscriptionId};

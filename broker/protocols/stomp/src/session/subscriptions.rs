@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt;
 
+use corriere_core::internal::MessageInternals;
 use corriere_core::provider::{AckKind, Command, Dispatch, Event, Receipt};
 use corriere_core::{Destination, SubscriptionId};
 use corriere_net::driver::Writer;

@@ -2,6 +2,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use corriere_core::id::Xid;
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::message::Priority;
 use corriere_core::{ConnectionId, Destination, Timestamp};
 use corriere_simulation::{CrashMode, Fault, Operation as FileOperation, SimFileSystem};

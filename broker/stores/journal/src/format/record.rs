@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_core::id::Xid;
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::{ConnectionId, Message, Timestamp};
 use corriere_store::codec::fields::{
     DecodeError, FieldReader, TooLong, put_attributes, put_bytes, put_option, put_u32, put_u64,

@@ -22,9 +22,7 @@ use thiserror::Error;
 pub use dump::{DumpReport, dump};
 pub use explain::explain;
 pub use repair::{RepairReport, repair};
-#[doc(hidden)]
 pub use verify::unused_record_kinds;
-#[doc(hidden)]
 pub use verify::verify_messages;
 pub use verify::{VerifyReport, verify};
 

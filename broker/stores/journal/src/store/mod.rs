@@ -107,7 +107,6 @@ impl JournalStore {
     /// # Errors
     /// See [`JournalStore::open`].
     #[expect(clippy::needless_pass_by_value, reason = "the store takes ownership of the file system")]
-    #[doc(hidden)]
     pub fn open_stepwise(files: Arc<dyn FileSystem>, options: JournalOptions) -> Result<Self, OpenError> {
         let core = Arc::new(Core::open(&files, options, true)?);
         Ok(Self { core, threads: None, is_closed: Mutex::new(false) })
@@ -117,27 +116,23 @@ impl JournalStore {
     ///
     /// Each call commits the queued write batches and then executes the queued message loads. If no batches
     /// are queued, the call fsyncs any unsynced earlier writes.
-    #[doc(hidden)]
     pub fn step(&self) {
         self.core.step();
     }
 
     /// Preallocates segments, and notifies watchers if a full store has free space again.
-    #[doc(hidden)]
     pub fn housekeep(&self) {
         self.core.housekeep();
     }
 
     /// Queues one round of index paging and compaction in a store opened with
     /// [`JournalStore::open_stepwise`]. The next call to [`JournalStore::step`] performs the queued writes.
-    #[doc(hidden)]
     pub fn compact(&self) {
         self.core.maintenance.page_out();
         self.core.maintenance.compact(|_| true);
     }
 
     /// Makes one pass of the scrubber at full speed, in a store opened with [`JournalStore::open_stepwise`].
-    #[doc(hidden)]
     #[must_use]
     pub fn scrub(&self) -> ScrubStatus {
         self.core.scrubber.hurry();

@@ -11,7 +11,6 @@ use crate::checkpoint::Scratch;
 use crate::directory::Directory;
 use crate::replica::{Export, ExportedFile};
 
-#[doc(hidden)]
 impl JournalStore {
     /// Returns the current contents of the store. Open transactions are left out.
     ///

@@ -8,6 +8,7 @@ mod writing;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::{ConnectionId, Destination, Message};
 use corriere_simulation::SimFileSystem;
 use corriere_store::{Addressee, DeliveryState, EnqueueReason, StoreOperation, StoreTransaction, StoredId};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_core::id::Xid;
+use corriere_core::internal::{ConnectionIdInternals, MessageInternals, PropertiesInternals};
 use corriere_core::message::{
     Body, BytesBody, DeliveryMode, MapBody, ObjectBody, Priority, StreamBody, Value, set_amqp_sections,
 };

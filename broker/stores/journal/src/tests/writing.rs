@@ -2,6 +2,7 @@
 
 use std::io;
 
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_simulation::{CrashMode, Fault, Operation};
 use corriere_store::StoreError;
 

@@ -1,5 +1,8 @@
 //! The leases that this process holds in a data source. [`corriere_database::lease`] has the rules.
 //!
+//! This folder may touch the lease rows of `corriere_service`, and tell `failover` that connections are dead. It knows
+//! nothing of the work that a lease guards.
+//!
 //! A lease is a row of `corriere_service`:
 //!
 //! | Column | Content |
@@ -31,33 +34,34 @@ use crate::database::columns::{bounded, millis, text};
 /// The end of a query for all leases, to which conditions can be added with `AND`.
 pub(crate) const LEASE_ROWS: &str = "FROM corriere_service WHERE kind = 'lease'";
 
-/// What tells the row of a lease from that of an earlier or a later one on the same resource.
+/// The values that distinguish the row of a lease from the row of an earlier or a later lease on the same resource.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct RowKey {
     pub(super) name: String,
     pub(super) content: String,
 }
 
-/// What a guard and the renewer share.
+/// The state of one lease of this process, which its `Guard` and the renewer share.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct HeldLease {
     pub(super) key: RowKey,
     pub(super) renewal: Mutex<Renewal>,
     pub(super) lost: CancellationToken,
 }
 
-/// The leases of this process, and whether it needs the renewer.
+/// The leases of this process, and whether the process needs the renewer.
 #[derive(Debug, Default)]
 pub(super) struct HeldLeases(pub(super) Mutex<State>);
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    pub(super) held: Vec<Arc<Held>>,
+    pub(super) held: Vec<Arc<HeldLease>>,
     /// The leases whose rows may still exist, although nobody needs them.
     pub(super) released: Vec<RowKey>,
     /// Whether the renewer runs even without a lease.
     is_pinned: bool,
-    /// Until when it does so to end a lease for which this process is waiting.
+    /// The time until which the renewer runs even without a lease, in order to end another holder's lease that this process
+    /// waits for.
     watches_until: Option<Instant>,
     has_renewer: bool,
 }
@@ -67,7 +71,7 @@ impl HeldLeases {
         self.0.lock().has_renewer
     }
 
-    /// Returns whether the renewer must go on. If not, the next demand starts a new one.
+    /// Returns whether the renewer must keep running. If it need not, the next call of `with_renewer` starts a new renewer.
     pub(super) fn keeps_renewer(&self) -> bool {
         let mut state = self.0.lock();
         state.has_renewer = state.is_pinned || state.needs_rows();
@@ -113,7 +117,8 @@ impl Database {
         });
     }
 
-    /// Begins a lease of `length`, which is the only one on `resource` if there is one. Returns `None` if that has a lease.
+    /// Begins a lease of `length`. If a `resource` is given, the lease is exclusive, and the result is `None` while the
+    /// resource has another lease.
     pub(crate) async fn begin_lease(
         &self,
         resource: Option<&str>,
@@ -125,8 +130,8 @@ impl Database {
             content: format!("{} {id}", millis(length)),
         };
         let renewal = Mutex::new(Renewal { length, sent_at: Instant::now() });
-        let held = Arc::new(Held { key, renewal, lost: CancellationToken::new() });
-        // If the answer is lost, dropping the guard deletes the row.
+        let held = Arc::new(HeldLease { key, renewal, lost: CancellationToken::new() });
+        // The guard exists before the insert, so that dropping it deletes the row if the database's answer is lost.
         let guard = Guard { database: self.clone(), id, held };
         self.watch_leases();
         let rows = "INTO corriere_service (kind, name, content, version, expires_at) VALUES ('lease', ?, ?, {now}, ?)";
@@ -143,7 +148,7 @@ impl Database {
         Ok(Some(Arc::new(guard)))
     }
 
-    /// Returns `statement`, which ends in a condition on leases, for only the rows `keys`.
+    /// Restricts `statement`, which must end in a condition on leases, to the rows with the given `keys`.
     pub(super) fn for_leases(&self, statement: &str, keys: &[RowKey]) -> Statement<'static> {
         let marks = if keys.is_empty() { "NULL".to_owned() } else { vec!["?"; keys.len()].join(", ") };
         let mut statement =
@@ -188,7 +193,7 @@ impl Leases for Database {
 struct Guard {
     database: Database,
     id: String,
-    held: Arc<Held>,
+    held: Arc<HeldLease>,
 }
 
 impl Guard {
@@ -196,7 +201,7 @@ impl Guard {
         *self.held.renewal.lock()
     }
 
-    /// Stops the renewals, and leaves the row to the next deletion.
+    /// Stops renewing the lease, and adds its row to those that the next deletion of released leases removes.
     fn give_up(&self) {
         self.held.lost.cancel();
         self.database.with_renewer(|state| {

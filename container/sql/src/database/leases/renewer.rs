@@ -1,16 +1,17 @@
-//! Renews this process's leases on a thread and a connection of its own, and ends those of dead instances.
+//! Renews this process's leases on a dedicated thread and connection, and ends the leases of dead instances.
 //!
-//! Its rounds also show when connections have died without being closed. A time limit cannot tell that: a statement may be
-//! slow, a handler may run for hours, and a full pooler answers nobody. The data source's connections count as dead if
+//! The renewer's rounds also show when connections have died without being closed. A time limit cannot detect that: a
+//! statement may be slow, a handler may run for hours, and a full pooler answers nobody. The data source's connections
+//! count as dead if
 //!
-//! - this one stays silent although a new one works, and one of the pool's is dead too, or
-//! - this one has ended, and a new one leads to another server.
+//! - the renewer's connection stays silent although a new one works, and a connection of the pool is dead too, or
+//! - the renewer's connection has ended, and a new one leads to another server.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use corriere_database::Dialect;
-use corriere_database::lease::{LeaseRow, Witness, max_missed, patience, renewal_interval};
+use corriere_database::lease::{LeaseMonitor, LeaseRow, max_missed, patience, renewal_interval};
 use parking_lot::Mutex;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Connection, Executor, Row};
@@ -24,63 +25,64 @@ use crate::database::service_store::FOREVER_MILLIS;
 
 /// The time for a new connection and its first round.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the leases are read while there are none. The rounds in between only ping.
-const IDLE_LOOK_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the renewer reads the lease rows while it knows of no lease. The rounds in between only ping.
+const IDLE_READ_INTERVAL: Duration = Duration::from_secs(10);
 
 struct Renewer {
     database: Database,
-    witness: Mutex<Witness<RowKey>>,
-    next_look: Mutex<Instant>,
+    monitor: Mutex<LeaseMonitor<RowKey>>,
+    next_read: Mutex<Instant>,
 }
 
-struct Contact {
+struct RenewerSession {
     connection: AnyConnection,
-    /// A text that differs between servers.
+    /// A text that identifies the server at the other end of `connection`.
     server: String,
 }
 
-/// Runs until this process neither holds a lease nor watches one.
+/// Runs the renewer until this process neither holds a lease nor watches one.
 pub(super) async fn keep_renewing(database: Database) {
     let length = database.lease_length();
     let renewer = Renewer {
         database,
-        witness: Mutex::new(Witness::new(length, Instant::now())),
-        next_look: Mutex::new(Instant::now()),
+        monitor: Mutex::new(LeaseMonitor::new(length, Instant::now())),
+        next_read: Mutex::new(Instant::now()),
     };
-    let mut contact = renewer.connect().await;
+    let mut session = renewer.connect().await;
     loop {
-        let next_round = renewer.witness.lock().own().sent_at + renewal_interval(length);
+        let next_round = renewer.monitor.lock().own().sent_at + renewal_interval(length);
         sleep_until(next_round.into()).await;
         if !renewer.database.0.leases.keeps_renewer() {
-            _ = timeout(PING_TIMEOUT, contact.connection.close()).await;
+            _ = timeout(PING_TIMEOUT, session.connection.close()).await;
             return;
         }
-        contact = renewer.renew(contact).await;
+        session = renewer.renew(session).await;
     }
 }
 
 impl Renewer {
-    /// Completes one round, on a new connection if that of `contact` fails, and returns the one that works.
-    async fn renew(&self, mut contact: Contact) -> Contact {
+    /// Completes one round of renewals, on a new connection if the connection of `session` fails. Returns the session that works.
+    async fn renew(&self, mut session: RenewerSession) -> RenewerSession {
         let asked_at = Instant::now();
-        let overtaker = {
+        let replacement = {
             // A late round is not abandoned, which would cost it its place in a pooler's queue.
-            let round = pin!(self.round(&mut contact.connection));
+            let round = pin!(self.round(&mut session.connection));
             tokio::select! {
                 biased;
                 result = round => result.map(|()| None),
-                new = self.overtake(), if self.database.dialect() != Dialect::Sqlite => Ok(Some(new)),
+                new = self.connect_replacement(), if self.database.dialect() != Dialect::Sqlite => Ok(Some(new)),
             }
         };
-        let former_server = std::mem::take(&mut contact.server);
-        let (new, was_silent) = match overtaker {
-            Ok(None) => return Contact { server: former_server, ..contact },
+        let former_server = std::mem::take(&mut session.server);
+        let (new, was_silent) = match replacement {
+            Ok(None) => return RenewerSession { server: former_server, ..session },
             Ok(Some(new)) => (new, true),
             Err(error) => {
                 tracing::debug!(%error, "cannot renew the leases; retrying");
-                // The operating system has given up, which it does not for a connection that only waits for an answer.
+                // An I/O error this late means that the operating system has given up on the connection. It does not give
+                // up on a live connection that only waits for an answer.
                 let was_silent = matches!(error, sqlx::Error::Io(_)) && asked_at.elapsed() > PING_TIMEOUT;
-                drop(contact);
+                drop(session);
                 (self.connect().await, was_silent)
             }
         };
@@ -91,21 +93,21 @@ impl Renewer {
         new
     }
 
-    /// Returns a new connection that has completed a round well before the late one, which may only have stood still with
-    /// the whole server.
-    async fn overtake(&self) -> Contact {
+    /// Opens a new connection while a round is late, and returns it some time after its own first round. The late round
+    /// gets that time to finish, because the whole server may only have stalled.
+    async fn connect_replacement(&self) -> RenewerSession {
         let patience = patience(self.database.lease_length());
         sleep(patience).await;
-        let contact = self.connect().await;
+        let session = self.connect().await;
         sleep(patience).await;
-        contact
+        session
     }
 
-    /// Tries until a new connection has completed a round. The relay and the health check report the outage.
-    async fn connect(&self) -> Contact {
+    /// Connects repeatedly until a new connection has completed a round. The relay and the health check report the outage.
+    async fn connect(&self) -> RenewerSession {
         loop {
             match timeout(CONNECT_TIMEOUT, self.try_connect()).await {
-                Ok(Ok(contact)) => return contact,
+                Ok(Ok(session)) => return session,
                 Ok(Err(error)) => tracing::debug!(%error, "cannot renew the leases; retrying"),
                 Err(_) => {}
             }
@@ -113,7 +115,7 @@ impl Renewer {
         }
     }
 
-    async fn try_connect(&self) -> sqlx::Result<Contact> {
+    async fn try_connect(&self) -> sqlx::Result<RenewerSession> {
         let identify = match self.database.dialect() {
             Dialect::Postgres => "SELECT EXTRACT(EPOCH FROM pg_postmaster_start_time())::text",
             Dialect::MySql => "SELECT CONCAT(@@hostname, ':', @@port)",
@@ -122,24 +124,24 @@ impl Renewer {
         let mut connection = self.database.connect().await?;
         let server = text(&connection.fetch_one(identify).await?, 0)?;
         self.round(&mut connection).await?;
-        Ok(Contact { connection, server })
+        Ok(RenewerSession { connection, server })
     }
 
-    /// Renews all leases of this process with one statement, and reads those of the others with another.
+    /// Renews all leases of this process with one statement, and reads the leases of all instances with a second statement.
     async fn round(&self, connection: &mut AnyConnection) -> sqlx::Result<()> {
         let database = &self.database;
         let sent_at = Instant::now();
-        let has_work = database.0.leases.0.lock().needs_rows() || self.witness.lock().has_others();
-        if !has_work && sent_at < *self.next_look.lock() {
+        let has_work = database.0.leases.0.lock().needs_rows() || self.monitor.lock().has_others();
+        if !has_work && sent_at < *self.next_read.lock() {
             connection.ping().await?;
-            self.witness.lock().on_renewed(sent_at, Instant::now(), Vec::new());
+            self.monitor.lock().on_renewed(sent_at, Instant::now(), Vec::new());
             return Ok(());
         }
-        *self.next_look.lock() = sent_at + IDLE_LOOK_INTERVAL;
+        *self.next_read.lock() = sent_at + IDLE_READ_INTERVAL;
         let held = database.0.leases.0.lock().held.clone();
         let own: Vec<_> = held.iter().map(|held| held.key.clone()).collect();
-        // A witness must prove that it can write too, even if it has nothing to renew.
-        if !own.is_empty() || self.witness.lock().has_others() {
+        // A process that may end the leases of others must prove that it can write, even if it has nothing to renew.
+        if !own.is_empty() || self.monitor.lock().has_others() {
             let renew = format!(
                 "UPDATE corriere_service SET version = {{now}}, expires_at = {FOREVER_MILLIS} WHERE kind = 'lease'"
             );
@@ -159,7 +161,7 @@ impl Renewer {
         }
         others.retain(|(row, _)| !own.contains(&row.id));
         let (rows, newly_missed): (Vec<_>, Vec<_>) = others.into_iter().unzip();
-        self.witness.lock().on_renewed(sent_at, Instant::now(), rows.clone());
+        self.monitor.lock().on_renewed(sent_at, Instant::now(), rows.clone());
 
         for (row, _) in rows.iter().zip(newly_missed).filter(|(_, is_newly_missed)| *is_newly_missed) {
             let mark = format!(
@@ -180,7 +182,7 @@ impl Renewer {
             self.database.for_leases(&delete, &released).execute(&mut *connection).await?;
             state.lock().released.retain(|key| !released.contains(key));
         }
-        let lapsed = self.witness.lock().lapsed(Instant::now());
+        let lapsed = self.monitor.lock().lapsed(Instant::now());
         for row in lapsed {
             if self.change_unrenewed(connection, &delete, &row).await? {
                 tracing::info!(lease = row.id.name, "taking over from an instance whose lease has lapsed");
@@ -189,7 +191,8 @@ impl Renewer {
         Ok(())
     }
 
-    /// Applies `statement` to a lease unless that has been renewed since `row` was read. Returns whether it did.
+    /// Applies `statement` to the lease in `row`, unless the lease has been renewed since `row` was read. Returns whether
+    /// the statement has changed the lease.
     async fn change_unrenewed(
         &self,
         connection: &mut AnyConnection,
@@ -203,7 +206,8 @@ impl Renewer {
     }
 }
 
-/// Returns a lease, and whether nobody has noticed yet that a whole length has passed since its renewal.
+/// Returns the lease in `row`, and whether it is newly missed: a whole length has passed since its renewal, and no instance
+/// has marked it yet.
 fn read_row(row: &AnyRow) -> sqlx::Result<(LeaseRow<RowKey>, bool)> {
     let id = RowKey { name: text(row, 0)?, content: text(row, 1)? };
     let length = duration(id.content.split(' ').next().and_then(|text| text.parse().ok()).unwrap_or(0));
@@ -215,7 +219,8 @@ fn read_row(row: &AnyRow) -> sqlx::Result<(LeaseRow<RowKey>, bool)> {
     Ok((LeaseRow { id, version, length, missed_for }, is_newly_missed))
 }
 
-/// Replaces the connections that were open at `asked_at`, and cancels the handlers that use them, unless one of them works.
+/// Replaces the connections that were open at `asked_at`, and cancels the handlers that use them. Does nothing if the
+/// server has not moved and one of those connections still works.
 async fn replace_connections(database: Database, asked_at: Instant, has_moved: bool) {
     if has_moved || !database.has_working_connection_from(asked_at).await {
         tracing::warn!(database = %database.source(), "the connections to the database are dead; replacing them");

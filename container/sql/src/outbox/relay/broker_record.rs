@@ -8,6 +8,7 @@ use std::error::Error as StdError;
 use std::time::Duration;
 
 use corriere_core::ConnectionFactory;
+use corriere_core::internal::ConnectionFactoryInternals;
 use parking_lot::Mutex;
 use sqlx::Row;
 use tokio::time::{Instant, sleep, timeout};
@@ -22,13 +23,13 @@ pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time without a renewal after which an embedded broker counts as gone.
 const MAX_SILENCE: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the new broker of a move has to accept a connection. A `failover:` URL would wait for ever.
+/// How long the new broker has to accept a connection when a data source moves to it. A `failover:` URL would wait forever.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The broker of a data source.
 #[derive(Debug)]
 pub(crate) struct BrokerName {
-    /// The broker's addresses, separated by commas. Two names with a common one mean the same broker.
+    /// The broker's addresses, separated by commas. Two names that have an address in common mean the same broker.
     pub(crate) name: String,
     /// The recorded name that this one may replace.
     pub(crate) previous: Option<String>,
@@ -72,7 +73,8 @@ impl BrokerRecord {
     ) -> Result<Self, Box<dyn StdError + Send + Sync>> {
         let own = BrokerName { name: columns::bounded(own.name), ..own };
         let record = Self { recorded: Mutex::new(own.name.clone()), own, database };
-        let (start, mut first_renewal) = (Instant::now(), None);
+        let start = Instant::now();
+        let mut first_renewal = None;
         loop {
             let entry = record.read().await.map_err(record.database.source().error("query"))?;
             let has_renewed = *first_renewal.get_or_insert(entry.renewed_at) != entry.renewed_at;
@@ -93,7 +95,7 @@ impl BrokerRecord {
         }
     }
 
-    /// Fails unless the new broker accepts a connection, because a move stops the relays of the `recorded` one.
+    /// Fails unless the new broker accepts a connection, because a move stops the relays that publish to the `recorded` broker.
     async fn check_connection(&self, factory: &ConnectionFactory, recorded: &str) -> Result<(), String> {
         let factory = factory.clone().without_client_id();
         let reason = match timeout(CONNECT_TIMEOUT, factory.create_connection()).await {
@@ -159,7 +161,7 @@ impl BrokerRecord {
     async fn read(&self) -> sqlx::Result<Entry> {
         let select = "SELECT broker, broker_renewed_at, {now} - broker_renewed_at FROM corriere_outbox_lease";
         let Some(row) = self.database.fetch_optional(self.database.statement(select)).await? else {
-            // Somebody has emptied the tables.
+            // The table's only row is missing, so somebody has emptied the tables.
             add_lease_row(&self.database).await?;
             return Ok(Entry { name: String::new(), renewed_at: 0, silence: Duration::ZERO });
         };
@@ -176,8 +178,9 @@ impl BrokerRecord {
     }
 
     fn conflict(&self, entry: &Entry) -> String {
-        let (database, recorded, BrokerName { name, data_source, .. }) =
-            (self.database.source(), &entry.name, &self.own);
+        let database = self.database.source();
+        let recorded = &entry.name;
+        let BrokerName { name, data_source, .. } = &self.own;
         let table = format!("data_sources.{data_source}");
         let replace = if entry.is_embedded() {
             "to replace that broker, stop its application first".to_owned()

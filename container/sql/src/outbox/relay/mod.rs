@@ -1,7 +1,7 @@
 //! The outbox's background tasks, which publish pending messages, measure the publishing lag, delete old inbox keys
 //! and watch the database.
 //!
-//! This folder uses the data source's own connections and the broker, and never an application's transaction.
+//! This folder may touch the data source's own connections and the broker, but never an application's transaction.
 
 pub(crate) mod broker_record;
 mod publish;
@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{AcknowledgeMode, Connection, Session};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -31,9 +32,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// other destinations.
 const REJECTIONS_TO_SUSPEND: usize = 10;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
-/// The time without work after which the relay rests.
+/// The time without work after which the relay rests, which means that it polls at the `resting_poll_interval`.
 const TIME_UNTIL_REST: Duration = Duration::from_secs(5);
-/// The time until the next search for expired inbox keys, if there were none.
+/// The time until the next search for expired inbox keys, if the previous search has found none.
 const KEY_SEARCH_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The settings of an [`Outbox`](crate::Outbox). An application reads them from `[data_sources.NAME]`.
@@ -41,7 +42,8 @@ const KEY_SEARCH_INTERVAL: Duration = Duration::from_secs(15);
 pub(crate) struct OutboxOptions {
     /// How often an idle relay checks for committed rows.
     pub(crate) poll_interval: Duration,
-    /// How often it checks while it rests. Only a delayed row, or one of another process, waits for that.
+    /// How often the relay checks for rows after a while without work. Only a delayed row, or a row that another process
+    /// has written, waits for this interval.
     pub(crate) resting_poll_interval: Duration,
     /// How long the inbox remembers the key of a processed message.
     pub(crate) inbox_retention: Duration,
@@ -52,7 +54,7 @@ pub(super) struct Relay {
     pub(super) database: Database,
     pub(super) tables: Tables,
     pub(super) route: Arc<Route>,
-    /// `None` under the test kit.
+    /// The database's record of the broker that the outbox feeds, or `None` under the test kit.
     pub(super) broker: Option<BrokerRecord>,
     pub(super) send_target: Option<SendTarget>,
     pub(super) options: OutboxOptions,
@@ -64,7 +66,8 @@ pub(super) struct Relay {
 #[derive(Default)]
 struct PublisherState {
     broker: Option<(Connection, Session)>,
-    /// Whether the relay must connect even without rows, because the function `send` may be refusing them until then.
+    /// Whether the relay must connect even if no rows are due. Until the relay has learned the broker's capabilities, the
+    /// SQL function `send` may refuse messages that the broker would accept.
     must_learn_capabilities: bool,
     /// The suspended destinations, with the time at which each was suspended.
     suspended: Vec<(String, Instant)>,
@@ -76,7 +79,7 @@ impl Relay {
         tokio::join!(self.publish_until_stopped(), self.stop.run_until_cancelled(background));
     }
 
-    /// Returns whether the outbox has stopped, so that it must take no further delayed message.
+    /// Returns whether the outbox has stopped, in which case it must not accept another delayed message.
     pub(super) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed) || self.database.is_closed()
     }
@@ -89,7 +92,8 @@ impl Relay {
     }
 
     async fn publish_until_stopped(&self) {
-        let (mut state, mut is_failing) = (PublisherState::default(), false);
+        let mut state = PublisherState::default();
+        let mut is_failing = false;
         self.stop.run_until_cancelled(self.route.opened.cancelled()).await;
         if !self.route.is_direct() && self.broker.as_ref().is_some_and(|broker| !broker.is_embedded()) {
             state.must_learn_capabilities = self.send_target.is_some();
@@ -122,7 +126,7 @@ impl Relay {
         }
     }
 
-    /// Waits until the next check is due. A send of this process counts as work, because its commit is likely to follow.
+    /// Waits until the next check for rows is due. A send by this process counts as work, because its commit is likely to follow.
     async fn wait_for_rows(&self, worked_at: &mut Instant) {
         let OutboxOptions { poll_interval, resting_poll_interval, .. } = self.options;
         let is_resting = resting_poll_interval > poll_interval && worked_at.elapsed() > TIME_UNTIL_REST;

@@ -29,12 +29,13 @@ pub(crate) async fn publish(
     lease: Duration,
     now: Timestamp,
 ) -> BatchResult {
-    let (mut groups, mut positions) = (Vec::<Vec<OutboxRow>>::new(), HashMap::new());
+    let mut groups = Vec::<Vec<OutboxRow>>::new();
+    let mut positions = HashMap::new();
     for row in rows {
         let position = *positions.entry(row.group.clone()).or_insert(groups.len());
-        match groups.get_mut(position).filter(|_| !row.group.is_empty()) {
-            Some(group) => group.push(row),
-            None => groups.push(vec![row]),
+        match groups.get_mut(position) {
+            Some(group) if !row.group.is_empty() => group.push(row),
+            _ => groups.push(vec![row]),
         }
     }
     let batch = Batch {
@@ -116,7 +117,7 @@ impl Batch<'_> {
         let send = async {
             let producer =
                 producer.get_or_try_init(|| self.session.create_producer(Some(destination))).await?;
-            // Only some of the rows for one destination may be answers.
+            // Each send names its own destination, because only some of the rows for one destination may be replies to a request.
             producer.send_with(Some(destination), &message, &options).await
         };
         let limit = self.lease / 2;

@@ -1,5 +1,6 @@
 //! Tells PostgreSQL's function `send` where its messages go, and what that broker cannot do.
 
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::{Capabilities, Capability, Provider};
 use corriere_core::{ConnectionFactory, Destination};
 use corriere_database::Dialect;
@@ -29,7 +30,7 @@ impl SendTarget {
             return Ok(None);
         }
         let provider = factory.provider().ok();
-        // What a connection to the same broker has found out is more exact.
+        // A row for the same broker is kept, because it may hold what a connection has found out, which is more exact.
         let upsert = format!(
             "INSERT INTO {} AS known (id, broker, queue_schema, refused_arguments, refused_characters) \
              VALUES (1, ?, NULLIF(?, ''), string_to_array(?, ','), ?) ON CONFLICT (id) DO UPDATE \
@@ -52,7 +53,7 @@ impl SendTarget {
         Ok(Some(Self { broker: broker.to_owned() }))
     }
 
-    /// Records the capabilities of a connection. Only that can tell Corriere's server from ActiveMQ.
+    /// Records the capabilities of a connection. Only a connection can distinguish Corriere's server from ActiveMQ.
     pub(crate) async fn update(&self, tables: &Tables, capabilities: Capabilities) -> sqlx::Result<()> {
         let table = tables.database.namespace().qualified("send_target");
         let update =
@@ -62,7 +63,8 @@ impl SendTarget {
     }
 }
 
-/// They stem from before a move to another broker, or from a `send` before the application's first start.
+/// Warns if the database's queues have messages although the application uses another broker. Such messages stem from
+/// before a move to that broker, or from a `send` before the application's first start.
 async fn warn_about_queued_messages(tables: &Tables, broker: &str) -> sqlx::Result<()> {
     let view = tables.database.namespace().qualified("messages");
     let select = tables.database.statement(&format!("SELECT 1 FROM {view} LIMIT 1"));

@@ -1,9 +1,12 @@
-//! Sends messages in the caller's transaction. This folder only inserts rows, and never contacts the broker.
+//! Sends messages in the caller's transaction.
+//!
+//! This folder may touch only that transaction, in which it inserts rows. It never contacts the broker.
 
 mod recipient;
 pub(super) mod statement;
 
 use corriere_core::{Message, MessageId};
+use corriere_templates::internal::SendBuilderInternals;
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, SendBuilder, TemplateError};
 use serde::Serialize;
 

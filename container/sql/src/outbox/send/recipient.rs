@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{ConnectionFactory, Message};
 use corriere_database::{Dialect, Namespace};
 use corriere_templates::{JmsTemplate, TemplateError};
 
-use crate::outbox::queues::Queues;
+use crate::outbox::queues::DatabaseQueues;
 use crate::outbox::route::Route;
 use crate::outbox::row;
 
@@ -28,11 +29,12 @@ impl Recipient {
             Route::running(dialect).into_iter().partition(|route| route.serves(factory));
         let candidates = if own.is_empty() { &others } else { &own };
         let Some(first) = candidates.first() else { return Self::without_data_source(factory, dialect) };
-        // The data source selects the broker.
+        // The data source selects the broker, so the broker is known only if all candidates have the same one.
         let has_one_broker = candidates.iter().all(|route| route.factory.is_same(&first.factory));
         let factory = has_one_broker.then(|| first.factory.clone());
         if candidates.iter().any(|route| route.namespace != first.namespace) {
-            // Startup allows this only in a test, whose connections have their schema in the `search_path`.
+            // Startup allows data sources with different schemas only in tests, whose connections have their schema in the
+            // `search_path`.
             return Self {
                 namespace: Namespace::of_connection(dialect),
                 route: None,
@@ -49,7 +51,7 @@ impl Recipient {
     }
 
     fn without_data_source(factory: &ConnectionFactory, dialect: Dialect) -> Self {
-        let queues = if dialect == Dialect::Postgres { Queues::of(factory) } else { None };
+        let queues = if dialect == Dialect::Postgres { DatabaseQueues::of(factory) } else { None };
         let namespace = queues.and_then(|queues| Namespace::postgres(queues.schema()).ok());
         Self {
             has_only_queues: namespace.is_some(),
@@ -59,7 +61,7 @@ impl Recipient {
         }
     }
 
-    /// Gives a message whose headers are set its key, and fails if the broker would never accept it.
+    /// Gives `message` its deduplication key, and fails if the broker would never accept it. The message's headers must be set.
     pub(crate) fn admit(&self, message: &mut Message) -> Result<(), TemplateError> {
         row::prepare(message).map_err(outbox_error)?;
         if let Some(factory) = &self.factory {

@@ -5,6 +5,7 @@ use std::fmt;
 
 use corriere_core::{Destination, Message, MessageId};
 use corriere_database::{Dialect, Namespace};
+use corriere_templates::internal::SendBuilderInternals;
 use corriere_templates::{Carries, JmsTemplate, SendBuilder, TemplateError};
 use serde::Serialize;
 use sqlx::SqlStr;
@@ -12,10 +13,10 @@ use sqlx::SqlStr;
 use super::recipient::{Recipient, outbox_error};
 use crate::database::{Driver, SqlConnection};
 use crate::outbox::entry::Entry;
-use crate::outbox::queues::Queues;
+use crate::outbox::queues::DatabaseQueues;
 use crate::outbox::row::NewRow;
 
-/// Half of what PostgreSQL and SQLite allow for a statement.
+/// The size limit of a `SendStatement`, which is half of what PostgreSQL and SQLite allow for a statement.
 const MAX_STATEMENT_BYTES: usize = 512 * 1024 * 1024;
 
 const INSERT: &str =
@@ -136,7 +137,8 @@ impl SendStatement {
     }
 
     pub(crate) async fn run<DB: Driver>(&self, connection: &mut DB::Connection) -> Result<(), TemplateError> {
-        let (expected, found) = (self.recipient.namespace.dialect(), DB::dialect(connection));
+        let expected = self.recipient.namespace.dialect();
+        let found = DB::dialect(connection);
         if expected != found {
             return Err(outbox_error(format!(
                 "the statement is for {expected:?}, but the connection is to {found:?}"
@@ -169,7 +171,7 @@ impl SendStatement {
             ..Entry::default()
         };
         if !is_held {
-            Queues::describe(&message, &mut entry).map_err(corriere_core::JmsError::from)?;
+            DatabaseQueues::describe(&message, &mut entry).map_err(corriere_core::JmsError::from)?;
             self.destinations.extend(message.headers().destination.clone());
         }
         let entry = serde_json::to_string(&entry).map_err(outbox_error)?;
@@ -182,7 +184,8 @@ impl SendStatement {
     }
 }
 
-/// Announces the messages, because the statement does not report whether it has notified. This is harmless if it never ran.
+/// Announces the messages to their queues' consumers, because the statement does not report whether it has notified them.
+/// The announcement is harmless if the statement never ran.
 impl Drop for SendStatement {
     fn drop(&mut self) {
         let Some(queues) = self.recipient.route.as_ref().and_then(|route| route.queues.as_ref()) else {

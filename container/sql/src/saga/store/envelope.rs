@@ -1,5 +1,6 @@
 //! The properties of the messages that an instance sends to itself: its timeouts and the copies of its stored messages.
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::GROUP_ID;
 use corriere_core::schedule::{JOB_ID, ORIGINAL_JOB_ID};
 use corriere_core::{Message, Properties, Value, dead_letter, identity};
@@ -35,7 +36,8 @@ impl<'a> Envelope<'a> {
 
 /// Prepares `message` for its return to `method` of the instance `key`.
 pub(super) fn address(message: &mut Message, key: &str, method: &str) {
-    let (original, reply_id) = (source(message), reply_correlation_id(message));
+    let original = source(message);
+    let reply_id = reply_correlation_id(message);
     message.headers_mut().correlation_id = reply_id.map(Into::into);
     dead_letter::remove_send_instructions(message);
     let properties = message.properties_mut_unchecked();

@@ -2,13 +2,14 @@
 
 use corriere_core::client::set_send_headers;
 use corriere_core::id::ConnectionId;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Destination, Message, MessageId, SendOptions, Timestamp, identity};
 use corriere_database::{Dialect, Namespace, column};
 use corriere_provider_kit::plain::row::Stored;
 use sqlx::{Any, AnyConnection, Row};
 
 use super::envelope::{self, Envelope, deduplication_key};
-use super::record::{Event, EventKind, Queued, Record, Status};
+use super::record::{Event, EventKind, Queued, SagaRecord, Status};
 use super::tables::{HELD_ROW, RESEND_INTERVAL, TIMEOUT_PREFIX, reschedule, send_copy};
 use crate::database::columns::{blob, text};
 use crate::database::{Driver, columns};
@@ -36,7 +37,7 @@ pub enum Place {
 
 /// An instance as it was read from the database, with the changes that have not been written yet.
 #[derive(Debug)]
-pub struct Instance {
+pub struct SagaInstance {
     saga: String,
     key: String,
     now: Timestamp,
@@ -48,7 +49,7 @@ pub struct Instance {
     /// The name of the state's enum variant, if it has one.
     pub state_name: String,
     /// The bookkeeping.
-    pub record: Record,
+    pub record: SagaRecord,
     changes: Vec<Change>,
 }
 
@@ -78,7 +79,7 @@ pub(super) struct Saved {
     pub(super) first_due: Option<Timestamp>,
 }
 
-impl Instance {
+impl SagaInstance {
     /// Reads an instance. With `is_locked`, waits until no other transaction is changing it.
     pub(super) async fn read(
         connection: &mut AnyConnection,
@@ -106,10 +107,10 @@ impl Instance {
             version: u32::try_from(row.try_get::<i64, _>(1)?).unwrap_or(u32::MAX),
             state: blob(&row, 2)?,
             state_name: text(&row, 3)?,
-            record: Record::default(),
+            record: SagaRecord::default(),
             changes: Vec::new(),
         };
-        let record = serde_json::from_slice::<Record>(&blob(&row, 4)?);
+        let record = serde_json::from_slice::<SagaRecord>(&blob(&row, 4)?);
         match record {
             Ok(record) => instance.record = record,
             Err(error) => {
@@ -132,7 +133,8 @@ impl Instance {
         let select = sqlx::query(namespace.sql(select)).bind(&self.saga).bind(&self.key);
         let rows = select.fetch_all(connection).await?;
         for row in rows {
-            let (name, due_at) = (text(&row, 0)?, row.try_get::<i64, _>(1)?.unsigned_abs());
+            let name = text(&row, 0)?;
+            let due_at = row.try_get::<i64, _>(1)?.unsigned_abs();
             if let Some(method) = name.strip_prefix(TIMEOUT_PREFIX) {
                 let message = row::stored(&row, 2)?.decode();
                 let id = message.as_ref().and_then(timeout_id).unwrap_or_default();
@@ -187,8 +189,10 @@ impl Instance {
         let saved = Saved { has_sent, first_due: self.changes.iter().filter_map(Change::due_at).min() };
         // The row was inserted only to be locked, or nothing waits for the start any longer.
         let is_vacant = self.status() == Status::Waiting && self.record.queued.is_empty() && !has_sent;
-        let (namespace, status) = (&route.namespace, self.status().name());
-        let (saga, key) = (self.saga.as_str(), self.key.as_str());
+        let namespace = &route.namespace;
+        let status = self.status().name();
+        let saga = self.saga.as_str();
+        let key = self.key.as_str();
         for change in self.changes {
             match change {
                 Change::Hold { name, due_at, destination, group, message } => {
@@ -280,7 +284,9 @@ impl Instance {
 
     /// Replaces the state.
     pub fn set_state(&mut self, version: u32, name: String, json: Vec<u8>) {
-        (self.version, self.state_name, self.state) = (version, name, json);
+        self.version = version;
+        self.state_name = name;
+        self.state = json;
         self.stop_waiting();
     }
 
@@ -441,7 +447,8 @@ impl Instance {
         self.dequeue(message);
         self.stop_resending_timeout(method, message);
         if self.record.failed.len() < MAX_FAILED_MESSAGES {
-            let (name, message_key) = (failed_row(method, message), identity::sender_key(message));
+            let name = failed_row(method, message);
+            let message_key = identity::sender_key(message);
             self.hold(name.clone(), NEVER, method, queue, message.clone(), &message_key.unwrap_or_default())?;
             self.record.failed.push(name);
         }

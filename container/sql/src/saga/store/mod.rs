@@ -1,5 +1,7 @@
 //! Stores the instances of sagas.
 //!
+//! This folder may touch the saga tables, lock inbox keys and write to the outbox. It never calls a saga's method.
+//!
 //! `corriere_saga` has one row per instance. Whoever changes an instance locks that row first, so concurrent messages
 //! wait for each other instead of failing.
 //!
@@ -29,11 +31,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::envelope::{Envelope, timeout_message};
 use self::instance::Saved;
-pub use self::instance::{Instance, MAX_QUEUED_MESSAGES, Place};
+pub use self::instance::{MAX_QUEUED_MESSAGES, Place, SagaInstance};
 use self::operations::CachedCounts;
 pub use self::operations::{InstanceCount, InstanceSummary};
-pub use self::record::{Event, EventKind, Queued, Record, Status};
-pub use self::step::Step;
+pub use self::record::{Event, EventKind, Queued, SagaRecord, Status};
+pub use self::step::SagaStep;
 use self::step::Turns;
 pub(crate) use self::tables::SCHEMA;
 use self::tables::{Due, Tables};
@@ -51,25 +53,26 @@ const LOCKED_INTERVAL: Duration = Duration::from_millis(100);
 /// Dropping the store stops its background task. All async methods are cancel safe.
 #[derive(Debug)]
 pub struct SagaStore {
-    shared: Arc<Shared>,
+    shared: Arc<SagaStoreInner>,
     task: AbortOnDropHandle<()>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct SagaStoreInner {
     tables: Tables,
     outbox: Arc<Outbox>,
     /// The clock of timeouts. Ages and retention use the database's clock, like the inbox.
     clock: Clock,
-    /// The longest time between two looks at the held messages. Each look also finds those that are due before the next.
+    /// The longest time between two polls of the held messages. Each poll also finds the messages that become due before
+    /// the next poll.
     poll_interval: Duration,
-    /// Notified when a message may be due before the next look.
+    /// Notified when a message may be due before the next poll.
     wakeup: Notify,
     /// The name of each saga of the application, with its number of failing instances at the last measurement.
     failing: Mutex<Vec<(&'static str, u64)>>,
     /// The sagas whose due messages this process sends.
     ready: Mutex<Vec<&'static str>>,
-    /// How far each input has got since an outage, by listener id.
+    /// How far each input of a saga has caught up since an outage, by listener id.
     inputs: Mutex<HashMap<&'static str, Arc<CatchUp>>>,
     turns: Mutex<Turns>,
     /// Locked while counting, so that concurrent requests do not repeat a slow count.
@@ -92,19 +95,18 @@ impl SagaStore {
         database.migrate(&SCHEMA).await?;
         let tables = Tables { pool, namespace: database.namespace().clone(), database };
         let failing = Mutex::new(sagas.iter().map(|&saga| (saga, 0)).collect());
-        let (wakeup, ready, inputs, turns, counts) = Default::default();
         let poll_interval = options.resting_poll_interval;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SagaStoreInner {
             tables,
             outbox,
             clock,
             poll_interval,
-            wakeup,
+            wakeup: Notify::new(),
             failing,
-            ready,
-            inputs,
-            turns,
-            counts,
+            ready: Mutex::default(),
+            inputs: Mutex::default(),
+            turns: Mutex::default(),
+            counts: tokio::sync::Mutex::default(),
         });
         let background = Arc::clone(&shared);
         let task = tokio::spawn(async move {
@@ -155,7 +157,7 @@ impl SagaStore {
     }
 }
 
-impl Shared {
+impl SagaStoreInner {
     /// Wakes the background tasks that the committed changes to an instance concern.
     fn announce(&self, saved: Saved) {
         if saved.has_sent {
@@ -167,9 +169,10 @@ impl Shared {
     }
 
     async fn release_due(&self) -> sqlx::Result<Due> {
-        let (ready, now) = (self.ready.lock().clone(), self.clock.now());
-        let horizon = now.saturating_add(self.poll_interval);
-        let due = self.tables.release_due(self.outbox.route(), &ready, now, horizon).await?;
+        let ready = self.ready.lock().clone();
+        let now = self.clock.now();
+        let look_ahead_until = now.saturating_add(self.poll_interval);
+        let due = self.tables.release_due(self.outbox.route(), &ready, now, look_ahead_until).await?;
         if matches!(due, Due::Released(_)) {
             self.outbox.route().announce_sends();
         }
@@ -210,10 +213,10 @@ impl Shared {
     async fn measure_and_purge(&self, retention: Duration) -> sqlx::Result<()> {
         let mut sagas = self.failing.lock().clone();
         let names: Vec<_> = sagas.iter().map(|(saga, _)| *saga).collect();
-        let surveys = self.tables.survey(&names, retention).await?;
-        for ((saga, failing), survey) in sagas.iter_mut().zip(surveys) {
-            *failing = survey.failing;
-            for status in survey.expired {
+        let all_statistics = self.tables.statistics(&names, retention).await?;
+        for ((saga, failing), statistics) in sagas.iter_mut().zip(all_statistics) {
+            *failing = statistics.failing;
+            for status in statistics.expired {
                 self.tables.purge(saga, status, retention).await?;
             }
         }

@@ -7,7 +7,7 @@ use corriere_core::Timestamp;
 use sqlx::Row;
 use sqlx::any::AnyRow;
 
-use super::{EventKind, Instance, SagaStore, Status};
+use super::{EventKind, SagaInstance, SagaStore, Status};
 use crate::database::columns::{millis, text};
 
 const MAX_LISTED_INSTANCES: usize = 500;
@@ -115,10 +115,10 @@ impl SagaStore {
     ///
     /// # Errors
     /// Fails if the database is unavailable.
-    pub async fn find(&self, saga: &str, key: &str) -> sqlx::Result<Option<Instance>> {
+    pub async fn find(&self, saga: &str, key: &str) -> sqlx::Result<Option<SagaInstance>> {
         let read = || async {
             let mut connection = self.shared.tables.pool.acquire().await?;
-            Instance::read(
+            SagaInstance::read(
                 &mut connection,
                 &self.shared.tables.namespace,
                 saga,
@@ -136,7 +136,7 @@ impl SagaStore {
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn retry(&self, saga: &str, key: &str) -> sqlx::Result<bool> {
-        let retry = |instance: &mut Instance| {
+        let retry = |instance: &mut SagaInstance| {
             let is_failing = instance.status() == Status::Failing;
             instance.retry();
             instance.log("", EventKind::Retried, "");
@@ -150,7 +150,7 @@ impl SagaStore {
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn abort(&self, saga: &str, key: &str) -> sqlx::Result<bool> {
-        let abort = |instance: &mut Instance| {
+        let abort = |instance: &mut SagaInstance| {
             let has_ended = matches!(instance.status(), Status::Completed | Status::Aborted);
             instance.end(Status::Aborted);
             instance.log("", EventKind::Aborted, "");
@@ -160,9 +160,14 @@ impl SagaStore {
     }
 
     /// Applies `change` to an instance, and commits if it returns `true`.
-    async fn change(&self, saga: &str, key: &str, change: fn(&mut Instance) -> bool) -> sqlx::Result<bool> {
+    async fn change(
+        &self,
+        saga: &str,
+        key: &str,
+        change: fn(&mut SagaInstance) -> bool,
+    ) -> sqlx::Result<bool> {
         let mut transaction = self.shared.tables.begin().await?;
-        let found = Instance::read(
+        let found = SagaInstance::read(
             &mut transaction,
             &self.shared.tables.namespace,
             saga,

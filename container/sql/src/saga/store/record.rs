@@ -120,7 +120,8 @@ pub struct Queued {
 /// The bookkeeping of one instance.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Record {
+#[serde(expecting = "struct Record")]
+pub struct SagaRecord {
     /// `Completed` or `Aborted`, once the instance has ended.
     pub ending: Option<Status>,
     /// The W3C trace context of the start.
@@ -145,7 +146,7 @@ pub struct Record {
     pub history: VecDeque<Event>,
 }
 
-impl Record {
+impl SagaRecord {
     pub(super) fn log(&mut self, event: Event) {
         // The redeliveries of one failing message must not displace the rest of the history.
         self.history.pop_back_if(|last| {

@@ -11,7 +11,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::envelope::{self, deduplication_key};
 use super::tables::BEGIN;
-use super::{Instance, SagaStore, Shared};
+use super::{SagaInstance, SagaStore, SagaStoreInner};
 use crate::database::failover::in_time;
 use crate::database::{HandlerTransaction, columns};
 use crate::inbox::{Inbox, InboxError, InboxTransaction, KeyLock};
@@ -22,20 +22,20 @@ pub(super) type Turns = HashMap<(String, String), Weak<Mutex<()>>>;
 /// An inbox transaction that has locked one instance. Committing it writes the changes to
 /// the instance, and dropping it rolls back.
 #[derive(Debug)]
-pub struct Step {
+pub struct SagaStep {
     transaction: Arc<Mutex<HandlerTransaction<Any>>>,
     turn: OwnedMutexGuard<()>,
-    store: Arc<Shared>,
+    store: Arc<SagaStoreInner>,
     lock: KeyLock,
     /// The locked instance.
-    pub(crate) instance: Instance,
+    pub(crate) instance: SagaInstance,
     /// Whether the message can return with the same key, and must not be skipped as a duplicate then.
     pub(crate) can_return: bool,
 }
 
 impl SagaStore {
-    /// Begins the transaction in which `method` processes the message of `invocation`, and waits for the lock on the instance `key`.
-    /// Drop the returned `Inbox` before the commit.
+    /// Begins the transaction in which `method` processes the message of `invocation`, and waits for the lock on the
+    /// instance `key`. Drop the returned `Inbox` before the commit.
     ///
     /// # Errors
     /// Fails if the message is a duplicate or has no id, or if the database is unavailable.
@@ -45,8 +45,9 @@ impl SagaStore {
         method: &str,
         key: &str,
         invocation: &Invocation,
-    ) -> Result<(Step, Inbox), InboxError> {
-        let (message, Shared { outbox, tables, .. }) = (invocation.message(), &*self.shared);
+    ) -> Result<(SagaStep, Inbox), InboxError> {
+        let message = invocation.message();
+        let SagaStoreInner { outbox, tables, .. } = &*self.shared;
         let message_key = deduplication_key(message).ok_or(InboxError::MissingKey)?;
         let mut lock = KeyLock::new(
             outbox,
@@ -56,14 +57,25 @@ impl SagaStore {
         )?;
         let turn = self.wait_for_turn(saga, key).await;
         let mut transaction = lock.begin(outbox, &tables.pool, BEGIN, invocation).await?;
-        let mut instance =
-            in_time(Instance::lock(&mut transaction, &tables.namespace, saga, key, self.shared.clock.now()))
-                .await?;
+        let mut instance = in_time(SagaInstance::lock(
+            &mut transaction,
+            &tables.namespace,
+            saga,
+            key,
+            self.shared.clock.now(),
+        ))
+        .await?;
         instance.forget_failed(method, message);
         let transaction = Arc::new(Mutex::new(transaction));
         let inbox = Inbox(Arc::clone(&transaction).lock_owned().await);
-        let step =
-            Step { transaction, turn, store: Arc::clone(&self.shared), lock, instance, can_return: false };
+        let step = SagaStep {
+            transaction,
+            turn,
+            store: Arc::clone(&self.shared),
+            lock,
+            instance,
+            can_return: false,
+        };
         Ok((step, inbox))
     }
 
@@ -83,7 +95,7 @@ impl SagaStore {
     }
 }
 
-impl Step {
+impl SagaStep {
     /// Makes the commit leave the message in its queue, so that the container decides what becomes of it.
     pub(crate) fn without_acknowledgement(mut self) -> Self {
         self.lock.keep_messages();
@@ -91,7 +103,7 @@ impl Step {
     }
 }
 
-impl InboxTransaction for Step {
+impl InboxTransaction for SagaStep {
     fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>> {
         let Self { transaction, turn, store, lock, instance, can_return } = *self;
         Box::pin(async move {

@@ -6,7 +6,7 @@ use corriere_core::Timestamp;
 use corriere_database::{Dialect, Namespace, Schema, column};
 use sqlx::{Any, AnyConnection, AnyPool, Row, Transaction};
 
-use super::record::{Record, Status};
+use super::record::{SagaRecord, Status};
 use crate::database::begin::{BeginStatement, begin};
 use crate::database::columns::{blob, millis, text};
 use crate::database::{Database, Driver};
@@ -52,7 +52,7 @@ pub(super) enum Due {
 }
 
 /// What the maintenance finds out about one saga.
-pub(super) struct Survey {
+pub(super) struct SagaStatistics {
     pub(super) failing: u64,
     /// The statuses that have instances to delete.
     pub(super) expired: Vec<Status>,
@@ -62,7 +62,7 @@ pub(super) struct Survey {
 pub(super) struct Tables {
     /// The application's pool, for steps and for operators, who may wait for a step's lock.
     pub(super) pool: AnyPool,
-    /// For the background task.
+    /// The handle through which the background task runs its statements.
     pub(super) database: Database,
     pub(super) namespace: Namespace,
 }
@@ -82,16 +82,16 @@ impl Tables {
         begin(&self.pool, BEGIN).await
     }
 
-    /// Sends a batch of the due messages of `sagas`. If none is due, looks ahead as far as `horizon`.
+    /// Sends a batch of the due messages of `sagas`. If none is due, finds the next due time up to `look_ahead_until`.
     pub(super) async fn release_due(
         &self,
         route: &Route,
         sagas: &[&str],
         now: Timestamp,
-        horizon: Timestamp,
+        look_ahead_until: Timestamp,
     ) -> sqlx::Result<Due> {
         if sagas.is_empty() {
-            return Ok(Due::NotBefore(horizon));
+            return Ok(Due::NotBefore(look_ahead_until));
         }
         // With a plain `IN`, the database could choose the primary key, and read every timeout that is not due.
         let select = format!(
@@ -100,11 +100,12 @@ impl Tables {
              ORDER BY due_at LIMIT {MAX_RELEASED_ROWS}",
             vec!["?"; sagas.len()].join(", ")
         );
-        let mut select = sqlx::query(self.namespace.sql(&select)).bind(column(horizon));
+        let mut select = sqlx::query(self.namespace.sql(&select)).bind(column(look_ahead_until));
         for &saga in sagas {
             select = select.bind(saga);
         }
-        let (mut due, mut next) = (Vec::new(), horizon);
+        let mut due = Vec::new();
+        let mut next = look_ahead_until;
         for row in self.database.fetch_all(select).await? {
             let due_at = Timestamp(row.try_get::<i64, _>(3)?.max(0).unsigned_abs());
             if due_at <= now {
@@ -122,7 +123,9 @@ impl Tables {
         let mut transaction = self.database.begin(BEGIN).await?;
         let mut released = 0;
         for row in due {
-            let (saga, key, name) = (text(&row, 0)?, text(&row, 1)?, text(&row, 2)?);
+            let saga = text(&row, 0)?;
+            let key = text(&row, 1)?;
+            let name = text(&row, 2)?;
             let query = sqlx::query_scalar(self.namespace.sql(&lock)).bind(&saga).bind(&key).bind(&name);
             let due_at: Option<i64> = query.fetch_optional(&mut *transaction).await?;
             // A step may have cancelled or postponed the timeout in the meantime.
@@ -140,8 +143,13 @@ impl Tables {
         Ok(Due::Released(released))
     }
 
-    /// Surveys all of `sagas` with one statement, so that an idle application costs the same however many it has.
-    pub(super) async fn survey(&self, sagas: &[&str], retention: Duration) -> sqlx::Result<Vec<Survey>> {
+    /// Reads the statistics of all `sagas` with one statement, so that an idle application costs the same however many
+    /// sagas it has.
+    pub(super) async fn statistics(
+        &self,
+        sagas: &[&str],
+        retention: Duration,
+    ) -> sqlx::Result<Vec<SagaStatistics>> {
         let rows =
             |status: Status| format!("FROM corriere_saga WHERE status = '{}' AND saga = ?", status.name());
         let mut columns = vec![format!("(SELECT COUNT(*) {})", rows(Status::Failing))];
@@ -156,7 +164,7 @@ impl Tables {
             }
         }
         let row = self.database.fetch_one(select).await?;
-        let mut surveys = Vec::new();
+        let mut all_statistics = Vec::new();
         for first in (0..row.len()).step_by(columns.len()) {
             let mut expired = Vec::new();
             for (index, status) in (first + 1..).zip(PURGED_STATUSES) {
@@ -164,9 +172,10 @@ impl Tables {
                     expired.push(status);
                 }
             }
-            surveys.push(Survey { failing: row.try_get::<i64, _>(first)?.unsigned_abs(), expired });
+            all_statistics
+                .push(SagaStatistics { failing: row.try_get::<i64, _>(first)?.unsigned_abs(), expired });
         }
-        Ok(surveys)
+        Ok(all_statistics)
     }
 
     /// Deletes a limited number of the instances that have had `status` for longer than `retention`.
@@ -205,7 +214,7 @@ async fn resend_interval(
     let row = select.fetch_optional(connection).await?;
     // A corrupt record must not hold up the timeouts of other instances.
     let json = row.and_then(|row| blob(&row, 0).ok()).unwrap_or_default();
-    let record = serde_json::from_slice::<Record>(&json).unwrap_or_default();
+    let record = serde_json::from_slice::<SagaRecord>(&json).unwrap_or_default();
     let due_at = match name.strip_prefix(TIMEOUT_PREFIX) {
         Some(method) => record.timeouts.get(method).map(|(due_at, _)| *due_at),
         None => record.queued.iter().find(|queued| queued.name == name).map(|queued| queued.since),

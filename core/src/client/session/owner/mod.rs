@@ -19,6 +19,7 @@ use super::{Access, Delivery, HandlerGuard, SendOptions, Session, SessionInner};
 use crate::destination::Destination;
 use crate::error::JmsError;
 use crate::id::{MessageId, SubscriptionId, TransactionId};
+use crate::internal::{CauseInternals, DeliveryInternals};
 use crate::message::Message;
 use crate::provider::{AckKind, Cause, Command, ConsumerProblem, Dispatch, ProviderError, Receipt};
 
@@ -252,7 +253,8 @@ impl OwnedSession {
             for number in numbers {
                 tracker.unsettled.remove(*number);
             }
-            let (first, last) = (numbers[0], numbers[numbers.len() - 1]);
+            let first = numbers[0];
+            let last = numbers[numbers.len() - 1];
             drop(session.acknowledge(*subscription, first, last, AckKind::Standard, Some(transaction.id())));
         }
         transaction.is_open = false;
@@ -268,7 +270,8 @@ impl OwnedSession {
     /// Fails if the session or its connection has ended, and a delivery is unsettled.
     #[inline]
     pub fn acknowledge(&self, first: &Delivery, last: &Delivery) -> Result<bool, JmsError> {
-        let (session, (subscription, start)) = (self.inner(), first.position());
+        let session = self.inner();
+        let (subscription, start) = first.position();
         let numbers = start..last.position().1 + 1;
         match session.check_usable("acknowledge") {
             Ok(()) => Ok(session.acknowledge_batched(subscription, numbers)),
@@ -424,7 +427,6 @@ impl Session {
 
     /// Returns the total time that this session's handlers have waited for earlier messages.
     #[doc(hidden)]
-    #[must_use]
     pub fn time_waited(&self) -> Duration {
         let waits = &self.inner.state.lock().turn_waits;
         waits.earlier + waits.since.map_or(Duration::ZERO, |since| since.elapsed())

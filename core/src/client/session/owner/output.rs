@@ -11,6 +11,7 @@ use crate::destination::Destination;
 use crate::discard::DiscardReason;
 use crate::error::JmsError;
 use crate::id::{MessageId, TransactionId};
+use crate::internal::ConnectionFactoryInternals;
 use crate::message::Message;
 use crate::provider::{Capability, Command, ProviderError, Receipt, SendMessage};
 use crate::schedule::{SchedulerRequest, needs_scheduler};
@@ -159,7 +160,8 @@ impl SessionInner {
         let mut held_id = None;
         owner.hold(message.size(), &mut || {
             held_id = Some(self.set_output_headers(&mut self.state.lock(), destination, message, options));
-            let (message, timeout) = (Arc::clone(message), self.timeout_of(options));
+            let message = Arc::clone(message);
+            let timeout = self.timeout_of(options);
             Output { message, timeout, is_reply: false, needs_session: false }
         });
         held_id
@@ -228,7 +230,8 @@ impl SessionInner {
         let mut sequence = message.headers().message_id.as_ref().map_or(0, |id| id.sequence);
         // A broker may drop a send as a duplicate unless its sequence number is higher than all earlier ones.
         if sequence <= state.last_sequence {
-            let (headers, id) = (Arc::make_mut(&mut message).headers_mut(), producer.next_message_id());
+            let headers = Arc::make_mut(&mut message).headers_mut();
+            let id = producer.next_message_id();
             if !output.is_reply {
                 headers.preserved_id = headers.jms_message_id().map(Into::into);
             }

@@ -3,6 +3,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Timestamp, Value};
 use tokio::time::timeout;
@@ -104,7 +105,9 @@ impl Reader {
         self.consumer = Some(consumer.clone());
         self.acks.clear();
         self.arrival = Timestamp(u64::MAX);
-        let (mut batch, mut bytes, mut continues_run) = (Batch::default(), 0, false);
+        let mut batch = Batch::default();
+        let mut bytes = 0;
+        let mut continues_run = false;
         while batch.transfers.len() < MAX_BATCH_MESSAGES && bytes < MAX_BATCH_BYTES {
             // ActiveMQ may dispatch more only after the commit that it has not yet confirmed.
             let structure = if batch.transfers.is_empty() && self.wire.awaits_response() {

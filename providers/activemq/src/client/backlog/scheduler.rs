@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{DELAY, DELIVERIES, JOB_ID, MANAGEMENT_TOPIC, NEXT_TIME};
 use corriere_core::{Body, DeliveryMode, DestinationKind, Schedule, Timestamp, Value};
@@ -94,7 +95,8 @@ impl Scheduler {
         let far = MARKER_DELAY_MILLIS.cast_unsigned();
         scheduler.list(far, END_OF_TIME_MILLIS, |job| now = Some(to_timestamp(job.broker_in_time))).await?;
         let Some(now) = now else { return Err(rejected("ActiveMQ does not list its scheduled messages")) };
-        (scheduler.start, scheduler.position) = (now.0, now.0);
+        scheduler.start = now.0;
+        scheduler.position = now.0;
         Ok(Some(scheduler))
     }
 
@@ -147,12 +149,14 @@ impl Scheduler {
     /// Returns the jobs of the next second that has any, in the form in which Corriere exports its own. The duplicate
     /// id of each is its job id.
     pub async fn next_batch(&mut self) -> Result<Option<Batch>, ProviderError> {
-        let (horizon, mut width) = (self.start + HORIZON_MILLIS, PRECISION_MILLIS);
+        let horizon = self.start + HORIZON_MILLIS;
+        let mut width = PRECISION_MILLIS;
         while self.position < horizon {
             // The first range includes the overdue jobs.
             let first = if self.position == self.start { 0 } else { self.position };
             let end = horizon.min(self.position + width);
-            let (mut jobs, mut has_jobs) = (Vec::new(), false);
+            let mut jobs = Vec::new();
+            let mut has_jobs = false;
             self.list(first, end - 1, |job| {
                 has_jobs = true;
                 if width == PRECISION_MILLIS {
@@ -161,7 +165,8 @@ impl Scheduler {
             })
             .await?;
             if !has_jobs {
-                (self.position, width) = (end, width * 2);
+                self.position = end;
+                width *= 2;
             } else if width > PRECISION_MILLIS {
                 width /= 2;
             } else {
@@ -199,7 +204,9 @@ impl Scheduler {
     pub async fn finish(mut self) -> Result<u64, ProviderError> {
         sleep_until(self.quiet_at).await;
         let sequence = |job: &Message| job.message_id.as_ref().map_or(0, |id| id.producer_sequence_id);
-        let (mut markers, mut before, mut after) = (Vec::new(), 0, 0);
+        let mut markers = Vec::new();
+        let mut before = 0;
+        let mut after = 0;
         self.list(self.start + HORIZON_MILLIS, END_OF_TIME_MILLIS, |job| {
             before = sequence(&job);
             if let Ok(job) = job.to_core(ConversionLimits::default())

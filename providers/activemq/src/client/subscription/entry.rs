@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::attempts::{Attempts, FailureOutcome, longest_delay};
+use corriere_core::internal::MessageInternals;
 use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::{Message, RedeliveryPolicy};
 use tokio::time::Instant;

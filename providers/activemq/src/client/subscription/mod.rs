@@ -32,7 +32,7 @@ use super::pull::Pull;
 use crate::codec::structures::{ConsumerId, Destination, MessageId};
 use crate::number_map::NumberMap;
 
-/// How far a listener's buffer may exceed its prefetch size when many retries are due. Each failure recalls all of it.
+/// How far a listener's buffer may exceed its prefetch size when many retries are due. Each failure recalls the whole buffer.
 const MAX_EXCESS_DELIVERIES: usize = 1_000;
 
 /// The client-side state of a consumer or queue browser.
@@ -53,7 +53,7 @@ pub(super) struct Subscription {
     /// The arrival numbers of the buffered messages that are ready for delivery.
     ready: BTreeSet<u64>,
     retries: Retries,
-    /// Whether a postponed message is next, if one is due.
+    /// Whether the next turn goes to a postponed message, provided that one is due.
     is_postponed_next: bool,
     /// The arrival numbers of the messages for which the client has yet to send a dead letter.
     rejected: Vec<u64>,
@@ -62,9 +62,9 @@ pub(super) struct Subscription {
     last_number: u64,
     /// The number of the last delivery that reached the application.
     delivered_up_to: u64,
-    /// The number of unsettled deliveries after that one.
+    /// The number of unsettled deliveries after `delivered_up_to`.
     prefetched: usize,
-    /// The numbers of those among them that are the turns of postponed messages.
+    /// The delivery numbers of the postponed messages among the `prefetched` deliveries.
     prefetched_turns: BTreeSet<u64>,
     /// Number of messages that the application has received and the broker still considers unacknowledged.
     in_progress: usize,
@@ -349,7 +349,8 @@ impl Subscription {
         let mut count = 0;
         for (_, arrival) in self.numbers.range(self.delivered_up_to + 1..=number) {
             if let Some(entry) = self.unacked.get_mut(*arrival) {
-                (entry.was_delivered, entry.is_spared) = (true, false);
+                entry.was_delivered = true;
+                entry.is_spared = false;
             }
             count += 1;
         }
@@ -507,7 +508,7 @@ impl Subscription {
                 self.requeue(arrival);
             }
         }
-        // The recalled messages have not had their turns.
+        // The recalled messages have not run, so their turns do not count.
         self.retries.end_delays(|| now, &mut self.ready);
         let first = failed.first().and_then(|arrival| self.unacked.get(*arrival));
         self.is_postponed_next =
@@ -516,7 +517,8 @@ impl Subscription {
             released.returned = self.release_to_broker(&failed);
             return released;
         };
-        let (mut retained, mut exhausted) = (Vec::new(), Vec::new());
+        let mut retained = Vec::new();
+        let mut exhausted = Vec::new();
         for &arrival in &failed {
             let Some(entry) = self.unacked.get_mut(arrival) else { continue };
             match entry.fail(policy, delay, cause, now) {

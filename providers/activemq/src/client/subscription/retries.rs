@@ -1,4 +1,4 @@
-//! The messages that wait for a retry, their own or their group's, while others pass them.
+//! Keeps the messages that wait for their own retry or for a retry in their group, while other messages pass them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -30,12 +30,13 @@ struct Delayed {
 
 #[derive(Debug, Default)]
 struct Group {
-    /// The number of its delayed messages.
+    /// The number of the group's delayed messages.
     delayed: usize,
-    /// Its postponed messages, until they are settled or fail. They are likely to be postponed again, so their followers keep
-    /// waiting here during their turns. In the prefetch buffer, the followers would leave the broker no room for other groups.
+    /// The group's postponed messages, until they are settled or fail. They are likely to be postponed again, so their
+    /// followers keep waiting here during their turns. In the prefetch buffer, the followers would leave the broker no
+    /// room for other groups.
     postponed: BTreeSet<u64>,
-    /// The messages that it holds back, each with its size.
+    /// The arrival number and the size of each message that the group holds back.
     followers: Vec<(u64, usize)>,
 }
 
@@ -77,7 +78,7 @@ impl Retries {
         self.bytes += bytes;
     }
 
-    /// Keeps a message if its group is held back. Returns `false` if it is not.
+    /// Keeps a message if its group is held back. Returns `false` if the group is not held back.
     pub(super) fn hold_back(&mut self, arrival: u64, message: &Message) -> bool {
         if !self.holds_groups() {
             return false;
@@ -144,7 +145,7 @@ impl Retries {
         !self.groups.is_empty()
     }
 
-    /// Makes the messages ready that the group `id` no longer holds back.
+    /// Moves the messages that the group `id` no longer holds back to `ready`.
     fn release_followers(&mut self, id: &str, ready: &mut BTreeSet<u64>) {
         let Some(group) = self.groups.get_mut(id) else { return };
         if group.delayed > 0 {

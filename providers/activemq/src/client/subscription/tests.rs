@@ -15,7 +15,8 @@ impl DispatchList {
                 .position(|entry| *entry == number)
                 .unwrap_or_else(|| panic!("{number} is not in {:?}", self.0))
         };
-        let (first, last) = (position(&range.first), position(&range.last));
+        let first = position(&range.first);
+        let last = position(&range.last);
         assert_eq!(last + 1 - first, range.count, "the range of {range:?} in {:?}", self.0);
         self.0.drain(first..=last);
     }

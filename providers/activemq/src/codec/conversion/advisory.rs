@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::advisory::{Advisory, AdvisoryTopic, ConnectionDetails, ConsumerDetails, TOPIC_PREFIX};
+use corriere_core::internal::{ConnectionDetailsInternals, ConsumerDetailsInternals};
 use corriere_core::{Destination, Properties};
 
 use crate::codec::Structure;

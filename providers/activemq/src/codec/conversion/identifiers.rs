@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::id::Xid;
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::{DestinationError, DestinationKind};
 
 use super::ConversionError;

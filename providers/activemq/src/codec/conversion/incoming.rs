@@ -1,6 +1,7 @@
 //! Converts OpenWire messages to core messages.
 
 use bytes::Bytes;
+use corriere_core::internal::{AdvisoryInternals, MessageInternals, PropertiesInternals};
 use corriere_core::message::{GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE, Headers, Priority, set_amqp_sections};
 use corriere_core::schedule::JOB_ID;
 use corriere_core::{DeliveryMode, Properties, Timestamp, Value};

@@ -12,7 +12,6 @@ use crate::codec::structures::{Message, MessageKind};
 /// A body that is being decompressed. Like the Java client, it ignores any input after the end of the zlib
 /// stream.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct Inflater {
     decoder: ZlibDecoder<Reader<Bytes>>,
     inflated: Vec<u8>,
@@ -34,7 +33,8 @@ impl Inflater {
         };
         let maximum = limits.memory;
         // One extra byte reveals an oversized body.
-        let (mut declared, mut end) = (None, maximum.saturating_add(1));
+        let mut declared = None;
+        let mut end = maximum.saturating_add(1);
         if message.kind == MessageKind::Bytes {
             let length = content.try_get_i32().map_err(|_| ConversionError::Compressed)?;
             end = usize::try_from(length)

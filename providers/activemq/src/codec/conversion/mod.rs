@@ -34,7 +34,6 @@
 //! # }
 //! ```
 
-#[doc(hidden)]
 pub mod advisory;
 mod body;
 mod error;
@@ -45,9 +44,7 @@ mod outgoing;
 mod value;
 
 pub use error::ConversionError;
-#[doc(hidden)]
 pub use inflate::Inflater;
-#[doc(hidden)]
 pub use outgoing::Envelope;
 pub use value::nested_value;
 

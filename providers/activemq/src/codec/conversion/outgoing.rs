@@ -22,16 +22,22 @@ use crate::codec::structures::{
 
 /// The fields of a [`Message`] that belong to one send or dispatch, and not to the core message.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct Envelope {
+    /// OpenWire's field `commandId`.
     pub command_id: i32,
+    /// OpenWire's field `responseRequired`.
     pub response_required: bool,
     /// Default: the producer in the message's id.
     pub producer_id: Option<ProducerId>,
+    /// OpenWire's field `transactionId`.
     pub transaction_id: Option<TransactionId>,
+    /// OpenWire's field `originalDestination`.
     pub original_destination: Option<corriere_core::Destination>,
+    /// OpenWire's field `brokerSequenceId`.
     pub broker_sequence_id: i64,
+    /// OpenWire's field `redeliveryCounter`.
     pub redelivery_counter: i32,
+    /// OpenWire's field `droppable`.
     pub droppable: bool,
     /// Whether the peer gets the original encoding of an AMQP message.
     pub keeps_amqp_sections: bool,
@@ -56,12 +62,12 @@ impl Message {
     }
 
     /// Returns the structure that a peer would decode.
-    #[doc(hidden)]
     pub fn with_envelope(
         message: &corriere_core::Message,
         envelope: &Envelope,
     ) -> Result<Self, ConversionError> {
-        let (format, mut encoded) = (WireFormat::default(), Vec::new());
+        let format = WireFormat::default();
+        let mut encoded = Vec::new();
         let mut writer = Writer::new(&mut encoded, format);
         writer.flag(true);
         write_message(message, envelope, &mut writer).map_err(ConversionError::Encode)?;
@@ -82,7 +88,6 @@ impl WireFormat {
     }
 
     /// Like [`WireFormat::encode`] for a [`MessageDispatch`].
-    #[doc(hidden)]
     pub fn encode_dispatch(
         &self,
         command_id: i32,

@@ -1,6 +1,7 @@
 use std::io::Write;
 
 use bytes::Bytes;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{MapBody, ObjectBody, Priority, StreamBody, set_amqp_sections};
 use corriere_core::{Body, DeliveryMode, Destination, DestinationKind, Timestamp, Value};
 use flate2::Compression;

@@ -23,7 +23,7 @@ pub fn nested_value(value: &Value) -> Option<Primitive> {
     };
     let encoded = bytes.slice_ref(bytes.strip_prefix(NESTED_MARKER)?);
     let mut values = Primitive::decode_all(&encoded, PrimitiveLimits::with_memory(usize::MAX)).ok()?;
-    values.pop().filter(|_| values.is_empty())
+    if values.len() == 1 { values.pop() } else { None }
 }
 
 pub(super) fn to_core(value: Primitive) -> Result<Value, EncodeError> {

@@ -205,7 +205,9 @@ fn decode_text(bytes: &[u8]) -> Option<Arc<str>> {
 /// and C++ clients, and half of a surrogate pair, which Java's `substring` can leave. That half becomes U+FFFD.
 #[cold]
 fn decode_irregular_text(bytes: &[u8]) -> Option<Arc<str>> {
-    let (mut text, mut surrogates, mut rest) = (String::with_capacity(bytes.len()), Vec::new(), bytes);
+    let mut text = String::with_capacity(bytes.len());
+    let mut surrogates = Vec::new();
+    let mut rest = bytes;
     while !rest.is_empty() {
         while let [0xed, second @ 0xa0..=0xbf, third @ 0x80..=0xbf, after @ ..] = rest {
             surrogates.push(0xd000 | (u16::from(second & 0x3f) << 6) | u16::from(third & 0x3f));

@@ -167,7 +167,7 @@ fn parse_canonical(text: &str) -> Option<i64> {
     let digits = text.strip_prefix('-').unwrap_or(text);
     // Reject `+7`, `007` and `-0`.
     let is_canonical = text == "0" || !digits.starts_with(['+', '0']);
-    text.parse().ok().filter(|_| is_canonical)
+    if is_canonical { text.parse().ok() } else { None }
 }
 
 /// The error returned when a string is not a valid OpenWire identifier.

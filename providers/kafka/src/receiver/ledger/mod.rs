@@ -50,13 +50,13 @@ pub(super) struct Ledger {
     next: i64,
     /// The delivered offsets that are not settled, in ascending order.
     unsettled: VecDeque<i64>,
-    /// The room that a commit may need to tell those from the settled records between them.
+    /// The number of bits that a commit may need to tell the `unsettled` offsets from the settled records between them.
     reserved_bits: usize,
     /// The ranges that earlier owners have settled, in ascending order.
     settled_ahead: VecDeque<Range<i64>>,
-    /// The latest timestamp that a record in those ranges can have.
+    /// The latest timestamp that a record in `settled_ahead` can have.
     latest_settled_timestamp: u64,
-    /// The latest timestamp that this or an earlier owner has fetched.
+    /// The latest timestamp of a record that this or an earlier owner has fetched.
     latest_timestamp: u64,
     retries: BTreeMap<i64, Retry>,
     /// The number of unsettled records that are not running, as far as [`Self::set_held`] knows.
@@ -127,8 +127,8 @@ impl Ledger {
         }
     }
 
-    /// Takes the timestamp of a record before it is offered. Returns `true` if an earlier owner has settled another record
-    /// at its offset, as happens when a topic is restored or truncated. What those owners knew is then forgotten.
+    /// Records the timestamp of a record before it is offered. Returns `true` if an earlier owner has settled another
+    /// record at its offset, as happens when a topic is restored or truncated. What those owners knew is then forgotten.
     pub(super) fn detect_replacement(&mut self, offset: i64, timestamp: u64) -> bool {
         self.latest_timestamp = self.latest_timestamp.max(timestamp);
         let is_replaced = timestamp > self.latest_settled_timestamp

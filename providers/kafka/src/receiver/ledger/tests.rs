@@ -155,7 +155,8 @@ proptest! {
         distances in vec(prop_oneof![4 => 1..4_i64, 1 => 1..100_000_i64], 1..6),
         stays_open in vec(any::<bool>(), 1..8),
     ) {
-        let (mut ledger, mut open) = (Ledger::default(), Vec::new());
+        let mut ledger = Ledger::default();
+        let mut open = Vec::new();
         ledger.on_commit(Checkpoint { claim: Some(i64::MAX), ..Checkpoint::default() });
         for distance in distances.iter().cycle().take(20_000) {
             let offset = open.last().unwrap_or(&0) + distance;

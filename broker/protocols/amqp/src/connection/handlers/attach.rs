@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::{Command, Credit, Cursor, Subscribe, SubscriptionOptions};
 use corriere_core::{Destination, DestinationKind, ProducerId, SubscriptionId};
 use corriere_net::Upstream;

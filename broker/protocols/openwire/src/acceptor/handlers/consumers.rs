@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use corriere_activemq::extensions::ConsumerExtensions;
 use corriere_activemq::structures::{self as wire, JavaException};
+use corriere_core::internal::SelectorInternals;
 use corriere_core::provider::{
     AcceptorCommand, Cause, Command, Credit, Cursor, ProviderError, Subscribe, SubscriptionKind,
     SubscriptionOptions,

@@ -211,7 +211,6 @@ fn encode(command: impl Into<Structure>) -> Vec<u8> {
 ///
 /// # Panics
 /// Panics if the connection sends a datagram that the client cannot receive.
-#[doc(hidden)]
 pub fn fuzz_udp(mut bytes: &[u8]) {
     /// The cookie in the seeds.
     const COOKIE: u32 = 0x6000_0000;

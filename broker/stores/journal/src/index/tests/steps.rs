@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use corriere_core::Destination;
 use corriere_core::id::{ConnectionId, Xid};
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_store::{RemoveReason, StoreTransaction, SubscriptionName};
 use proptest::prelude::*;
 

@@ -11,6 +11,7 @@ use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 use corriere_core::id::Xid;
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::{ConnectionId, Destination, Message, MessageId, Timestamp};
 use corriere_simulation::{CrashMode, SimFileSystem};
 use corriere_store::fs::FileSystem;

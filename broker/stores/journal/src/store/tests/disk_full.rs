@@ -1,6 +1,7 @@
 //! Tests that a full store rejects sends, uses its reserved space for other writes, and reports when space is
 //! available again.
 
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_simulation::{Fault, Operation};
 use corriere_store::DispatchMark;
 

@@ -22,6 +22,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use corriere_core::id::Xid;
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::{ConnectionId, Destination, Message, MessageId, Timestamp};
 use corriere_simulation::{CrashMode, SimFileSystem};
 use corriere_store::{

@@ -3,6 +3,7 @@
 use std::sync::Mutex;
 
 use corriere_core::Timestamp;
+use corriere_store::internal::LifetimeStatsInternals;
 use corriere_store::{LifetimeStats, RecoveredMessage};
 
 use super::*;

@@ -1,5 +1,7 @@
 //! Tests that transactions take effect atomically on commit.
 
+use corriere_core::internal::ConnectionIdInternals;
+use corriere_store::internal::LifetimeStatsInternals;
 use corriere_store::{LifetimeStats, RecoveredMessage};
 
 use super::*;

@@ -1,0 +1,9 @@
+//! The methods of exported types that only Corriere's own crates call. The facade does not export these traits, so an
+//! application cannot name them, and they are exempt from semver.
+
+pub use crate::destinations::DestinationsInternals;
+pub use crate::diagnostics::error::ConfigErrorInternals;
+pub use crate::diagnostics::error::LocationErrorInternals;
+pub use crate::diagnostics::location::LocationInternals;
+pub use crate::document::DocumentInternals;
+pub use crate::effective::EffectiveConfigInternals;
