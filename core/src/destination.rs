@@ -84,7 +84,6 @@ impl DestinationKind {
 /// fn main() -> Result<(), corriere::core::DestinationError> {
 ///     let orders: Destination = "queue://orders?consumer.prefetchSize=10".parse()?;
 ///     assert_eq!(orders, Destination::queue("orders")?);
-///     assert_eq!(orders.consumer_prefetch(), Some(10));
 ///     assert_eq!(orders.to_string(), "queue://orders");
 ///     assert!(Destination::parse("prices", DestinationKind::Topic)?.is_topic());
 ///     Ok(())

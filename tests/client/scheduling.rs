@@ -5,7 +5,6 @@ use std::time::Duration;
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{DestinationPolicy, all};
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
-use corriere_core::internal::ScheduleInternals;
 use corriere_core::schedule::{CRON, DELAY, JOB_ID, REPEAT};
 use corriere_core::{DeliveryMode, Destination, DestinationPattern, Message, Schedule, SendOptions};
 

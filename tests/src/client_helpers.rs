@@ -5,7 +5,6 @@
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-use corriere_core::internal::ScheduleInternals;
 use corriere_core::{Consumer, Delivery, Destination, Message, MessageId, Schedule, SendOptions, Session};
 
 /// Time after which a test is considered hung.

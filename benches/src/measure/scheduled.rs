@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use corriere::core::{AcknowledgeMode, Clock, Message, Schedule, SendOptions};
-use corriere_core::internal::ScheduleInternals;
 use serde_json::{Value, json};
 
 use super::broker::{BenchBroker, queue};

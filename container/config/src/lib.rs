@@ -7,6 +7,7 @@
 //!
 //! ```
 //! use corriere_config::Document;
+//! use corriere_config::internal::DocumentInternals;
 //!
 //! let document = Document::from_text("config.toml", "[management]\nhealth_timeout = \"5s\"")?;
 //! assert_eq!(document.read(&[])?.management.health_timeout.as_secs(), 5);

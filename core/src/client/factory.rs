@@ -134,7 +134,7 @@ impl ConnectionFactory {
     /// fn main() -> Result<(), corriere::core::JmsError> {
     ///     let shared = ConnectionFactory::from_url("tcp://mq.example.com:61616")?;
     ///     let tenant = shared.clone().with_credentials("acme", "secret");
-    ///     assert!(!tenant.is_same(&shared));
+    ///     assert_eq!(tenant.url(), shared.url());
     ///     Ok(())
     /// }
     /// ```

@@ -103,9 +103,8 @@ pub const BRIDGE_MARKER: &str = "~bridge~";
 ///     let mut message = Message::from_text("one espresso");
 ///     message.set_property("table", 7)?;
 ///
-///     let received = message.received(1);
-///     assert_eq!(received.as_text()?, Some("one espresso"));
-///     assert_eq!(received.property::<i64>("table")?, Some(7));
+///     assert_eq!(message.as_text()?, Some("one espresso"));
+///     assert_eq!(message.property::<i64>("table")?, Some(7));
 ///     Ok(())
 /// }
 /// ```

@@ -160,25 +160,9 @@ impl Schedule {
         }
         Ok(self)
     }
-}
-
-/// The methods of [`Schedule`] that only Corriere's own crates call.
-#[ext(ScheduleInternals)]
-#[doc(hidden)]
-pub impl Schedule {
-    /// Returns whether the schedule specifies only a JMS delivery time, with no additional delay and no
-    /// repetition.
-    fn is_delivery_time(&self) -> bool {
-        self.start.is_some() && self.delay.is_none() && !self.is_recurring()
-    }
-
-    /// Returns whether the schedule consists only of a JMS delivery time that has been reached at `now`.
-    fn has_elapsed(&self, now: Timestamp) -> bool {
-        self.is_delivery_time() && self.start <= Some(now)
-    }
 
     /// Replaces the scheduling properties of `message`, even if the message is read-only.
-    fn apply_to(&self, message: &mut Message) {
+    pub fn apply_to(&self, message: &mut Message) {
         let repeats = (self.repeats > 0).then(|| match self.repeats {
             Self::FOREVER => Value::Int(-1),
             count => i32::try_from(count).map_or(Value::Long(count.into()), Value::Int),
@@ -195,6 +179,22 @@ pub impl Schedule {
                 None => drop(message.properties_mut_unchecked().remove(name)),
             }
         }
+    }
+}
+
+/// The methods of [`Schedule`] that only Corriere's own crates call.
+#[ext(ScheduleInternals)]
+#[doc(hidden)]
+pub impl Schedule {
+    /// Returns whether the schedule specifies only a JMS delivery time, with no additional delay and no
+    /// repetition.
+    fn is_delivery_time(&self) -> bool {
+        self.start.is_some() && self.delay.is_none() && !self.is_recurring()
+    }
+
+    /// Returns whether the schedule consists only of a JMS delivery time that has been reached at `now`.
+    fn has_elapsed(&self, now: Timestamp) -> bool {
+        self.is_delivery_time() && self.start <= Some(now)
     }
 }
 

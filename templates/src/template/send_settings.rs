@@ -3,9 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use corriere_core::internal::{
-    ConnectionFactoryInternals, DestinationRoutingInternals, MessageInternals, ScheduleInternals,
-};
+use corriere_core::internal::{ConnectionFactoryInternals, DestinationRoutingInternals, MessageInternals};
 use corriere_core::{
     ConnectionFactory, Destination, JmsError, Message, MessageError, Priority, Schedule, SendOptions, Value,
 };

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, all};
-use corriere_core::internal::ScheduleInternals;
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{MANAGEMENT_TOPIC, SchedulerAction, SchedulerRequest};
 use corriere_core::{

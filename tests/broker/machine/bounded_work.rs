@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId};
 use corriere_broker::{BrokerConfig, DeadLetterStrategy, DestinationLimits};
-use corriere_core::internal::{MessageInternals, PropertiesInternals, ScheduleInternals, SelectorInternals};
+use corriere_core::internal::{MessageInternals, PropertiesInternals, SelectorInternals};
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{AckKind, Command, Confirmation, Credit, ProviderError, Subscribe};
 use corriere_core::{

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use corriere_broker::machine::Input;
-use corriere_core::internal::ScheduleInternals;
 use corriere_core::{Schedule, Timestamp};
 use corriere_store::StoreOperation;
 

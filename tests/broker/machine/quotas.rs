@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::{AdminRequest, ConnectionKey, Input, Machine, RequestId};
 use corriere_broker::{BrokerConfig, ScheduleGuard};
-use corriere_core::internal::{ConnectionIdInternals, ScheduleInternals};
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::message::Priority;
 use corriere_core::provider::{
     AckKind, AcknowledgeMode, Command, Confirmation, Credit, Event, ProviderError, RemotePeer, Subscribe,

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use corriere_broker::machine::{AdminAction, AdminRequest, Input, RequestId};
 use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy, FullPolicy};
-use corriere_core::internal::ScheduleInternals;
 use corriere_core::provider::{AckKind, Command, Confirmation, Credit, SubscriptionKind};
 use corriere_core::{
     DeliveryMode, Destination, DestinationPattern, Message, Schedule, SubscriptionId, TransactionId,

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy};
-use corriere_core::internal::{ConnectionIdInternals, ScheduleInternals};
+use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::message::{DUPLICATE_ID, RETAIN};
 use corriere_core::provider::{
     AcceptorCommand, Ack, AckKind, AcknowledgeMode, Command, Credit, Cursor, MailboxCommand, MailboxFilter,

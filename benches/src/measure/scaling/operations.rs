@@ -8,7 +8,6 @@ use corriere::core::AcknowledgeMode::{Auto, Client, DupsOk, Transacted};
 use corriere::core::{Destination, Message, MessageId, Schedule, SendOptions};
 use corriere::templates::JmsTemplate;
 use corriere_admin::{AdminOptions, AdminServer};
-use corriere_core::internal::ScheduleInternals;
 use corriere_core::message::DUPLICATE_ID;
 use serde_json::{Value, json};
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::id::resend_id;
-use corriere_core::internal::{CapabilitiesInternals, ScheduleInternals};
+use corriere_core::internal::CapabilitiesInternals;
 use corriere_core::provider::{Capabilities, Capability, Confirmation, ProviderError, Receipt, SendMessage};
 use corriere_core::{Destination, Schedule};
 

@@ -8,7 +8,6 @@ use async_nats::jetstream::consumer::pull;
 use corriere::listener::Shutdown;
 use corriere::observability::HealthStatus;
 use corriere::prelude::{ListenerDef, ListenerError};
-use corriere_core::internal::ScheduleInternals;
 use corriere_core::provider::LagGauge;
 use corriere_core::{Clock, Message, Schedule, SendOptions};
 use futures_util::StreamExt;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::HeaderMap;
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::{Config, DiscardPolicy};
-use corriere_core::internal::{MessageInternals, ScheduleInternals};
+use corriere_core::internal::MessageInternals;
 use corriere_core::{JmsError, Message, Schedule, Value, identity};
 use futures_util::StreamExt;
 

@@ -7,7 +7,6 @@ use async_nats::jetstream::stream::{Config, Stream};
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
 use corriere_core::Schedule;
-use corriere_core::internal::ScheduleInternals;
 use parking_lot::Mutex;
 
 use crate::server::Nats;

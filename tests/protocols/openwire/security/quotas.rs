@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use corriere::broker::BrokerAccess;
 use corriere_activemq::structures::{SessionInfo, TransactionOperation};
-use corriere_core::internal::ScheduleInternals;
 use corriere_core::provider::ProviderError;
 use corriere_core::{AcknowledgeMode, Destination, Message, Schedule, SendOptions, Session};
 use corriere_tests::admin_client::AdminClient;

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use corriere_core::internal::ScheduleInternals;
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionId, Destination, Message, Schedule, SendOptions};
 use corriere_journal::JournalStore;
