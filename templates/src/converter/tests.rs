@@ -113,10 +113,11 @@ fn conversion_error_identifies_the_message_the_field_and_the_target_type() {
     let invalid = received(Message::from_text(r#"{"id": 1, "lines": [{"sku": "A", "price": "dear"}]}"#));
     let error = converter("json").decode::<Order>(&invalid).unwrap_err().to_string();
     for part in
-        ["ID:1:1:1:9", "queue://orders", "a text body", "tests::Order", "lines[0].price", "\"dear\"", "f64"]
+        ["ID:1:1:1:9", "queue://orders", "a text body", "tests::Order", "lines[0].price", "string", "f64"]
     {
         assert!(error.contains(part), "`{part}` is missing from: {error}");
     }
+    assert!(!error.contains("dear"), "the value may be a secret: {error}");
 }
 
 #[test]
