@@ -10,6 +10,7 @@
 //!
 //! use corriere_store::fs::Disk;
 //! use corriere_journal::JournalOptions;
+//! use corriere_broker::internal::BrokerInternals;
 //! use corriere_broker::{Broker, BrokerConfig};
 //! use corriere_core::Clock;
 //! use corriere_replication::{Node, Options};

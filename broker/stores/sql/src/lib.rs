@@ -57,6 +57,7 @@ use self::worker::Worker;
 /// ```no_run
 /// use std::sync::Arc;
 ///
+/// use corriere_broker::internal::BrokerInternals;
 /// use corriere_broker::{Broker, BrokerConfig};
 /// use corriere_core::Clock;
 /// use corriere_sql_store::{DataSource, SqlStore, SqlStoreOptions};
