@@ -24,9 +24,10 @@ async function expectDone(work, orders) {
   assert.deepEqual(done(work), orders);
 }
 
-async function pause(listener) {
+async function pause(page, listener) {
   await open("Listeners");
-  await click("Pause", row(listener));
+  // The row can show the pause before all instances have confirmed it, which the answer waits for.
+  await Promise.all([page.waitForResponse(/\/pause$/), click("Pause", row(listener))]);
   await see("Paused", row(listener));
   await see(/^0\/\d$/, row(listener));
 }
@@ -53,13 +54,13 @@ async function seeBothWorkers(page) {
   await check("web-idle-messages", "queue://payments");
 }
 
-async function outage() {
+async function outage(page) {
   breakDown("gateway");
   await send("payments", range(1000, 20));
   await open("Dead letters");
   await check("web-dead-letters", "20 dead letters");
   await checkOnPhone("web-dead-letters", row("gateway returned 503").getByRole("button", { name: "Retry" }));
-  await pause("take_payment");
+  await pause(page, "take_payment");
   await send("payments", range(1020, 50));
   await see(/^50$/, row("take_payment"));
   await check("web-paused", "Paused by an operator");
@@ -127,7 +128,7 @@ async function runawayBacklog(page) {
   await see(/[56]\d\d ms/, tile(page, "Median time"));
   await check("web-listener", "Defined at");
 
-  await pause("send_email");
+  await pause(page, "send_email");
   await open("Messages");
   await follow("queue://emails");
   await see(/^0$/, tile(page, "Running"));
@@ -192,7 +193,7 @@ async function runAllRetries(page) {
 async function removeFloodOfOneCustomer(page) {
   const before = done("payments");
   const envelope = { about: "a payment that the shop's checkout has asked for, in version 3 of the schema" };
-  await pause("take_payment");
+  await pause(page, "take_payment");
   await send("payments", range(10_000, 50), { ...envelope, customer: "ada" });
   await send("payments", range(20_000, 2000), { ...envelope, customer: "acme" });
   await send("payments", range(10_050, 50), { ...envelope, customer: "bob" });
@@ -237,7 +238,7 @@ async function purgeWhileOthersComeDue(page) {
   await send("webhooks", range(2500, 20));
   await open("Listeners");
   await row("call_webhook").getByRole("link", { name: "20", exact: true }).first().waitFor();
-  await pause("call_webhook");
+  await pause(page, "call_webhook");
   repair("network");
   await send("webhooks", range(2600, 3), { template: "reminder" }, 2);
   await send("webhooks", range(30_000, 100));

@@ -53,7 +53,7 @@ async function drive(steps) {
   try {
     page = await browser.newPage({ viewport: { width: 1360, height: 780 }, reducedMotion: "reduce" });
     // On a busy machine, the service can keep a count of dead letters for a minute.
-    page.setDefaultTimeout(+process.env.PT||120_000);
+    page.setDefaultTimeout(120_000);
     page.on("pageerror", (error) => errors.push(error.stack));
     page.on("dialog", (popup) => errors.push(`a script opened a ${popup.type()}`));
     page.on("console", (line) => line.type() === "error" && !/status of 40[14]/.test(line.text()) && errors.push(line.text()));
