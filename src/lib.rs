@@ -28,16 +28,17 @@
 //!     id: u64,
 //! }
 //!
-//! // A listener's argument is the payload, as JSON by default. Its return value is sent to `send_to`.
+//! // A listener's argument is the payload, as JSON by default.
+//! // Its return value is sent to `send_to`.
 //! #[jms_listener(queue = "orders", send_to = "emails", concurrency = "1-8")]
 //! async fn on_order(order: Order) -> Result<String, ListenerError> {
-//!     // `Ok` acknowledges the message. After an error or a panic it is redelivered, and then dead-lettered.
+//!     // `Ok` acknowledges the message. After an error or a panic, it is retried.
 //!     Ok(format!("Order {} is confirmed", order.id))
 //! }
 //!
 //! #[corriere::main]
 //! async fn main() -> Result<(), Error> {
-//!     // Reads `config.toml` if there is one, and starts the broker, the beans and every listener.
+//!     // Reads `config.toml` if there is one, and starts the broker and the listeners.
 //!     let app = Application::start().await?;
 //!     app.template()?.convert_and_send_to("orders", &Order { id: 7 }).await?;
 //!     app.run_until_shutdown().await

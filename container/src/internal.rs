@@ -15,6 +15,7 @@ pub use crate::observability::health::ComponentHealthInternals;
 pub use crate::observability::health::HealthInternals;
 pub use crate::observability::log_writer::LogWriterInternals;
 pub use crate::service::dead_letters::model::CauseGroupInternals;
+pub use crate::service::handles::ServiceInternals;
 pub use crate::service::messages::summary::QueueSummaryInternals;
 pub use crate::service::model::QueuedMessageInternals;
 pub use crate::settlement::DispositionInternals;

@@ -3,6 +3,7 @@
 use std::sync::Weak;
 use std::time::Duration;
 
+use easy_ext::ext;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -84,16 +85,10 @@ impl Service {
     }
 }
 
-/// What the console needs beyond the public API.
-pub trait ActionsOfService {
+/// The methods of [`Service`] that only Corriere's own crates call.
+#[ext(ServiceInternals)]
+pub impl Service {
     /// Returns the latest actions of this process, and those of the other `instances`.
-    fn actions(&self, instances: &[Instance]) -> Vec<ActionSummary>;
-
-    /// Asks an action to stop, in whichever instance it runs.
-    fn stop_action(&self, id: u64) -> impl Future<Output = Result<()>> + Send;
-}
-
-impl ActionsOfService for Service {
     fn actions(&self, instances: &[Instance]) -> Vec<ActionSummary> {
         let mut actions =
             self.0.upgrade().map(|components| components.member.actions.summaries()).unwrap_or_default();
@@ -103,6 +98,7 @@ impl ActionsOfService for Service {
         actions
     }
 
+    /// Asks an action to stop, in whichever instance it runs.
     async fn stop_action(&self, id: u64) -> Result<()> {
         let member = &ServiceComponents::of(&self.0)?.member;
         // This process must be able to stop its own action while the data source is away.

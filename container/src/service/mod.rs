@@ -20,7 +20,7 @@ pub mod dead_letters;
 mod error;
 #[cfg(feature = "metrics")]
 mod gauges;
-mod handles;
+pub(crate) mod handles;
 mod instances;
 mod lifecycle;
 pub mod messages;
@@ -33,7 +33,7 @@ pub use self::action::Action;
 pub use self::criteria::Counted;
 pub use self::dead_letters::{CauseGroup, Causes, Edit};
 pub use self::error::ServiceError;
-pub use self::handles::{ActionsOfService, ListenerHandle, QueueHandle, Service};
+pub use self::handles::{ListenerHandle, QueueHandle, Service};
 pub use self::instances::{
     ActionSummary, Instance, ListenerSummary, RecentError, RunningMessage, instance_name,
 };

@@ -7,9 +7,8 @@ use std::time::{Duration, Instant};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
-use corriere_container::service::{
-    Action, ActionSummary, ActionsOfService, Edit, Operation, Progress, Selection,
-};
+use corriere_container::internal::ServiceInternals;
+use corriere_container::service::{Action, ActionSummary, Edit, Operation, Progress, Selection};
 use corriere_core::Body;
 use corriere_json::{BodyData, TypedValue};
 use serde::Deserialize;

@@ -1,9 +1,8 @@
 //! The summary that every page polls.
 
 use axum::{Extension, Json};
-use corriere_container::internal::ListenerContainerInternals;
+use corriere_container::internal::{ListenerContainerInternals, ServiceInternals};
 use corriere_container::listener_container::ListenerContainer;
-use corriere_container::service::ActionsOfService;
 use serde_json::{Value, json};
 
 use super::{WithCaller, WithService};
