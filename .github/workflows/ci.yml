@@ -31,9 +31,12 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: rustup component add clippy rustfmt
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: .ci/run
 
-  # What a developer's machine needs: the file operations, the demo with a restart, and a saga on SQLite.
+  # What a developer's machine needs: the file operations, fault tests, the demo with a restart, and a saga on SQLite.
   desktop:
     strategy:
       fail-fast: false
@@ -48,9 +51,14 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install 1.95 --profile minimal --no-self-update
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: cargo check --locked -p corriere --features testing,activemq,postgres,mysql,sqlite
       - name: Test the file operations, and the journal on a real disk
         run: cargo test --locked --no-fail-fast -p corriere-store -p corriere-simulation -p corriere-journal --lib -- fs::tests simulated_and_real store::tests::threads
+      - name: Run an example's fault tests
+        run: cargo test --locked --example orders
       - run: cargo run --locked --example order_pipeline -- --data data
       - name: Recover the demo's data directory
         run: cargo run --locked --example order_pipeline -- --data data

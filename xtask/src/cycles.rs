@@ -17,7 +17,7 @@ type Graph = BTreeMap<ModulePath, BTreeMap<ModulePath, String>>;
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     let mut violations = Vec::new();
     // Only the tests, examples and tools set `publish`.
-    for package in workspace.metadata.packages.iter().filter(|package| package.publish.is_none()) {
+    for package in workspace.published_packages() {
         for target in package.targets.iter().filter(|it| it.is_lib() || it.is_proc_macro() || it.is_bin()) {
             let root = target.src_path.as_std_path();
             let modules = Modules::load(root)?;

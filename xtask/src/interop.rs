@@ -246,6 +246,16 @@ pub(crate) fn install_valgrind(shell: &Shell) -> Result<()> {
     install(shell, &["valgrind"]).context("install valgrind and try again")
 }
 
+/// Installs Wine and a linker for Windows if they are missing.
+pub(crate) fn install_wine(shell: &Shell) -> Result<()> {
+    let packages = [
+        ("gcc-mingw-w64-x86-64", "command -v x86_64-w64-mingw32-gcc"),
+        ("wine", "command -v wine"),
+        ("wine64", "command -v wineserver"),
+    ];
+    install_missing_of(shell, packages.iter())
+}
+
 /// Installs the JDK and ActiveMQ's client if they are missing.
 pub(crate) fn install_java_client(shell: &Shell) -> Result<()> {
     install_missing(shell, |package| {

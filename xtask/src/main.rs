@@ -7,11 +7,14 @@ mod cycles;
 mod deny;
 mod dependencies;
 mod dist;
+mod first_release;
 mod interop;
 mod modules;
 mod package;
 mod platforms;
 mod programs;
+mod publish;
+mod readme;
 mod release;
 mod slow;
 mod soak;
@@ -45,6 +48,10 @@ enum Task {
     Dist(dist::Options),
     /// Run what CI leaves out, and a release must pass. Name parts to run only those.
     ReleaseCheck(release::Options),
+    /// Before the first release, fill in the repository's address and a contact.
+    PrepareRelease(first_release::Options),
+    /// Upload the crates that the registry lacks. After an interruption, run it again.
+    Publish(publish::Options),
     /// Run the randomized tests with many seeds, and then a long chaos test.
     Soak(soak::Options),
     /// Install ActiveMQ and the other systems to compare against, then run the benchmarks.
@@ -80,6 +87,8 @@ fn run(task: Task) -> Result<()> {
         Task::Book(options) => book::run(&workspace, &options),
         Task::Dist(options) => dist::run(&workspace, &options),
         Task::ReleaseCheck(options) => release::run(&workspace, &options),
+        Task::PrepareRelease(options) => first_release::run(&workspace, &options),
+        Task::Publish(options) => publish::run(&workspace, &options),
         Task::Soak(options) => soak::run(&workspace, &options),
         Task::Bench { args } => bench(&workspace, &args),
     }

@@ -1,78 +1,143 @@
-//! `cargo xtask release-check package`: checks that the crates would work if they were published. Publishes nothing.
+//! `cargo xtask release-check package`: rehearses the release of the last commit, and publishes nothing.
+//!
+//! A clone is published to a stand-in for crates.io on 127.0.0.1. The documented commands then install from there, as a
+//! user's would. Cargo gets a home directory of its own, which has the stand-in's address and no token for crates.io.
 
-use std::fmt::Write;
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use cargo_metadata::Package;
-use xshell::cmd;
+use xshell::{Shell, cmd};
 
 use crate::workspace::Workspace;
+use crate::{first_release, readme};
 
-/// Type-checks the README's first program and the server against the unpacked packages. All features are enabled, so
-/// the check fails if a package lacks a file that any feature includes.
+/// The name of the stand-in in Cargo's configuration.
+const REGISTRY: &str = "stand-in";
+
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
-    let (shell, target) = (&workspace.shell, &workspace.metadata.target_directory);
-    let packages = Vec::from_iter(workspace.metadata.packages.iter().filter(|it| it.publish.is_none()));
-    // Cargo's own verification builds each package separately, and only with its default features.
-    let selection = packages.iter().map(|package| format!("--package={}", package.name));
-    workspace.cargo("package --no-verify --allow-dirty").args(selection).run()?;
+    let directory = workspace.metadata.target_directory.as_std_path().join("rehearsal");
+    let shell = workspace.shell.clone();
+    shell.remove_path(&directory)?;
+    let registry = StandIn::start(&shell)?;
+    shell.write_file(directory.join("cargo-home/config.toml"), registry.cargo_configuration())?;
+    shell.set_var("CARGO_HOME", directory.join("cargo-home"));
+    shell.set_var("CARGO_TARGET_DIR", directory.join("target"));
+    shell.set_var("CARGO_PROFILE_DEV_DEBUG", "false");
 
-    let project = target.join("package/new-project");
-    shell.remove_path(&project)?;
-    shell.write_file(project.join("Cargo.toml"), manifest(&packages)?)?;
-    shell.write_file(project.join("src/main.rs"), first_program(&shell.read_file("README.md")?)?)?;
-    shell.copy_file("Cargo.lock", &project)?;
-    let _directory = shell.push_dir(&project);
-    for package in &packages {
-        let name = directory_name(package);
-        // The archived files all have one fixed time. Without `-m`, Cargo would reuse the check of an older package.
-        cmd!(shell, "tar -xzmf ../{name}.crate").quiet().run()?;
-        ensure!(shell.path_exists(format!("{name}/LICENSE")), "package `{name}` has no LICENSE file");
+    let clone = directory.join("clone");
+    cmd!(shell, "git clone --quiet . {clone}").run()?;
+    shell.change_dir(&clone);
+    let xtask = std::env::current_exe()?;
+    if !first_release::is_done(workspace)? {
+        cmd!(
+            shell,
+            "{xtask} prepare-release --repository https://example.com/corriere --contact a@example.com"
+        )
+        .run()?;
+        cmd!(
+            shell,
+            "git -c user.name=xtask -c user.email=a@example.com commit --quiet --all --message release"
+        )
+        .run()?;
     }
-    // `--locked` would fail, because the copied lockfile does not list the new project.
-    cmd!(shell, "cargo check -p new-project -p corriere-server --target-dir {target}").run()?;
+    publish_with_an_interruption(&shell, &xtask)?;
+
+    let readme = shell.read_file("README.md")?;
+    let server_chapter = shell.read_file("docs/guide/server.md")?;
+    shell.change_dir(&directory);
+    install_server(&shell, &server_chapter)?;
+    check_new_project(workspace, &shell, &readme)?;
+    // The builds take several gigabytes, and a later rehearsal cannot reuse them.
+    Ok(workspace.shell.remove_path(&directory)?)
+}
+
+fn publish_with_an_interruption(shell: &Shell, xtask: &Path) -> Result<()> {
+    let publish = cmd!(shell, "{xtask} publish --registry {REGISTRY}");
+    eprintln!("The stand-in accepts one crate but answers with an error, so the first run must stop there.");
+    ensure!(publish.run().is_err(), "`cargo xtask publish` ignored an error of the registry");
+    publish.run().context("`cargo xtask publish` did not resume")
+}
+
+/// Runs the guide's command, and then the same with the newest dependencies that the manifests allow.
+fn install_server(shell: &Shell, chapter: &str) -> Result<()> {
+    let documented = chapter.lines().find_map(|line| line.strip_prefix("cargo install "));
+    let documented = documented.context("docs/guide/server.md has no `cargo install` command")?;
+    for arguments in [documented, &documented.replace("--locked", "")] {
+        let arguments = arguments.split_whitespace();
+        cmd!(shell, "cargo install {arguments...} --debug --force --root server").run()?;
+        cmd!(shell, "server/bin/corriere --version").run()?;
+    }
     Ok(())
 }
 
-/// Returns the manifest of a project that uses every feature, and finds `packages` in its own directory.
-fn manifest(packages: &[&Package]) -> Result<String> {
-    let find = |name: &str| {
-        packages
-            .iter()
-            .find(|it| it.name.as_str() == name)
-            .with_context(|| format!("`{name}` is not published"))
-    };
-    let (facade, server) = (find("corriere")?, directory_name(find("corriere-server")?));
-    let (version, features) = (&facade.version, Vec::from_iter(facade.features.keys()));
-    let mut manifest = format!(
-        r#"[package]
-name = "new-project"
-edition = "2024"
+/// Type-checks the README's program without a lock file. All features are enabled, so the check fails if a package
+/// lacks a file that any feature includes.
+fn check_new_project(workspace: &Workspace, shell: &Shell, readme: &str) -> Result<()> {
+    let facade = workspace.facade()?;
+    let features = Vec::from_iter(facade.features.keys());
+    let dependency = format!(r#"{{ version = "{}", features = {features:?} }}"#, facade.version);
+    let _directory = shell.push_dir(shell.create_dir("new-project")?);
+    readme::write_project(shell, readme, &dependency)?;
+    // The authors of providers depend on these two, which the facade does not export.
+    cmd!(shell, "cargo add corriere-provider-kit corriere-conformance").run()?;
+    Ok(cmd!(shell, "cargo check").run()?)
+}
 
-[workspace]
-members = ["{server}"]
+/// The process of `tests/package/registry.py`, which is stopped on drop.
+struct StandIn {
+    process: Child,
+    url: String,
+}
 
-[dependencies]
-corriere = {{ version = "{version}", features = {features:?} }}
-serde = {{ version = "1", features = ["derive"] }}
-
-[profile.dev]
-debug = false
-
-[patch.crates-io]
-"#
-    );
-    for package in packages {
-        writeln!(manifest, r#"{}.path = "{}""#, package.name, directory_name(package))?;
+impl StandIn {
+    fn start(shell: &Shell) -> Result<Self> {
+        let mut command = Command::from(cmd!(shell, "python3 tests/package/registry.py"));
+        let process =
+            command.stdout(Stdio::piped()).spawn().context("the stand-in registry needs Python 3")?;
+        let mut registry = Self { process, url: String::new() };
+        let output = registry.process.stdout.take().context("the output is not piped")?;
+        registry.url =
+            BufReader::new(output).lines().next().context("the stand-in registry did not start")??;
+        Ok(registry)
     }
-    Ok(manifest)
+
+    fn cargo_configuration(&self) -> String {
+        let url = &self.url;
+        format!(
+            r#"[registries.{REGISTRY}]
+index = "sparse+{url}/index/"
+token = "none"
+
+[source.crates-io]
+replace-with = "{REGISTRY}"
+"#
+        )
+    }
 }
 
-fn directory_name(package: &Package) -> String {
-    format!("{}-{}", package.name, package.version)
+impl Drop for StandIn {
+    fn drop(&mut self) {
+        // Both calls fail only if the process has already ended.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
 }
 
-fn first_program(readme: &str) -> Result<&str> {
-    let block = readme.split("```").find_map(|block| block.strip_prefix("rust,no_run\n"));
-    block.context("README.md has no `rust,no_run` block")
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// docs.rs limits a build's time and memory, and `kafka` would compile librdkafka. That feature adds no public item.
+    #[test]
+    fn hosted_documentation_has_every_feature_except_kafka() {
+        let workspace = Workspace::load().unwrap();
+        let facade = workspace.facade().unwrap();
+        let hosted = facade.metadata["docs"]["rs"]["features"].as_array().unwrap();
+        let mut hosted = Vec::from_iter(hosted.iter().map(|feature| feature.as_str().unwrap()));
+        hosted.extend(["default", "kafka"]);
+        hosted.sort_unstable();
+        assert_eq!(hosted, Vec::from_iter(facade.features.keys()));
+    }
 }

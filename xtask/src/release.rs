@@ -2,7 +2,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::{Args, ValueEnum};
 
 use crate::checks::{run_each, select};
@@ -31,12 +31,14 @@ enum Part {
     Book,
     /// Explore the interleavings of the broker's hand-written synchronization.
     Loom,
-    /// Package the crates, and type-check a new project against the packages.
+    /// Publish the last commit to a stand-in registry, and install the server and build a new project from there.
     Package,
     /// Run Clippy on `corriere` without features, and with each feature alone.
     Features,
-    /// Run Clippy for Windows and macOS.
+    /// Run Clippy for Windows, macOS and ARM Linux.
     Platforms,
+    /// Build the README's program and an example's fault tests for Windows, and run them under Wine.
+    Wine,
     /// Send in the transactions of `diesel`, `sea-orm` and `tokio-postgres`.
     Drivers,
     /// Run the tests that are slow or need slow peers.
@@ -55,10 +57,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         Part::Loom => test_separate_workspace(workspace, "loom"),
         Part::Package => package::run(workspace),
         Part::Features => check_each_feature(workspace),
-        Part::Platforms => {
-            platforms::check(workspace, platforms::MACOS)?;
-            platforms::check(workspace, platforms::WINDOWS)
-        }
+        Part::Platforms => platforms::check(workspace),
+        Part::Wine => platforms::run_under_wine(workspace),
         Part::Drivers => {
             interop::install_slow_peers(workspace)?;
             test_separate_workspace(workspace, "drivers")
@@ -84,7 +84,7 @@ fn test_separate_workspace(workspace: &Workspace, name: &str) -> Result<()> {
 }
 
 fn check_each_feature(workspace: &Workspace) -> Result<()> {
-    let facade = workspace.metadata.root_package().context("the workspace has no root package")?;
+    let facade = workspace.facade()?;
     for feature in [""].into_iter().chain(facade.features.keys().map(String::as_str)) {
         let clippy = format!("clippy -p corriere --no-default-features --features={feature} -- -D warnings");
         workspace.cargo(&clippy).run()?;

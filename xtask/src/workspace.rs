@@ -23,6 +23,16 @@ impl Workspace {
         Ok(Self { shell, metadata })
     }
 
+    /// Returns the package `corriere`.
+    pub(crate) fn facade(&self) -> Result<&Package> {
+        self.metadata.root_package().context("the workspace has no root package")
+    }
+
+    /// Returns the packages that go to crates.io.
+    pub(crate) fn published_packages(&self) -> Vec<&Package> {
+        self.metadata.packages.iter().filter(|package| package.publish.is_none()).collect()
+    }
+
     /// Builds a `cargo --locked` command from whitespace-separated arguments.
     pub(crate) fn cargo(&self, args: &str) -> Cmd<'_> {
         let cargo = self.shell.var_os("CARGO").unwrap_or_else(|| "cargo".into());

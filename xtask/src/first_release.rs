@@ -1,0 +1,152 @@
+//! `cargo xtask prepare-release`: fills in the repository's address and a contact, and changes the documents from
+//! "use a checkout" to "use crates.io". Only the first release needs this.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use xshell::{Shell, cmd};
+
+use crate::workspace::Workspace;
+
+/// The edits, as `(file, old text, new text)`. The new text can contain `{repository}`, `{contact}`, `{version}` and
+/// `{date}`.
+const EDITS: &[(&str, &str, &str)] = &[
+    ("Cargo.toml", "\nreadme = \"README.md\"\n", "\nreadme = \"README.md\"\nrepository = \"{repository}\"\n"),
+    ("CHANGELOG.md", "(unreleased)", "({date})"),
+    (
+        "CONTRIBUTING.md",
+        "The repository has no public address yet, so send a branch or `git format-patch` to whoever gave you your copy.",
+        "Open a pull request at <{repository}>.",
+    ),
+    (
+        "README.md",
+        "`corriere = { path = \"../corriere\" }`, a checkout of this\nrepository,",
+        "`corriere = \"{version}\"`,\n",
+    ),
+    ("README.md", "has had no release, no independent audit", "has had no independent audit"),
+    ("README.md", "It is not on crates.io, and its", "Its"),
+    ("README.md", "begin with the first release", "follow Cargo's rules"),
+    ("SECURITY.md", "has not had a release or an independent audit", "has not had an independent audit"),
+    ("SECURITY.md", "privately to the\nmaintainers rather", "privately to\n<{contact}> rather"),
+    ("broker/server/deploy/package.sh", "maintainers@corriere.invalid", "{contact}"),
+    ("core/src/cargo_feature.rs", "path = \\\"../corriere\\\"", "version = \\\"{version}\\\""),
+    (
+        "docs/guide/getting-started.md",
+        "Corriere is not on crates.io yet. Run `cargo new shop` next to a checkout of the repository,",
+        "Run `cargo new shop`,",
+    ),
+    ("docs/guide/how-corriere-is-tested.md", "has not had a release", "has had only one release"),
+    ("docs/guide/limitations.md", "has had no release, no independent audit", "has had no independent audit"),
+    ("docs/guide/limitations.md", " It is not on crates.io.", ""),
+    ("docs/guide/limitations.md", "begin with the first release", "follow Cargo's rules"),
+    ("docs/guide/server.md", "Install it from a checkout of the repository, with", "Install it with"),
+    (
+        "src/lib.rs",
+        "the folder `docs/guide` of Corriere's repository",
+        "the folder `docs/guide` of [Corriere's repository]({repository})",
+    ),
+];
+
+/// The edits that apply wherever the guide has the old text.
+const GUIDE_EDITS: &[(&str, &str)] = &[
+    ("{ path = \"../corriere\" }", "\"{version}\""),
+    ("{ path = \"../corriere/providers/conformance\" }", "\"{version}\""),
+    ("{ path = \"../corriere/providers/kit\" }", "\"{version}\""),
+    ("path = \"../corriere\",", "version = \"{version}\","),
+    ("--path broker/server", "corriere-server"),
+];
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// The public address of the repository, such as `https://github.com/OWNER/corriere`.
+    #[arg(long, value_name = "URL")]
+    repository: String,
+    /// The e-mail address for reports of vulnerabilities, and of the Debian package's maintainer.
+    #[arg(long, value_name = "ADDRESS")]
+    contact: String,
+}
+
+pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
+    let Options { repository, contact } = options;
+    ensure!(repository.starts_with("https://"), "the repository `{repository}` is not an `https://` URL");
+    ensure!(
+        contact.contains('@') && !contact.contains(char::is_whitespace),
+        "the contact `{contact}` is not a plain e-mail address"
+    );
+    ensure!(!is_done(workspace)?, "Cargo.toml already has a `repository`, so the release has been prepared");
+    for (path, text) in edited_files(workspace, options)? {
+        workspace.shell.write_file(path, text)?;
+    }
+    eprintln!("Review the changes with `git diff`, and commit them.");
+    Ok(())
+}
+
+/// Returns whether this task has been run on the workspace.
+pub(crate) fn is_done(workspace: &Workspace) -> Result<bool> {
+    Ok(workspace.facade()?.repository.is_some())
+}
+
+/// Returns the new text of each file. Nothing is written, so an edit that does not apply leaves no half-edited tree.
+fn edited_files(workspace: &Workspace, options: &Options) -> Result<BTreeMap<PathBuf, String>> {
+    let shell = &workspace.shell;
+    let version = &workspace.facade()?.version;
+    let date = cmd!(shell, "date +%F").read()?;
+    let fill_in = |text: &str| {
+        text.replace("{repository}", &options.repository)
+            .replace("{contact}", &options.contact)
+            .replace("{version}", &format!("{}.{}", version.major, version.minor))
+            .replace("{date}", &date)
+    };
+
+    let mut files = BTreeMap::new();
+    for (path, old, new) in EDITS {
+        let text = load(shell, &mut files, Path::new(path))?;
+        ensure!(text.contains(old), "{path} does not contain {old:?}; update `EDITS` in {}", file!());
+        *text = text.replace(old, &fill_in(new));
+    }
+    for package in workspace.published_packages() {
+        let text = load(shell, &mut files, package.manifest_path.as_std_path())?;
+        *text = text
+            .replace("readme.workspace = true\n", "readme.workspace = true\nrepository.workspace = true\n");
+    }
+    for path in shell.read_dir("docs/guide")? {
+        if path.extension().is_some_and(|extension| extension == "md") {
+            let text = load(shell, &mut files, &path)?;
+            for (old, new) in GUIDE_EDITS {
+                *text = text.replace(old, &fill_in(new));
+            }
+        }
+    }
+    Ok(files)
+}
+
+/// Returns the text of the file `path` with the edits so far.
+fn load<'a>(shell: &Shell, files: &'a mut BTreeMap<PathBuf, String>, path: &Path) -> Result<&'a mut String> {
+    Ok(match files.entry(shell.current_dir().join(path)) {
+        Entry::Occupied(entry) => entry.into_mut(),
+        Entry::Vacant(entry) => entry.insert(shell.read_file(path).context("cannot prepare the release")?),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn edits_apply_and_leave_no_path_to_a_checkout() {
+        let workspace = Workspace::load().unwrap();
+        if is_done(&workspace).unwrap() {
+            return;
+        }
+        let options = Options { repository: "https://example.com/r".into(), contact: "a@example.com".into() };
+        let files = edited_files(&workspace, &options).unwrap();
+        for (path, text) in &files {
+            assert!(!text.contains("../corriere"), "{} still refers to a checkout", path.display());
+        }
+        for package in workspace.published_packages() {
+            assert!(files[package.manifest_path.as_std_path()].contains("\nrepository.workspace = true\n"));
+        }
+    }
+}
