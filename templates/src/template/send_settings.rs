@@ -183,8 +183,8 @@ macro_rules! send_option_methods {
         }
 
         /// Sets an id of 1 to 512 bytes that makes the send safe to repeat. If the destination has recently received
-        /// the same id, the send succeeds but the broker drops the message. Brokers other than Corriere, PostgreSQL and
-        /// NATS treat the id as an ordinary property.
+        /// the same id, the send succeeds but the broker drops the message. Kafka, RabbitMQ and ActiveMQ Classic
+        /// refuse the send.
         pub fn duplicate_id(self, id: impl AsRef<str>) -> Self {
             self.property(::corriere_core::message::DUPLICATE_ID, id.as_ref())
         }
