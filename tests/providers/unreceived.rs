@@ -65,3 +65,15 @@ async fn postgres_knows_its_consumers() {
     let url = shared_postgres().create("unreceived");
     only_the_mistakes_are_reported(|| Application::without_config().url(&url)).await;
 }
+
+#[tokio::test]
+async fn process_that_only_sends_to_its_embedded_broker_is_warned_despite_its_listener() {
+    let (log, _guard) = LogCapture::capture();
+    let builder = Application::without_config().set("broker.name", "unreceived-web").send_only();
+    let app = builder.listeners([listener("on_order").queue("orders")]).start().await.unwrap();
+    app.template().unwrap().convert_and_send_to("orders", &1).await.unwrap();
+    app.stop().await;
+
+    let parts = ["sends to queue://orders,", "listener `on_order` runs in another process"];
+    assert_eq!(log.lines_containing(&parts).len(), 1, "{}", log.text());
+}

@@ -39,7 +39,8 @@ pub(crate) fn check(table: &EmbeddedBrokerConfig, plan: &Planned<'_>, problems: 
         {
             let reason = format!(
                 "data source `{name}` would send its committed messages to a broker that keeps them in memory, and loses \
-                 them on exit; set `broker.data_directory`, or accept the loss with `broker.persistent = false`"
+                 them on exit; set `connection_factories.default.url` to a PostgreSQL database or another broker, set \
+                 `broker.data_directory`, or accept the loss with `broker.persistent = false`"
             );
             problems.push(ConfigError::invalid(data_source.location.clone(), reason));
         }

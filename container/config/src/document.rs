@@ -33,6 +33,8 @@ pub struct Document {
     /// The default file, if it was looked for and does not exist.
     missing_file: Option<PathBuf>,
     environment: HashMap<String, String>,
+    /// The values that extensions supply. Every other source takes precedence.
+    defaults: Map<String, Value>,
     overrides: Vec<(String, Value)>,
     listeners: Vec<ListenerDefaults>,
     /// The names of the `[beans.NAME]` tables that are neither validated nor returned.
@@ -165,7 +167,7 @@ impl Document {
     /// Merges the values of all sources, without expanding their placeholders.
     fn merge_sources(&self, listeners: &[&str]) -> (Map<String, Value>, ConfigErrors) {
         let mut problems = ConfigErrors::default();
-        let mut tree = Map::new();
+        let mut tree = self.defaults.clone();
         for file in &self.files {
             let mut values = file.tree.clone();
             named_policy::expand(&mut values);
@@ -248,6 +250,21 @@ where
     fn with_overrides_of(mut self, other: &Self) -> Self {
         self.overrides.extend_from_slice(&other.overrides);
         self
+    }
+
+    /// Sets the key at `path`, unless a file, the environment or [`Document::set`] does.
+    fn set_default(&mut self, path: &[&str], value: &str) {
+        key_path::put(&mut self.defaults, path, Value::new(Some(&origin::code()), value));
+    }
+
+    /// Returns a warning for each environment variable that resembles a setting, but is none.
+    fn ignored_variables(&self, listeners: &[&str]) -> Vec<String> {
+        environment::ignored_variables(&self.merge_sources(listeners).0, &self.environment, listeners)
+    }
+
+    /// Returns the value of `CORRIERE_PROFILE`, unless it is empty.
+    fn profiles(&self) -> Option<&str> {
+        environment::profiles(&self.environment).map(|(_, names)| names)
     }
 
     /// Returns the absolute path of the main file, if the document was loaded from one.

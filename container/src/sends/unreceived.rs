@@ -85,8 +85,9 @@ async fn lacks_receiver(route: &Route, listeners: &WeakContainerSet) -> bool {
     }
     for container in listeners.all() {
         let settings = container.settings();
-        // A topic keeps nothing for a listener that runs elsewhere and has not subscribed.
-        let will_receive = !(settings.is_send_only && destination.is_topic());
+        // A topic keeps nothing for a listener that runs elsewhere and has not subscribed, and such a listener usually has
+        // an embedded broker of its own.
+        let will_receive = !(settings.is_send_only && (destination.is_topic() || factory.is_embedded()));
         let is_its_own = (will_receive && settings.destination.overlaps(destination))
             || settings.dead_letter_queue.as_ref() == Some(destination);
         if is_its_own && settings.factory.url() == factory.url() {
@@ -131,15 +132,22 @@ impl Warnings {
 
 fn advice(route: &Route, nearest: Option<&ListenerContainer>) -> String {
     let Some(container) = nearest else {
-        return "if its listener is in a crate that the program does not refer to, add `use that_crate as _;`".to_owned();
+        return "if its listener is not disabled, it may be in a crate that the program does not refer to: add \
+                `use that_crate as _;`"
+            .to_owned();
     };
     let id = container.listener().id;
     let settings = container.settings();
     if settings.destination != route.destination {
         format!("did you mean {}, which listener `{id}` receives from?", settings.destination)
-    } else if settings.factory.url() == route.factory.url() {
-        format!("start a worker with listener `{id}` first, and give it a durable subscription")
-    } else {
+    } else if settings.factory.url() != route.factory.url() {
         format!("listener `{id}` has another connection factory than the template")
+    } else if route.factory.is_embedded() {
+        format!(
+            "this process only sends, to a broker of its own; if listener `{id}` runs in another process, give both the same \
+             `DATABASE_URL` on PostgreSQL, or the same `connection_factories.default.url`"
+        )
+    } else {
+        format!("start a worker with listener `{id}` first, and give it a durable subscription")
     }
 }

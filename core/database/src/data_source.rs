@@ -66,6 +66,11 @@ impl DataSource {
             if !parsed.query_pairs().any(|(name, _)| name == "mode") {
                 parsed.query_pairs_mut().append_pair("mode", "rwc");
             }
+        } else if let Some((name, _)) = parsed.query_pairs().find(|(_, value)| value.contains("-----BEGIN")) {
+            let reason = format!(
+                "`{name}` must be the path of a file, not its contents as in the `_from_pem` options"
+            );
+            return Err(SqlError::InvalidUrl(reason));
         } else if [Some(parsed.path()), parsed.query(), parsed.fragment()]
             .iter()
             .flatten()
@@ -181,7 +186,12 @@ impl DataSource {
         self.warn_about_options();
         let connect = async {
             if self.dialect != Dialect::Sqlite {
-                return self.current_options().connect().await;
+                let mut connection = self.current_options().connect().await?;
+                if self.dialect == Dialect::MySql {
+                    // With a server whose default is off, single statements would never commit.
+                    connection.execute("SET autocommit = 1").await?;
+                }
+                return Ok(connection);
             }
             if let Some(directory) = self.sqlite_file().parent() {
                 let mut builder = fs::DirBuilder::new();

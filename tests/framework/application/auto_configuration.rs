@@ -63,8 +63,10 @@ fn configured_template_replaces_the_default_template() {
 #[test]
 fn database_url_without_its_feature_is_named_as_the_reason_for_queues_in_memory() {
     let notices = |url| with_variable("DATABASE_URL", url).check().unwrap().notices;
-    assert_eq!(notices("postgres://localhost/shop"), [ConfigNotice::DatabaseUrlWithoutFeature]);
-    assert_eq!(notices("mysql://localhost/shop"), [ConfigNotice::InMemoryBroker]);
+    let [ignored, ConfigNotice::InMemoryBroker] = &notices("postgres://localhost/shop")[..] else {
+        panic!("expected two notices");
+    };
+    assert!(ignored.to_string().contains("requires the `postgres` feature"), "{ignored}");
 }
 
 /// Only the first tier is built without these features.

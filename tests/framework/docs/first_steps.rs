@@ -95,6 +95,26 @@ fn broker_table_without_a_store_is_warned_unless_memory_is_chosen() {
     };
     assert_eq!(notices("broker.data_directory = '${env:DATA:-}'", &[]), [ConfigNotice::InMemoryBroker]);
     let variables = [("DATABASE_URL", "postgres://localhost/shop")];
-    assert_eq!(notices("broker.name = 'shop'", &variables), [ConfigNotice::DatabaseUrlBesideBroker]);
     assert_eq!(notices("broker.persistent = false", &variables), []);
+}
+
+#[test]
+fn database_url_that_does_not_get_the_queues_is_named_with_the_reason() {
+    let notices = |file: &str, url: &str| {
+        let document =
+            Document::from_text("config.toml", file).unwrap().with_environment([("DATABASE_URL", url)]);
+        let report = Application::from_document(document).listeners([]).check().unwrap();
+        Vec::from_iter(report.notices.iter().map(ToString::to_string)).join("\n")
+    };
+    let postgres = "postgres://localhost/shop";
+    for (file, url, reason) in [
+        ("broker.name = 'shop'", postgres, "`[broker]` takes precedence"),
+        ("broker.data_directory = 'data'", postgres, "`[broker]` takes precedence"),
+        ("", "'postgres://localhost/shop'", "its value does not begin with `postgres://`"),
+        ("", "$(DB_URL)", "its value does not begin with `postgres://`"),
+    ] {
+        let notices = notices(file, url);
+        assert!(notices.contains(&format!("not at `DATABASE_URL`, because {reason}")), "{notices}");
+    }
+    assert_eq!(notices("broker.data_directory = 'data'\nbroker.persistent = true", postgres), "");
 }

@@ -50,6 +50,19 @@ pub(crate) async fn committed_messages_survive_a_restart(url: &str) {
     app.stop().await;
 }
 
+#[test]
+fn variable_for_the_key_takes_precedence_over_database_url() {
+    let variables = [
+        ("DATABASE_URL", "postgres://localhost/other"),
+        ("CORRIERE__DATA_SOURCES__DATABASE__URL", "postgres://localhost/shop"),
+    ];
+    let report = Application::from_document(Document::new().with_environment(variables))
+        .listeners([])
+        .check()
+        .unwrap();
+    assert!(report.connection_factories[0].url.contains("/shop"), "{report}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn sqlite_database_alone_gets_a_journal_beside_it() {
     let directory = tempfile::tempdir().unwrap();

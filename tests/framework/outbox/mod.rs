@@ -65,10 +65,20 @@ async fn outbox_and_inbox_scenarios_pass_on_sqlite() {
 #[ignore = "needs MariaDB; run `cargo xtask interop`"]
 async fn outbox_and_inbox_scenarios_pass_on_mariadb() {
     let mut database = Database::mariadb();
+    own_connections_commit_whatever_the_default_of_the_server(&database).await;
     run_scenarios::<MySql>(|name| database.create(&format!("db_{name}"))).await;
     relay::open_transaction_does_not_block_the_relay(&database.create("db_open")).await;
     brokers::committed_messages_survive_a_restart(&database.create("db_default")).await;
     outage_dead_letters_nothing(&mut database).await;
+}
+
+async fn own_connections_commit_whatever_the_default_of_the_server(database: &Database) {
+    let source = corriere_database::DataSource::from_url(&database.create("db_autocommit")).unwrap();
+    database.execute("db_autocommit", "CREATE TABLE marks (id INT); SET GLOBAL autocommit = 0");
+    let mut connection = source.connect().await.unwrap();
+    database.execute("db_autocommit", "SET GLOBAL autocommit = 1");
+    sqlx::query("INSERT INTO marks VALUES (1)").execute(&mut connection).await.unwrap();
+    assert_eq!(database.execute("db_autocommit", "SELECT COUNT(*) FROM marks"), "1");
 }
 
 #[tokio::test(flavor = "multi_thread")]

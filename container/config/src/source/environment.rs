@@ -96,31 +96,45 @@ pub(crate) fn overlay(
                     nearest: mismatch.nearest.map(|parts| format!("{PREFIX}{}", parts.join("__"))),
                 }),
             }
-        } else if upper.starts_with("CORRIERE_")
-            && upper != PROFILE
-            && upper != CHECK
-            && variable != CONFIG
-            && !CLI_VARIABLES.contains(&variable.as_str())
-        {
-            // Only warn, because other tools use this prefix: Kubernetes sets such variables for a service
-            // named `corriere`.
-            let known = [PROFILE, CHECK, CONFIG];
-            let setting = with_two_underscores(named, &upper, listeners);
-            // The prefix `CORRIERE_` is left out of the comparison, because it would make every name similar to the known ones.
-            let suffix = |name: &str| name.trim_start_matches("CORRIERE_").to_owned();
-            match nearest(&suffix(&upper), known.map(suffix))
-                .map(|name| format!("CORRIERE_{name}"))
-                .or(setting)
-            {
-                Some(intended) => {
-                    tracing::warn!("ignoring environment variable {variable}; did you mean {intended}?");
-                }
-                None => tracing::warn!(
-                    "ignoring environment variable {variable}; expected the form CORRIERE__TABLE__KEY"
-                ),
-            }
         }
     }
+}
+
+/// Returns a warning for each variable that begins with `CORRIERE_` and has no meaning. These are no errors, because other
+/// tools may use the prefix. `named` is as for [`overlay`].
+pub(crate) fn ignored_variables(
+    named: &Map<String, Value>,
+    environment: &HashMap<String, String>,
+    listeners: &[&str],
+) -> Vec<String> {
+    // The prefix is left out of the comparison, because it would make every name similar to the known ones.
+    let suffix = |name: &str| name.trim_start_matches("CORRIERE_").to_owned();
+    let mut warnings = Vec::new();
+    for variable in environment.keys().filter(|variable| is_ignored(variable)) {
+        let upper = variable.to_ascii_uppercase();
+        let known = nearest(&suffix(&upper), [PROFILE, CHECK, CONFIG].map(suffix));
+        let intended = known
+            .map(|name| format!("CORRIERE_{name}"))
+            .or_else(|| with_two_underscores(named, &upper, listeners));
+        let advice = match intended {
+            Some(intended) => format!("did you mean {intended}?"),
+            // Kubernetes sets such variables for each service whose name begins with `corriere`.
+            None if upper.contains("_PORT") || upper.ends_with("_SERVICE_HOST") => continue,
+            None => "expected the form CORRIERE__TABLE__KEY".to_owned(),
+        };
+        warnings.push(format!("ignoring environment variable {variable}; {advice}"));
+    }
+    warnings.sort_unstable();
+    warnings
+}
+
+fn is_ignored(variable: &str) -> bool {
+    let upper = variable.to_ascii_uppercase();
+    let is_read = upper.starts_with(PREFIX)
+        || [PROFILE, CHECK].contains(&upper.as_str())
+        || variable == CONFIG
+        || CLI_VARIABLES.contains(&variable);
+    upper.starts_with("CORRIERE_") && !is_read
 }
 
 /// Suggests the correct variable name when `_` was used as the separator instead of `__`.
@@ -369,4 +383,20 @@ pub(super) fn list(origin: &str, value: &str) -> ValueKind {
     let Some(items) = parse_list(value) else { return value.into() };
     let origin = origin.to_owned();
     ValueKind::Array(items.into_iter().map(|item| Value::new(Some(&origin), item)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_of_a_kubernetes_service_cause_no_warning() {
+        let names =
+            ["CORRIERE_SERVICE_HOST", "CORRIERE_PORT_61616_TCP_ADDR", "CORRIERE_PROFILE", "CORRIERE_PROFIL"];
+        let environment = HashMap::from(names.map(|name| (name.to_owned(), String::new())));
+        assert_eq!(
+            ignored_variables(&Map::new(), &environment, &[]),
+            ["ignoring environment variable CORRIERE_PROFIL; did you mean CORRIERE_PROFILE?"]
+        );
+    }
 }

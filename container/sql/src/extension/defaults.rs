@@ -51,13 +51,13 @@ fn add_data_source(draft: &mut Draft<'_>) {
         && !draft.document.contains(&["broker"])
         && (has_transactions || !has_factory(draft))
     {
-        draft.document.set("data_sources.database.url", "${env:DATABASE_URL}");
+        draft.document.set_default(&["data_sources", "database", "url"], "${env:DATABASE_URL}");
     }
     if needs_saga_database(draft.listeners, &draft.document) {
         let provider = draft.document.read_partial(draft.listener_ids).0.local_provider;
         let directory = provider.and_then(|provider| provider.data_directory);
         let url = saga_database_url(&directory.unwrap_or_default());
-        draft.document.set(SAGA_DATABASE_KEY, url.clone());
+        draft.document.set_default(&["data_sources", "sagas", "url"], &url);
         draft.notices.push(ConfigNotice::default_saga_database(url));
     }
 }

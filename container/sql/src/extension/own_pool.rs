@@ -1,5 +1,6 @@
 //! Makes a pool that the application has built itself into a data source.
 
+use std::net::Ipv6Addr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ const SWEEP_DURATION: Duration = Duration::from_secs(60);
 pub trait UsePgPool {
     /// Defines the data source `name` in the database of `pool`. `Bean<PgPool>` and `Inbox<Postgres>` then use `pool`.
     /// Everything else opens its own connections with the pool's connect options, but without its callbacks. Those
-    /// connections follow `set_connect_options`, so a password can rotate.
+    /// connections follow `set_connect_options`, so a password can rotate. Certificates and keys must be in files.
     #[must_use]
     fn data_source(self, name: &str, pool: PgPool) -> Self;
 }
@@ -77,7 +78,15 @@ async fn sweep(pool: PgPool, failover: Weak<Failover>) {
 
 /// Returns a URL for `options`. The one from the driver lacks the session's options, and misspells certificate paths.
 pub(super) fn url(options: &PgConnectOptions) -> String {
-    let mut url = options.to_url_lossy();
+    // The driver panics if the host is a directory of sockets, or an IPv6 address without brackets.
+    let host = options.get_host();
+    let mut url = if options.get_socket().is_none() && host.starts_with('/') {
+        options.clone().socket(host).to_url_lossy()
+    } else if host.parse::<Ipv6Addr>().is_ok() {
+        options.clone().host(&format!("[{host}]")).to_url_lossy()
+    } else {
+        options.to_url_lossy()
+    };
     let pairs: Vec<_> = url.query_pairs().into_owned().collect();
     let mut query = url.query_pairs_mut();
     query.clear();
@@ -105,5 +114,20 @@ mod tests {
         let url = url(&options.ssl_root_cert("/etc/ca.pem"));
         assert!(url.contains("sslrootcert=%2Fetc%2Fca.pem"), "{url}");
         assert_eq!(url.parse::<PgConnectOptions>().unwrap().get_options(), Some("-c search_path=shop"));
+    }
+
+    #[test]
+    fn host_can_be_a_directory_of_sockets_or_an_ipv6_address() {
+        let reparsed = |host| url(&PgConnectOptions::new().host(host)).parse::<PgConnectOptions>().unwrap();
+        assert_eq!(reparsed("/run/postgresql").get_socket(), Some(&"/run/postgresql".into()));
+        assert!(reparsed("::1").get_host().contains("::1"));
+    }
+
+    #[test]
+    fn certificate_that_is_not_in_a_file_is_refused_by_name() {
+        let options = PgConnectOptions::new().host("db");
+        let url = url(&options.ssl_root_cert_from_pem("-----BEGIN CERTIFICATE-----".into()));
+        let error = corriere_database::DataSource::from_url(&url).unwrap_err().to_string();
+        assert!(error.contains("`sslrootcert` must be the path of a file"), "{error}");
     }
 }

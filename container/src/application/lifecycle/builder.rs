@@ -361,6 +361,9 @@ impl ApplicationBuilder {
         logging::finish_bootstrap();
         self.document = self.load()?;
         self.reads_environment = false;
+        for warning in self.document.ignored_variables(&self.listener_ids()) {
+            tracing::warn!("{warning}");
+        }
         if self.document.is_check_requested()? {
             let report = self.check();
             check::record(&report);
@@ -571,7 +574,7 @@ impl ApplicationBuilder {
         }
         let mut plan = Plan::new(&configuration, &inputs, &mut problems);
         if self.harness.is_none() && factories::uses_local_provider(&configuration, &self.factories) {
-            plan.notices.extend(defaults::memory_notice(&configuration, &document));
+            plan.notices.extend(defaults::embedded_broker_notices(&configuration, &document));
         }
         plan.notices.extend(notices);
         plan.omitted_beans = omitted_beans;
@@ -632,7 +635,8 @@ pub impl ApplicationBuilder {
 /// Logs where the configuration came from, and where the queues are. An embedded broker logs its own store.
 fn log_wiring(document: &Document, factories: &[NamedFactory]) {
     if let Some(path) = document.path() {
-        tracing::info!("read the configuration from `{}`", path.display());
+        let profiles = document.profiles().map(|names| format!(" with the profiles `{names}`"));
+        tracing::info!("read the configuration from `{}`{}", path.display(), profiles.unwrap_or_default());
     } else if let Some(path) = document.missing_file() {
         tracing::info!(
             "there is no configuration file `{}`; using the environment and the defaults",

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use corriere_config::internal::{DocumentInternals, LocationInternals};
+use corriere_core::cargo_feature;
 use corriere_templates::{JmsTemplate, JsonConverter};
 
 use super::beans::{PlannedConverter, PlannedTemplate};
@@ -18,22 +19,45 @@ pub(in crate::application) fn needs_provider(configuration: &Configuration, inpu
         && inputs.url.is_none()
 }
 
-/// Returns the warning about an embedded broker that keeps its messages in memory, unless the user has asked for that.
-pub(in crate::application) fn memory_notice(
+/// Returns the warnings about an embedded broker that the user may not want. Setting `broker.persistent` shows that they do.
+pub(in crate::application) fn embedded_broker_notices(
     configuration: &Configuration,
     document: &Document,
-) -> Option<ConfigNotice> {
-    if configuration.local_provider.as_ref()?.is_persistent || document.contains(&["broker", "persistent"]) {
+) -> Vec<ConfigNotice> {
+    let mut notices = Vec::new();
+    let Some(provider) = &configuration.local_provider else { return notices };
+    if document.contains(&["broker", "persistent"]) {
+        return notices;
+    }
+    if let Some(reason) = why_database_url_is_ignored(document, provider.is_persistent) {
+        notices.push(ConfigNotice::DatabaseUrlIgnored { reason });
+    }
+    if !provider.is_persistent {
+        notices.push(ConfigNotice::InMemoryBroker);
+    }
+    notices
+}
+
+/// Returns why an embedded broker has the queues although `DATABASE_URL` is set, unless the variable may be in use for them.
+fn why_database_url_is_ignored(document: &Document, is_persistent: bool) -> Option<String> {
+    if document.variable("DATABASE_URL")?.is_empty()
+        || document.contains(&["broker", "store", "url"])
+        || document.contains(&["data_sources"])
+    {
         return None;
     }
     if !has_postgres_variable(document) {
-        Some(ConfigNotice::InMemoryBroker)
-    } else if document.contains(&["broker"]) {
-        Some(ConfigNotice::DatabaseUrlBesideBroker)
-    } else {
-        // With the `postgres` feature, `DATABASE_URL` would have defined a data source, and the queues would be there.
-        Some(ConfigNotice::DatabaseUrlWithoutFeature)
+        // Beside a store, the URL of another kind of database is most likely meant for the rest of the program.
+        return (!is_persistent).then(|| "its value does not begin with `postgres://`".to_owned());
     }
+    if document.contains(&["broker"]) {
+        return Some(
+            "`[broker]` takes precedence; remove that table, or set `broker.persistent` if you want the embedded broker"
+                .to_owned(),
+        );
+    }
+    // With the feature, the variable would have defined a data source, and the queues would be there.
+    Some(format!("that {}", cargo_feature::required("postgres")))
 }
 
 /// Returns whether `DATABASE_URL` names a PostgreSQL database.

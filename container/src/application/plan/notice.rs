@@ -2,7 +2,6 @@
 
 use std::fmt;
 
-use corriere_core::cargo_feature;
 use easy_ext::ext;
 
 use crate::config::Location;
@@ -27,12 +26,13 @@ pub enum ConfigNotice {
     },
     /// The application uses an embedded broker without a store, and has not set `broker.persistent = false`.
     InMemoryBroker,
-    /// Like [`ConfigNotice::InMemoryBroker`], although `DATABASE_URL` names a PostgreSQL database. The program lacks the
-    /// `postgres` feature. This is no error, since the variable may be meant for another part of the program.
-    DatabaseUrlWithoutFeature,
-    /// Like [`ConfigNotice::InMemoryBroker`], although `DATABASE_URL` names a PostgreSQL database. The table `[broker]` takes
-    /// precedence over the variable.
-    DatabaseUrlBesideBroker,
+    /// The application uses an embedded broker, although `DATABASE_URL` is set. This is no error, since the variable may be
+    /// meant for another part of the program.
+    #[non_exhaustive]
+    DatabaseUrlIgnored {
+        /// Why the queues are not in that database.
+        reason: String,
+    },
     /// A listener with an `Inbox` has a non-durable subscription on a persistent or remote broker.
     #[non_exhaustive]
     InboxWithoutDurableSubscription {
@@ -70,8 +70,7 @@ impl ConfigNotice {
                 tracing::info!("{self}");
             }
             Self::InMemoryBroker
-            | Self::DatabaseUrlWithoutFeature
-            | Self::DatabaseUrlBesideBroker
+            | Self::DatabaseUrlIgnored { .. }
             | Self::SharedConsumerGroup { .. }
             | Self::DividedTopic { .. }
             | Self::InboxWithoutDurableSubscription { .. } => tracing::warn!("{self}"),
@@ -127,16 +126,7 @@ impl fmt::Display for ConfigNotice {
                  group; if each needs every record, give each its own `consumer_group`",
                 listeners.join("`, `")
             ),
-            Self::DatabaseUrlWithoutFeature => write!(
-                f,
-                "messages are kept in memory and are lost on exit, because keeping them at `DATABASE_URL` {}; or set \
-                 `broker.data_directory` to store them in files",
-                cargo_feature::required("postgres")
-            ),
-            Self::DatabaseUrlBesideBroker => f.write_str(
-                "messages are kept in memory and are lost on exit, because `[broker]` takes precedence over `DATABASE_URL`; \
-                 remove that table, or set `broker.data_directory` to store them in files",
-            ),
+            Self::DatabaseUrlIgnored { reason } => write!(f, "the queues are not at `DATABASE_URL`, because {reason}"),
             Self::InMemoryBroker => f.write_str(
                 "messages are kept in memory and are lost on exit; set `broker.data_directory` to store them, \
                  `connection_factories.default.url` to use a remote broker, or `broker.persistent = false` if that is intended",
