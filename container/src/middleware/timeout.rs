@@ -66,7 +66,8 @@ impl Middleware for Timeout {
             if let Ok(outcome) = timeout_at(deadline, handler.as_mut()).await {
                 return outcome;
             }
-            // A message must not fail because its own send, or the output of an earlier message, is blocked.
+            // A message must not fail because its own send or the output of an earlier message is blocked, or because
+            // other handlers hold all connections to the database.
             let waited = (blocked.total() + session.time_waited()).saturating_sub(waited_before);
             let used = start.elapsed().saturating_sub(waited);
             if used >= self.limit {

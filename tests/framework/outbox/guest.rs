@@ -27,6 +27,7 @@ async fn service_fits_few_connections_and_is_upgraded_beside_running_handlers() 
         Box::pin(instances_keep_to_their_connections(&database)),
         Box::pin(rolling_deployment_adds_columns_within_twenty_connections(&database)),
         Box::pin(startup_waits_for_a_database_that_is_full_or_read_only(&database)),
+        Box::pin(lease_is_renewed_although_the_database_refuses_new_connections(&database)),
     );
 }
 
@@ -35,6 +36,7 @@ async fn service_fits_few_connections_and_is_upgraded_beside_running_handlers() 
 async fn timeouts_isolation_and_roles_of_the_user_hold() {
     let database = Database::postgres();
     transaction_may_be_idle_for_the_timeout_of_its_listener(&database).await;
+    wait_for_a_connection_does_not_count_towards_the_timeout(&database).await;
     serializable_handlers_do_not_conflict_over_our_tables(&database).await;
     role_that_may_only_send_gains_nothing_else(&database).await;
     trigger_in_a_test_reaches_only_the_queues_of_the_test(&database).await;
@@ -170,6 +172,34 @@ async fn startup_waits_for_a_database_that_is_full_or_read_only(database: &Datab
     }
 }
 
+async fn lease_is_renewed_although_the_database_refuses_new_connections(database: &Database) {
+    let limited =
+        ListenerDef::new("limited", async |_: i64| std::future::pending::<()>().await).queue("orders");
+    let limited = limited.set("shared_concurrency", 1).set("shutdown_timeout", "1s");
+    let shop = Shop::start(with_database_url(&database.create("db_full")).add_listener(limited)).await;
+    shop.template.convert_and_send_to("orders", &1).await.unwrap();
+    let renewed_at =
+        "SELECT coalesce(max(version), 0) FROM corriere_queues.corriere_service WHERE kind = 'lease'";
+    let terminate = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity \
+        WHERE datname = current_database() AND query LIKE 'SELECT name, content, version, expires_at%'";
+    let mut connection = shop.pool.acquire().await.unwrap();
+    let mut wait_until_above = async |select: &'static str, bound: i64| loop {
+        let number: i64 = sqlx::query_scalar(select).fetch_one(&mut *connection).await.unwrap();
+        if number > bound {
+            return number;
+        }
+        sleep(secs(1) / 10).await;
+    };
+    or_timeout(wait_until_above(renewed_at, 0)).await;
+    psql(database, "postgres", "ALTER DATABASE db_full CONNECTION LIMIT 0");
+    or_timeout(wait_until_above(terminate, 0)).await;
+    let last_renewal = wait_until_above(renewed_at, 0).await;
+    or_timeout(wait_until_above(renewed_at, last_renewal)).await;
+    drop(connection);
+    psql(database, "postgres", "ALTER DATABASE db_full CONNECTION LIMIT -1");
+    shop.stop().await;
+}
+
 async fn transaction_may_be_idle_for_the_timeout_of_its_listener(database: &Database) {
     let url = database.create("db_idle");
     psql(database, "postgres", "ALTER DATABASE db_idle SET idle_in_transaction_session_timeout = '2s'");
@@ -191,6 +221,22 @@ async fn transaction_may_be_idle_for_the_timeout_of_its_listener(database: &Data
     let letter = shop.template.from("DLQ.unlimited").receive().await.unwrap().unwrap();
     let cause = format!("{:?}", letter.properties().get("dlqDeliveryFailureCause"));
     assert!(cause.contains("idle_in_transaction_session_timeout") && cause.contains("`timeout`"), "{cause}");
+    shop.stop().await;
+}
+
+async fn wait_for_a_connection_does_not_count_towards_the_timeout(database: &Database) {
+    let handlers = Gated::with_permits(0);
+    let hurried =
+        ListenerDef::new("hurried", async |id: i64, _: Inbox| id).queue("hurried").set("send_to", "done");
+    let hurried = hurried.set("timeout", "2s").set("redelivery.maximum_redeliveries", "0");
+    let listeners = [handlers.listener().set("concurrency", "3-3").set("prefetch", "0"), hurried];
+    let shop = Shop::start(with_pool_of_four(&database.create("db_crowded")).listeners(listeners)).await;
+    shop.template.to("orders").convert_and_send_batch(&[1, 2, 3]).await.unwrap();
+    wait_until("the handlers have all their connections", || handlers.calls() == 3).await;
+    shop.template.convert_and_send_to("hurried", &7).await.unwrap();
+    sleep(secs(3)).await;
+    handlers.gate.close();
+    assert_eq!(shop.receive("done").await, 7);
     shop.stop().await;
 }
 
@@ -255,6 +301,11 @@ async fn role_that_may_only_send_gains_nothing_else(database: &Database) {
     billing.execute(attack).await.unwrap();
     let name: Option<serde_json::Value> = shop.template.receive_and_convert_from("names").await.unwrap();
     assert_eq!(name.unwrap(), "billing");
+
+    // This is what a restore from `pg_dump --no-acl` leaves.
+    psql(database, "db_roles", "GRANT EXECUTE ON FUNCTION corriere_queues.send_as_owner TO PUBLIC");
+    let error = billing.execute("SELECT corriere_queues.send('names', 1)").await.unwrap_err().to_string();
+    assert!(error.contains("revoke that from PUBLIC"), "{error}");
     shop.stop().await;
 }
 

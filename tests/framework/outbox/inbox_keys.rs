@@ -27,6 +27,7 @@ const MESSAGES: &str = "SELECT COUNT(*) FROM corriere_queues.queue_messages";
 #[derive(Default)]
 struct Wiretap {
     round_trips: AtomicU64,
+    rollbacks: AtomicU64,
     loses_next_commit: AtomicBool,
 }
 
@@ -61,6 +62,7 @@ impl Wiretap {
                     serves_handlers |= text.contains("queue_enlist(") && text.contains("corriere.inbox");
                     if serves_handlers {
                         self.round_trips.fetch_add(1, Ordering::Relaxed);
+                        self.rollbacks.fetch_add(text.contains("ROLLBACK").into(), Ordering::Relaxed);
                         loses_answer = text.contains("queue_acknowledge(") && self.loses_next_commit.swap(false, Ordering::Relaxed);
                     }
                     server.write_all(&request[..length]).await?;
@@ -113,8 +115,9 @@ async fn backlog_stays_within_its_round_trips(database: &Database) {
     let (wiretap, url) = Wiretap::start(database, &database.create("round_trips")).await;
     let shop = Shop::start(with_database_url(&url).add_listener(recording().0)).await;
     let handled = || shop.app.listener_registry().get("record").unwrap().status().handled;
+    // The last two round trips only return the connection to the pool, and the worker does not wait for them.
     // The margin is for preparing statements, and for the ping of a connection that a busy machine has left idle.
-    for (key, budget, keys) in [(None, 4, 0), (Some("own"), 5, BACKLOG)] {
+    for (key, budget, keys) in [(None, 5, 0), (Some("own"), 6, BACKLOG)] {
         let before = (wiretap.round_trips.load(Ordering::Relaxed), handled());
         let mut send = shop.template.to("orders");
         if let Some(key) = key {
@@ -127,6 +130,11 @@ async fn backlog_stays_within_its_round_trips(database: &Database) {
         assert!((3 * BACKLOG..=budget * BACKLOG + BACKLOG / 2).contains(&round_trips));
         assert_eq!(shop.number(KEYS).await.unsigned_abs(), keys);
     }
+    assert_eq!(
+        wiretap.rollbacks.load(Ordering::Relaxed),
+        0,
+        "monitoring would alert on the share of rollbacks"
+    );
     shop.stop().await;
 }
 

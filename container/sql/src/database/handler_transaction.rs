@@ -6,6 +6,7 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
+use corriere_core::client::BlockedTime;
 use corriere_database::Dialect;
 use parking_lot::Mutex;
 use sqlx::pool::PoolConnection;
@@ -30,7 +31,8 @@ impl HandlerShares {
         let size = pool.options().get_max_connections();
         let new = || Arc::new(Semaphore::new((size - size.div_ceil(RESERVE_DIVISOR)).max(1) as usize));
         let share = Arc::clone(self.0.lock().entry(TypeId::of::<DB>()).or_insert_with(new));
-        match timeout(pool.options().get_acquire_timeout(), share.acquire_owned()).await {
+        match BlockedTime::exclude(timeout(pool.options().get_acquire_timeout(), share.acquire_owned())).await
+        {
             Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) | Err(_) => Err(sqlx::Error::PoolTimedOut),
         }
@@ -60,7 +62,8 @@ impl<DB: Driver> HandlerTransaction<DB> {
         statement: Option<&str>,
         permit: Option<OwnedSemaphorePermit>,
     ) -> sqlx::Result<Self> {
-        let mut this = Self { connection: acquire_for_handler(pool).await?, stage: Stage::Beginning, permit };
+        let connection = BlockedTime::exclude(acquire_for_handler(pool)).await?;
+        let mut this = Self { connection, stage: Stage::Beginning, permit };
         let statement = statement.map(|statement| AssertSqlSafe(statement).into_sql_str());
         DB::TransactionManager::begin(&mut *this.connection, statement).await?;
         this.stage = Stage::Open;
@@ -77,10 +80,12 @@ impl<DB: Driver> HandlerTransaction<DB> {
     /// sum of their rows.
     pub(crate) async fn commit_after(mut self, statements: &str) -> sqlx::Result<u64> {
         debug_assert_eq!(DB::dialect(&self.connection), Dialect::Postgres);
-        // The driver does not notice this commit, so the script begins an empty transaction for the driver to roll back.
-        // The rollback shares a round trip with the pool's ping.
+        // The driver does not notice this commit, so the script begins an empty transaction for the driver to end.
         let script = AssertSqlSafe(format!("{statements}COMMIT; BEGIN")).into_sql_str();
-        DB::execute_script(&mut self.connection, script).await
+        let rows = DB::execute_script(&mut self.connection, script).await?;
+        // A rollback would save a round trip, but the server would count it, and monitoring alerts on the share of rollbacks.
+        tokio::spawn(self.commit());
+        Ok(rows)
     }
 }
 

@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use corriere_container::listener::Invocation;
+use corriere_core::client::BlockedTime;
 use corriere_core::{ConnectionId, Delivery};
 use corriere_database::{Dialect, Namespace};
 use corriere_templates::requests;
@@ -138,7 +139,7 @@ impl KeyLock {
             }
             // Waiting in the database would take a connection for as long as the other handler runs.
             drop(transaction);
-            tokio::time::sleep(waited.clamp(MIN_PAUSE, MAX_PAUSE)).await;
+            BlockedTime::exclude(tokio::time::sleep(waited.clamp(MIN_PAUSE, MAX_PAUSE))).await;
         }
     }
 

@@ -1,5 +1,5 @@
 //! Measures how long a handler's sends are blocked, so that back pressure shows in its listener's status, and does not
-//! count towards its timeout.
+//! count towards its timeout. Nor does the wait for a database connection that other handlers hold.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +24,8 @@ struct Waits {
     /// When the broker last answered a send, or the first of the pending sends began.
     since: Option<Instant>,
     earlier: Duration,
+    /// When the present call of [`BlockedTime::exclude`] began.
+    excluded_since: Option<Instant>,
 }
 
 impl BlockedTime {
@@ -38,6 +40,12 @@ impl BlockedTime {
         CURRENT.try_with(Self::clone).ok()
     }
 
+    /// Runs `wait`, whose time does not count towards the timeout of the calling handler. Calls must not overlap.
+    pub async fn exclude<F: Future>(wait: F) -> F::Output {
+        let _excluded = Self::current().map(ExcludedWait::begin);
+        wait.await
+    }
+
     /// Returns how long the pending sends have gone without an answer, or zero if there are none.
     #[must_use]
     pub fn present_wait(&self) -> Duration {
@@ -47,7 +55,8 @@ impl BlockedTime {
     /// Returns the time so far, including a wait that has not ended.
     #[must_use]
     pub fn total(&self) -> Duration {
-        self.0.lock().total()
+        let waits = self.0.lock();
+        waits.total() + waits.excluded_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
 
@@ -56,6 +65,25 @@ impl Waits {
         match self.since.map(|since| since.elapsed()) {
             Some(wait) if wait >= MIN_BLOCKED_WAIT => self.earlier + wait,
             _ => self.earlier,
+        }
+    }
+}
+
+/// A wait for something other than a send, which lasts until this value is dropped.
+struct ExcludedWait(BlockedTime);
+
+impl ExcludedWait {
+    fn begin(time: BlockedTime) -> Self {
+        time.0.lock().excluded_since = Some(Instant::now());
+        Self(time)
+    }
+}
+
+impl Drop for ExcludedWait {
+    fn drop(&mut self) {
+        let mut waits = self.0.0.lock();
+        if let Some(since) = waits.excluded_since.take() {
+            waits.earlier += since.elapsed();
         }
     }
 }

@@ -74,6 +74,11 @@ END $$;
 CREATE OR REPLACE FUNCTION corriere.send_as_owner(text, json, text, interval, integer, text, text, jsonb)
 RETURNS text LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
+    -- A database that was restored from `pg_dump --no-acl` lacks the revocation below.
+    IF has_function_privilege('public', 'corriere.send_as_owner'::regproc, 'EXECUTE') THEN
+        RAISE 'every role may execute corriere.send_as_owner; revoke that from PUBLIC, and grant it to the roles that may send'
+            USING ERRCODE = 'insufficient_privilege';
+    END IF;
     RETURN corriere.send_json($1, $2, $3, $4, $5, $6, $7, $8, false);
 END $$;
 REVOKE ALL ON FUNCTION corriere.send_as_owner FROM PUBLIC;

@@ -326,12 +326,18 @@ $$;
 CREATE OR REPLACE FUNCTION corriere.queue_evict(p_name text) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     v_key bigint := corriere.queue_lock_key(p_name);
+    v_deadline timestamptz;
 BEGIN
-    -- A living process may be rolling back right now, and would use its session for something else next.
-    FOR attempt IN 1 .. 25 LOOP
+    -- A living process may be rolling back right now, and would use its session for something else next. The wait must end
+    -- well before the user's `statement_timeout`, or each call would be cancelled before it has terminated anything.
+    LOOP
         IF pg_try_advisory_xact_lock(v_key) THEN
             RETURN true;
         END IF;
+        v_deadline := coalesce(
+            v_deadline, clock_timestamp() + least('500 ms', nullif(current_setting('statement_timeout')::interval, '0') / 4)
+        );
+        EXIT WHEN clock_timestamp() >= v_deadline;
         PERFORM pg_sleep(0.02);
     END LOOP;
     BEGIN

@@ -105,14 +105,32 @@ impl Renewer {
 
     /// Connects repeatedly until a new connection has completed a round. The relay and the health check report the outage.
     async fn connect(&self) -> RenewerSession {
+        let mut has_warned = false;
         loop {
             match timeout(CONNECT_TIMEOUT, self.try_connect()).await {
                 Ok(Ok(session)) => return session,
+                // A server that has no free connection, or refuses an expired password, still serves its open connections.
+                Ok(Err(error @ sqlx::Error::Database(_))) if self.round_on_pool().await => {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        tracing::warn!(%error, "cannot open a connection for renewing the leases; using the others meanwhile");
+                    }
+                }
                 Ok(Err(error)) => tracing::debug!(%error, "cannot renew the leases; retrying"),
                 Err(_) => {}
             }
             sleep(RECONNECT_INTERVAL).await;
         }
+    }
+
+    /// Tries a round on a connection of the pool, and returns whether it has succeeded.
+    async fn round_on_pool(&self) -> bool {
+        let round = async {
+            let mut connection = self.database.connection().await?;
+            self.round(&mut connection).await?;
+            connection.release();
+            Ok::<_, sqlx::Error>(())
+        };
+        matches!(timeout(CONNECT_TIMEOUT, round).await, Ok(Ok(())))
     }
 
     async fn try_connect(&self) -> sqlx::Result<RenewerSession> {
