@@ -17,6 +17,7 @@ groups:
       - alert: QueueHasNoConsumer
         expr: min by (job, destination, subscription) (corriere_queue_unconsumed_messages) > 0
         for: 15m
+      # Remove this rule if you scale the workers to zero. `MessagesWaitTooLong` then tells you if they do not come back.
       - alert: NoInstanceReceives
         expr: max by (job, listener) (corriere_listener_instances) == 0
         for: 5m

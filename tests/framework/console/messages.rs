@@ -71,11 +71,14 @@ async fn json_is_sent_only_to_a_destination_of_a_listener() {
         let request = json!({ "destination": "payments", "payload": 1, "properties": { name: "1" } });
         assert_eq!(client.call("POST send", &request.to_string()).0, 400, "{name}");
     }
-    let request = json!({ "destination": "payments", "payload": { "id": 7 }, "group": "ada", "properties": { "region": "eu" } });
-    let id = client.ok("POST send", &request.to_string())["message_id"].clone();
+    let payload = r#"{"id":7,"amount":0.123456789012345678}"#;
+    let request = format!(
+        r#"{{"destination": "payments", "payload": {payload}, "group": "ada", "properties": {{"region": "eu"}}}}"#
+    );
+    let id = client.ok("POST send", &request)["message_id"].clone();
     wait_until("it has failed", || client.get("causes/charge")["count"] == 1).await;
     let letter = app.service().dead("charge").list().await.unwrap().messages.remove(0).message;
-    assert_eq!((letter.text(), letter.group_id()), (Some(r#"{"id":7}"#), Some("ada")));
+    assert_eq!((letter.text(), letter.group_id()), (Some(payload), Some("ada")));
     assert_eq!(letter.property::<String>("region").unwrap().as_deref(), Some("eu"));
     assert_eq!(json!(letter.headers().jms_message_id()), id);
 }

@@ -54,7 +54,8 @@ async fn search_page_and_delete(app: &Application) {
     let (template, service) = (app.template().unwrap(), app.service());
     let id = template.to("hooks").convert_and_send("order 1").await.unwrap();
     template.to("hooks").group("ada").convert_and_send("order 4711").await.unwrap();
-    template.to("hooks").convert_and_send("order 3").await.unwrap();
+    // A search does not look at properties, so this is not a second message of `ada`.
+    template.to("hooks").property("reseller", "ada").convert_and_send("order 3").await.unwrap();
     template.to("hooks").delay(secs(3_600)).convert_and_send("remind 4711").await.unwrap();
 
     let first = select(&service, State::Waiting).limit(2).list().await.unwrap();
@@ -196,6 +197,12 @@ async fn demand_is_the_work_that_a_new_worker_could_do(database: &Database) {
         web.service().listener(listener).unwrap().pause().await.unwrap();
     }
     assert_eq!(["'hooks'", "'topic://events'"].map(demand), ["0", "20"]);
+    web.stop().await;
+    // With a second listener on the queue, the pause matches neither of the two, and must not outlast their `resume`.
+    let second = ListenerDef::new("more_hooks", async |_: String| {}).queue("hooks");
+    let web = shop().add_listener(second).send_only().start().await.unwrap();
+    web.service().listener("hooks").unwrap().resume().await.unwrap();
+    assert_eq!(demand("'hooks'"), "20");
     web.stop().await;
     wait_until("the job is due", || demand("'ticks'") == "1").await;
 }

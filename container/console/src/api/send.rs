@@ -1,5 +1,6 @@
 //! Sends JSON to a destination that the service listens to.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
@@ -10,8 +11,9 @@ use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{Destination, JmsError};
 use corriere_json::TypedValue;
 use corriere_templates::internal::JmsTemplateBuilderInternals;
-use corriere_templates::{JmsTemplate, TemplateError};
+use corriere_templates::{JmsTemplate, JsonConverter, TemplateError};
 use serde::Deserialize;
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::{WithCaller, WithService};
@@ -25,7 +27,7 @@ const RESERVED_PREFIXES: [&str; 6] = ["JMS", "AMQ_", "_AMQ", "scheduledJobId", "
 #[serde(deny_unknown_fields)]
 pub(super) struct SendRequest {
     destination: String,
-    payload: Value,
+    payload: Box<RawValue>,
     group: Option<String>,
     #[serde(default)]
     properties: BTreeMap<String, TypedValue>,
@@ -84,7 +86,15 @@ pub(super) async fn send(
     for (name, TypedValue(value)) in &request.properties {
         send = send.property(name, value.clone());
     }
-    let id = send.convert_and_send(&request.payload).await.map_err(|error| match error {
+    let converter: &dyn Any = &*container.settings().converter;
+    let sent = if converter.is::<JsonConverter>() {
+        // Parsing would round the numbers that have more digits than a double.
+        send.convert_and_send(&request.payload).await
+    } else {
+        let payload: Value = serde_json::from_str(request.payload.get()).map_err(ApiError::bad_request)?;
+        send.convert_and_send(&payload).await
+    };
+    let id = sent.map_err(|error| match error {
         TemplateError::Client(cause @ JmsError::Message(_)) => ApiError::bad_request(cause),
         TemplateError::Client(cause) => ApiError::unavailable(cause),
         error => ApiError::bad_request(error),

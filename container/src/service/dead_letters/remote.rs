@@ -59,6 +59,14 @@ impl Request {
     }
 }
 
+/// How a retry in another instance has ended.
+#[derive(Serialize, Deserialize)]
+struct Answer {
+    result: Result<Progress>,
+    /// The last progress, which is all that tells how far a failed retry has come.
+    progress: Value,
+}
+
 /// Runs `action` in this process, unless it is a retry and only another instance runs the listener.
 pub(in crate::service) async fn run_anywhere(
     letters: &Letters,
@@ -97,7 +105,9 @@ async fn retry_elsewhere(
     {
         let command = Command::RetryDeadLetters { listener: other.listener, request: json!(request) };
         if let Some(answer) = letters.member.send_order(&other.instance, command, &report, stop).await? {
-            return Ok(Some(serde_json::from_value(answer).map_err(anyhow::Error::from)?));
+            let Answer { result, progress } = serde_json::from_value(answer).map_err(anyhow::Error::from)?;
+            report(progress);
+            return Ok(Some(result));
         }
     }
     Ok(None)
@@ -122,8 +132,22 @@ impl RetryExecutor for Executor {
         progress: watch::Sender<Value>,
         stop: CancellationToken,
     ) -> Value {
-        let refuse =
-            |reason: &str| json!(Result::<Progress>::Err(Problem::Refused(reason.to_owned()).of(listener)));
+        let reported = progress.subscribe();
+        let result = self.retry(listener, request, progress, stop).await;
+        let progress = reported.borrow().clone();
+        json!(Answer { result, progress })
+    }
+}
+
+impl Executor {
+    async fn retry(
+        &self,
+        listener: &str,
+        request: Value,
+        progress: watch::Sender<Value>,
+        stop: CancellationToken,
+    ) -> Result<Progress> {
+        let refuse = |reason: &str| Err(Problem::Refused(reason.to_owned()).of(listener));
         let Some((selection, edit)) = Request::decode(request) else {
             return refuse("the instance that runs the listener has an older release");
         };
@@ -148,6 +172,6 @@ impl RetryExecutor for Executor {
                 task.await
             }
         };
-        ended.map_or_else(|error| refuse(&error.to_string()), |result| json!(result))
+        ended.unwrap_or_else(|error| refuse(&error.to_string()))
     }
 }

@@ -143,7 +143,7 @@ async fn open(source: &dyn LetterSource, filter: &Filter, action: &str) -> Resul
 }
 
 fn not_running() -> Problem {
-    Problem::Refused("the listener is paused or stopped in this process, so it cannot retry them".to_owned())
+    Problem::Refused("the listener is paused or stopped, so it cannot retry them".to_owned())
 }
 
 /// Marks a listener as busy until it is dropped, so that this process runs one action at a time on the listener's letters.

@@ -83,6 +83,13 @@ pub(super) struct StoredPause {
     pub(super) database_queue: Option<Value>,
 }
 
+impl StoredPause {
+    fn matches_any(&self, containers: &[ListenerContainer]) -> bool {
+        let mut controls = containers.iter().filter_map(|container| container.settings().controls.as_ref());
+        controls.any(|controls| controls.key == self.key)
+    }
+}
+
 /// A listener in another instance.
 pub(super) struct Counterpart {
     pub(super) instance: String,
@@ -153,12 +160,20 @@ impl Member {
         Some(Hold::paused_by(&pause.author, pause.since))
     }
 
+    /// Returns the keys of the pauses with this [`StoredPause::database_queue`] that match no listener of this process.
+    pub(super) fn unmatched_pauses_of(&self, database_queue: &Value) -> Vec<String> {
+        let containers = self.listeners.all();
+        let pauses = self.pauses.lock();
+        let of_queue = pauses.iter().filter(|pause| pause.database_queue.as_ref() == Some(database_queue));
+        of_queue.filter(|pause| !pause.matches_any(&containers)).map(|pause| pause.key.clone()).collect()
+    }
+
     pub(super) fn report_unmatched_pauses(&self) {
         let containers = self.listeners.all();
-        for StoredPause { key, listener, service, .. } in &*self.pauses.lock() {
+        for pause in &*self.pauses.lock() {
+            let StoredPause { key, listener, service, .. } = pause;
             let is_own = containers.iter().any(|it| service_of(it.listener()) == service);
-            let mut controls = containers.iter().filter_map(|it| it.settings().controls.as_ref());
-            if is_own && !controls.any(|controls| controls.key == *key) {
+            if is_own && !pause.matches_any(&containers) {
                 tracing::warn!(
                     listener,
                     key,

@@ -40,7 +40,8 @@ impl StrandedRetries {
             let problem = owners.first().map(|owner| {
                 format!(
                     "no running instance has a listener for the stored retries of `{owner}`; if its destination, \
-                     subscription, group or selector has changed, update their `source` in `corriere_retries`"
+                     subscription, group or selector has changed, update their `source` in the table \
+                     `corriere_retries`, which on PostgreSQL is in Corriere's schema"
                 )
             });
             let former = std::mem::replace(&mut *self.0.lock(), problem.clone());

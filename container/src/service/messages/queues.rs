@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::{Capability, LagGauge};
+use corriere_core::schedule::MANAGEMENT_TOPIC;
 use corriere_core::{ConnectionFactory, Destination};
 use corriere_templates::outboxes;
 use parking_lot::Mutex;
@@ -147,9 +148,7 @@ async fn describe(container: &ListenerContainer) -> Result<QueueSummary> {
         selector: settings.selector.clone(),
     });
     queue.set(State::Waiting, known_backlog(settings), can_browse.then_some(browsed));
-    let can_delay =
-        factory.profile().may_have(Capability::Scheduling) || !outboxes::publishing_to(&factory).is_empty();
-    if can_delay && destination.is_physical() {
+    if can_list_scheduled(&factory) && destination.is_physical() {
         queue.set(
             State::Scheduled,
             None,
@@ -160,6 +159,18 @@ async fn describe(container: &ListenerContainer) -> Result<QueueSummary> {
         StoredRetries { table, owner }.add_to(&mut queue, settings.clock.now()).await?;
     }
     Ok(queue)
+}
+
+/// Returns whether the messages that wait for their delivery time can be listed, in the broker or else in an outbox.
+fn can_list_scheduled(factory: &ConnectionFactory) -> bool {
+    if !factory.profile().may_have(Capability::Scheduling) {
+        return !outboxes::publishing_to(factory).is_empty();
+    }
+    // NATS delays messages itself, but does not list them.
+    let (Ok(provider), Ok(topic)) = (factory.provider(), Destination::topic(MANAGEMENT_TOPIC)) else {
+        return false;
+    };
+    provider.check_destination(&topic, None).is_ok()
 }
 
 /// Returns the backlog if the embedded broker has it, or if the provider measures it for the metrics.

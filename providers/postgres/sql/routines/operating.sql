@@ -168,8 +168,8 @@ BEGIN
     );
 END $$;
 
--- Finds up to `p_limit` messages or `p_max_bytes` that have `p_search` as a header or in their payload. It examines up to
--- 50,000 or 256 MiB. `next` is the last id that it has examined, if there are more.
+-- Finds up to `p_limit` messages or `p_max_bytes` that have `p_search` as their id or group, or in their payload. It examines
+-- up to 50,000 or 256 MiB. `next` is the last id that it has examined, if there are more.
 CREATE OR REPLACE FUNCTION corriere.queue_search(
     p_queue text, p_state text, p_search text, p_after bigint, p_limit integer, p_max_bytes bigint,
     OUT ids bigint[], OUT examined bigint, OUT next bigint
@@ -180,6 +180,7 @@ DECLARE
     v_header text := to_json(p_search);
     v_bytes bytea := convert_to(p_search, 'UTF8');
     v_message record;
+    v_headers jsonb;
     v_examined_bytes bigint := 0;
     v_found_bytes bigint := 0;
 BEGIN
@@ -192,7 +193,11 @@ BEGIN
         next := v_message.id;
         examined := examined + 1;
         v_examined_bytes := v_examined_bytes + octet_length(v_message.body);
-        IF p_search IS NULL OR strpos(v_message.headers, v_header) > 0 OR position(v_bytes IN v_message.body) > 0 THEN
+        -- Parsing is slow, so the headers are parsed only if one of them can match.
+        v_headers := CASE WHEN strpos(v_message.headers, v_header) > 0 THEN corriere.json_or_null(convert_to(v_message.headers, 'UTF8')) END;
+        IF p_search IS NULL OR p_search IN (v_headers ->> 'jms-message-id', v_headers ->> 'JMSXGroupID')
+            OR position(v_bytes IN v_message.body) > 0
+        THEN
             ids := ids || v_message.id;
             v_found_bytes := v_found_bytes + octet_length(v_message.body);
         END IF;
