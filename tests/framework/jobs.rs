@@ -1,7 +1,7 @@
 //! Tests recurring jobs, with their progress in the embedded broker and in a database.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use corriere::core::Timestamp;
 use corriere::observability::HealthStatus;
@@ -109,6 +109,24 @@ async fn success_supersedes_the_retries_of_earlier_runs_unless_runs_may_overlap(
         assert_eq!(runs_after(&app, HOUR - 1).await, expected);
         app.idle().await.assert_empty(QUEUE);
     }
+}
+
+#[corriere::scheduled(cron = "0 * * * *", zone = "UTC")]
+async fn poll_supplier(calls: Bean<AtomicU64>) -> Result<(), ListenerError> {
+    calls.fetch_add(1, Ordering::Relaxed);
+    Err(ListenerError::postpone(secs(HOUR), "the supplier is closed"))
+}
+
+#[corriere::test]
+async fn postponed_occurrences_do_not_add_up(app: TestApp) {
+    let app = app.listeners([poll_supplier::DEF]).bean(AtomicU64::new(0)).start().await;
+    for _ in 0..8 {
+        app.advance(secs(HOUR));
+        app.idle().await;
+    }
+    // The previous occurrence may come back just before the next one is claimed.
+    let calls = app.bean_by_type::<Bean<AtomicU64>>().load(Ordering::Relaxed);
+    assert!((8..16).contains(&calls), "{calls} calls");
 }
 
 #[tokio::test]

@@ -247,6 +247,14 @@ async fn stored_message_expires(service: Service) {
     or_timeout(running.app.stop()).await;
 }
 
+async fn short_postponements_add_up_to_a_stored_retry(service: Service) {
+    let postpone = async |_: u64| Err::<(), _>(ListenerError::postpone(Duration::from_secs(5), "not ready"));
+    let running = service.start(ListenerDef::new("hooks", postpone)).await;
+    service.send(&running, [1]).await;
+    running.rows_when(|rows| rows.len() == 1).await;
+    or_timeout(running.app.stop()).await;
+}
+
 /// Fails every message for an hour, except 0.
 fn failing_listener() -> ListenerDef {
     let listener = ListenerDef::new("hooks", async |number: u64| {
@@ -453,7 +461,8 @@ fn describe(message: &Message) -> String {
     if let Some(encoded) = corriere_core::message::amqp_properties(message) {
         lines.push(format!("{:?}", lapin::protocol::basic::parse_properties(&encoded[..]).unwrap().1));
     }
-    let text = lines.join("\n");
+    // RabbitMQ adds this header if the test polls a message that is already waiting, but not if it pushes one.
+    let text = lines.join("\n").replace(r#"ShortString("x-delivery-count"): LongLongInt(0), "#, "");
     let words = text.split_inclusive(|it: char| !it.is_ascii_alphanumeric() && !"-:".contains(it));
     let is_generated = |word: &str| word.len() > 10 && word.contains(|it: char| it.is_ascii_digit());
     words.map(|word| if is_generated(word) { "# " } else { word }).collect()
@@ -538,6 +547,7 @@ async fn run_scenarios(broker: &str, create_database: &dyn Fn(&str) -> String) {
     tokio::join!(
         in_turn,
         same,
+        Box::pin(short_postponements_add_up_to_a_stored_retry(service())),
         Box::pin(failures_stop_no_healthy_message_and_survive_a_kill(service(), 1_200))
     );
 }

@@ -51,6 +51,8 @@ pub struct Job {
     status: Mutex<JobStatus>,
     /// The time of the next run that this process has most recently written to the job's store.
     announced: Mutex<Option<Timestamp>>,
+    /// The latest occurrence that the handler has postponed in this process. Zero means none.
+    postponed: Mutex<Timestamp>,
 }
 
 /// What this process last saw of a job.
@@ -75,7 +77,15 @@ impl Job {
         store: Arc<dyn JobStore>,
         clock: Clock,
     ) -> Self {
-        Self { id, settings, store, clock, status: Mutex::default(), announced: Mutex::default() }
+        Self {
+            id,
+            settings,
+            store,
+            clock,
+            status: Mutex::default(),
+            announced: Mutex::default(),
+            postponed: Mutex::default(),
+        }
     }
 
     /// Returns the status, which can be 5 s old.

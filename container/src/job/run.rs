@@ -12,6 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::occurrence::time_of;
+use super::store::Progress;
 use super::{Job, POLL_INTERVAL};
 use crate::internal::DispositionInternals;
 use crate::lease::Lease;
@@ -43,7 +44,10 @@ impl Job {
         let is_exclusive = !self.settings.allow_overlap;
         let is_redelivery = invocation.delivery().delivery_count() > 1 && !invocation.is_dead_letter;
         // Checking before taking the lease lets a backlog drain without any writes.
-        if self.load().await?.covers(occurrence, is_redelivery) && is_exclusive {
+        let progress = self.load().await?;
+        if is_exclusive
+            && (progress.covers(occurrence, is_redelivery) || self.has_successor(occurrence, progress))
+        {
             return Ok(self.skip(occurrence));
         }
         let run = self.begin(occurrence, invocation.shutdown()).await?;
@@ -76,11 +80,24 @@ impl Job {
             // A postponed occurrence comes back without the redelivered flag. If it were recorded as failed, it would be
             // mistaken for a retried dead letter.
             Outcome::Failed(error) if error.disposition().postponement().is_some() => {
+                self.on_postponed(occurrence);
                 run.succeed(NEVER).await;
             }
             Outcome::Failed(_) => run.fail(occurrence),
         }
         Ok(outcome)
+    }
+
+    /// Returns whether `occurrence` comes back from a postponement, and a later occurrence will do its work. Postponements never
+    /// run out, so each occurrence would otherwise add to the calls for as long as the handler postpones.
+    fn has_successor(&self, occurrence: Timestamp, progress: Progress) -> bool {
+        // An occurrence that may have failed can be a dead letter that an operator retries.
+        progress.failed < occurrence && occurrence <= *self.postponed.lock() && occurrence < progress.claimed
+    }
+
+    fn on_postponed(&self, occurrence: Timestamp) {
+        let mut postponed = self.postponed.lock();
+        *postponed = occurrence.max(*postponed);
     }
 
     fn skip(&self, occurrence: Timestamp) -> Outcome {

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use corriere_core::internal::SessionInternals;
 use corriere_core::provider::{AckKind, Cause, CauseKind};
 use corriere_core::{AcknowledgeMode, DiscardReason};
@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::ContainerState;
 use super::retries::loopback::{Attempt, Loopback};
 use super::retries::pending::PendingRetry;
-use super::retries::stored::{StoredRetries, in_time};
+use super::retries::stored::{REQUEST_TIMEOUT, StoredRetries, in_time};
 use super::state::Shared;
 use crate::lease::Lease;
 use crate::stored_retries::{POLL_INTERVAL, StoredRetry, Wait};
@@ -270,7 +270,7 @@ impl Claim {
         let reason = &*cause.text;
         let listener = self.shared.listener.id;
         let message_id = row.message.headers().jms_message_id();
-        if let Err(error) = in_time(self.send_letter(row, cause, failures)).await {
+        if let Err(error) = self.await_broker(self.send_letter(row, cause, failures)).await {
             tracing::warn!(listener, message_id, %error, "cannot dead-letter a stored retry; retrying");
             self.retries.report_stuck_letter(&error, 2 * DEAD_LETTER_DELAY);
             return RowOutcome::Waiting(Wait {
@@ -283,6 +283,22 @@ impl Claim {
             tracing::warn!(listener, message_id, cause = reason, "moved a message to its dead-letter queue");
         }
         RowOutcome::Finished
+    }
+
+    /// Waits for `sending` until it ends or the listener stops, and degrades the health meanwhile. A send that a full broker
+    /// blocks still arrives later, so giving it up would duplicate the letter.
+    async fn await_broker(&self, sending: impl Future<Output = Result<()>>) -> Result<()> {
+        let mut sending = Box::pin(sending);
+        loop {
+            if let Ok(result) = timeout(REQUEST_TIMEOUT, &mut sending).await {
+                return result;
+            }
+            let error = anyhow!("the broker has not accepted the letter within {REQUEST_TIMEOUT:?}");
+            if self.shared.lifecycle.is_stopping() {
+                return Err(error);
+            }
+            self.retries.report_stuck_letter(&error, 2 * REQUEST_TIMEOUT);
+        }
     }
 
     /// Has the provider write the dead letter, with the same code as for a message that has stayed in the broker.

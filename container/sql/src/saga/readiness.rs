@@ -25,7 +25,11 @@ fn sample_inputs(store: &SagaStore, containers: &[ListenerContainer]) {
         let status = input.status();
         let catch_up = store.catch_up(input.listener().id);
         let is_connected = status.subscribed > 0 && status.connection_error.is_none();
-        let is_held = status.hold.is_some_and(|hold| hold.is_fault || hold.reason == HoldReason::RateLimited);
+        let is_held = status.hold.is_some_and(|hold| match hold.reason {
+            // Repeated rate limits stay a fault beyond their end, and only the saga's retries can then clear it.
+            HoldReason::RateLimited => hold.until.is_some(),
+            _ => hold.is_fault,
+        });
         if status.state == ContainerState::Running && !is_held && is_connected {
             catch_up.sample(status.busy == 0 && input.is_receiving());
         } else if status.busy == 0 {

@@ -4,7 +4,7 @@
 //! waiting messages, and a restart forgets their delays. The row commits before the message is acknowledged. The module
 //! `due_retries` hands the message back to a worker when it is due.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,9 +29,10 @@ use crate::stored_retries::{RetryStore, Wait};
 const MAX_LOCAL_WAIT: Duration = Duration::from_secs(8);
 /// The maximum number of messages in one insert, which keeps the statement below every database's limit on parameters.
 const MAX_INSERTED_MESSAGES: usize = 1_000;
-/// The maximum size of [`StoredRetries::failed_once`], from which a message that succeeds is never removed.
+/// The maximum size of [`StoredRetries::failed_once`] and of [`StoredRetries::postponed_for`], from which a message that
+/// succeeds is never removed.
 const MAX_REMEMBERED_IDS: usize = 10_000;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the workers store no retries after a request has failed, so that a failing database does not slow them down.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(15);
 
@@ -51,6 +52,8 @@ pub(crate) struct StoredRetries {
     /// The ids of the messages that have failed once and wait in the process. The delivery count cannot tell them from messages
     /// that are flagged as redelivered without having failed.
     failed_once: Mutex<HashSet<String>>,
+    /// The sum of the postponements of each message that waits in the process, by its id. The delivery count does not count them.
+    postponed_for: Mutex<HashMap<String, Duration>>,
     /// The time and the description of the latest failed request.
     outage: Mutex<Option<(Instant, String)>>,
     /// Until when a failure to dead-letter a stored retry counts as a problem, and the description of that failure.
@@ -119,6 +122,7 @@ impl StoredRetries {
             has_warned: AtomicBool::new(false),
             clock: settings.clock.clone(),
             failed_once: Mutex::default(),
+            postponed_for: Mutex::default(),
             outage: Mutex::default(),
             stuck_letter: Mutex::default(),
         })
@@ -190,7 +194,13 @@ impl StoredRetries {
         };
         let wait = self.next_wait(delivery, failures, delay, cause).ok()?;
         // The message's earlier delays count too, because RabbitMQ limits how long a message stays unacknowledged.
-        if wait.delay.saturating_mul(wait.failures.max(1)) > MAX_LOCAL_WAIT && self.outage().is_none() {
+        let mut total = wait.delay.saturating_mul(wait.failures.max(1));
+        if cause.kind == CauseKind::Postponed
+            && let Some(id) = &id
+        {
+            total = total.max(self.add_postponement(id, wait.delay));
+        }
+        if total > MAX_LOCAL_WAIT && self.outage().is_none() {
             return Some(wait);
         }
         if wait.failures == 1 {
@@ -200,6 +210,17 @@ impl StoredRetries {
             failed_once.extend(id);
         }
         None
+    }
+
+    /// Records a postponement of the message `id`, and returns the sum of its postponements.
+    fn add_postponement(&self, id: &str, delay: Duration) -> Duration {
+        let mut postponed_for = self.postponed_for.lock();
+        if postponed_for.len() >= MAX_REMEMBERED_IDS && !postponed_for.contains_key(id) {
+            postponed_for.clear();
+        }
+        let total = postponed_for.entry(id.to_owned()).or_default();
+        *total = total.saturating_add(delay);
+        *total
     }
 
     fn may_store(&self, delivery: &Delivery, cause: CauseKind) -> bool {
