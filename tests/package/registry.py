@@ -17,9 +17,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.request import urlopen
 
 UPSTREAM_INDEX = "https://index.crates.io"
-# crates.io accepts five new crates at once, and then one every ten minutes.
+# crates.io accepts five new crates at once, and then one every ten minutes. Here, each further crate must wait for a
+# moment from its first attempt, so that the limit also applies on a slow machine.
 BURST = 5
-INTERVAL_SECONDS = 2
+WAIT_SECONDS = 1
 MAX_CRATE_BYTES = 10 * 1024 * 1024
 MAX_KEYWORDS = 5
 # The upload with this number is stored but answered with an error, as if the publisher had been interrupted.
@@ -28,23 +29,8 @@ UNCONFIRMED_UPLOAD = 8
 # The line of the index and the archive of each uploaded crate, by its name.
 entries = {}
 archives = {}
-
-
-class RateLimit:
-    def __init__(self):
-        self.refilled_at = 0
-
-    def take(self):
-        """Uses up one upload and returns None, or returns the time from which the next one is allowed."""
-        now = time.time()
-        allowed_at = self.refilled_at - (BURST - 1) * INTERVAL_SECONDS
-        if now < allowed_at:
-            return allowed_at
-        self.refilled_at = max(self.refilled_at, now) + INTERVAL_SECONDS
-        return None
-
-
-rate_limit = RateLimit()
+# The time from which a crate that the rate limit has refused is accepted, by its name.
+allowed_at = {}
 
 
 def is_ours(name):
@@ -56,6 +42,9 @@ def find_problem(metadata, archive):
     name, version = metadata["name"], metadata["vers"]
     if name in entries:
         return f"crate version `{version}` is already uploaded"
+    # crates.io would only refuse it again, but the publisher must not rely on that.
+    if time.time() < allowed_at.get(name, 0):
+        return "the publisher has not waited for the rate limit"
     for field in ["description", "license", "repository"]:
         if not metadata[field]:
             return f"missing or empty metadata fields: {field}"
@@ -123,11 +112,13 @@ class Handler(BaseHTTPRequestHandler):
         archive = self.read_part()
         if problem := find_problem(metadata, archive):
             return self.refuse(400, problem)
-        if allowed_at := rate_limit.take():
-            date = formatdate(math.ceil(allowed_at), usegmt=True)
+        name = metadata["name"]
+        if len(entries) >= BURST and name not in allowed_at:
+            allowed_at[name] = math.ceil(time.time()) + WAIT_SECONDS
+            date = formatdate(allowed_at[name], usegmt=True)
             return self.refuse(429, f"You have published too many new crates. Please try again after {date}.")
-        archives[metadata["name"]] = archive
-        entries[metadata["name"]] = index_entry(metadata, archive)
+        archives[name] = archive
+        entries[name] = index_entry(metadata, archive)
         if len(entries) == UNCONFIRMED_UPLOAD:
             return self.refuse(502, "the stand-in has stored this crate, but does not confirm it")
         self.answer(200, b"{}")
