@@ -62,4 +62,4 @@ jobs:
       - run: cargo run --locked --example order_pipeline -- --data data
       - name: Recover the demo's data directory
         run: cargo run --locked --example order_pipeline -- --data data
-      - run: cargo run --locked -p checkout -- examples/order_pipeline/sample
+      - run: cargo test --locked -p checkout

@@ -26,6 +26,8 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: rustup component add clippy
+      - name: Let the container's user clone the checkout, which the runner's user owns
+        run: git config --global --add safe.directory '*'
       - run: cargo xtask release-check
         env:
           CARGO_INCREMENTAL: "0"

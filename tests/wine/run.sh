@@ -47,7 +47,7 @@ run_until_confirmed() {
 
 run_until_confirmed
 
-# With the README's lines for a journal, the second run recovers the directory of the killed first one.
+# With the README's lines for a journal, the second run reopens the directory of the killed first one.
 rm -rf data
 printf '\n[broker]\ndata_directory = "data"\n' >>config.toml
 run_until_confirmed

@@ -10,15 +10,24 @@ use xshell::{Shell, cmd};
 
 use crate::workspace::Workspace;
 
-/// The edits, as `(file, old text, new text)`. The new text can contain `{repository}`, `{contact}`, `{version}` and
-/// `{date}`.
+/// The edits, as `(file, old text, new text)`. The new text can contain `{repository}`, `{contact}`, `{version}`,
+/// `{exact_version}` and `{date}`.
 const EDITS: &[(&str, &str, &str)] = &[
-    ("Cargo.toml", "\nreadme = \"README.md\"\n", "\nreadme = \"README.md\"\nrepository = \"{repository}\"\n"),
+    (
+        "Cargo.toml",
+        "\nlicense = \"Apache-2.0\"\n",
+        "\nlicense = \"Apache-2.0\"\nrepository = \"{repository}\"\n",
+    ),
     ("CHANGELOG.md", "(unreleased)", "({date})"),
     (
         "CONTRIBUTING.md",
         "The repository has no public address yet, so send a branch or `git format-patch` to whoever gave you your copy.",
         "Open a pull request at <{repository}>.",
+    ),
+    (
+        "CONTRIBUTING.md",
+        "Until the\n   first release, the [changelog](CHANGELOG.md) lists only capabilities.",
+        "Add a line\n   to the [changelog](CHANGELOG.md).",
     ),
     (
         "README.md",
@@ -52,8 +61,8 @@ const EDITS: &[(&str, &str, &str)] = &[
 /// The edits that apply wherever the guide has the old text.
 const GUIDE_EDITS: &[(&str, &str)] = &[
     ("{ path = \"../corriere\" }", "\"{version}\""),
-    ("{ path = \"../corriere/providers/conformance\" }", "\"{version}\""),
-    ("{ path = \"../corriere/providers/kit\" }", "\"{version}\""),
+    ("{ path = \"../corriere/providers/conformance\" }", "\"={exact_version}\""),
+    ("{ path = \"../corriere/providers/kit\" }", "\"={exact_version}\""),
     ("path = \"../corriere\",", "version = \"{version}\","),
     ("--path broker/server", "corriere-server"),
 ];
@@ -97,6 +106,7 @@ fn edited_files(workspace: &Workspace, options: &Options) -> Result<BTreeMap<Pat
         text.replace("{repository}", &options.repository)
             .replace("{contact}", &options.contact)
             .replace("{version}", &format!("{}.{}", version.major, version.minor))
+            .replace("{exact_version}", &version.to_string())
             .replace("{date}", &date)
     };
 
@@ -109,7 +119,7 @@ fn edited_files(workspace: &Workspace, options: &Options) -> Result<BTreeMap<Pat
     for package in workspace.published_packages() {
         let text = load(shell, &mut files, package.manifest_path.as_std_path())?;
         *text = text
-            .replace("readme.workspace = true\n", "readme.workspace = true\nrepository.workspace = true\n");
+            .replace("license.workspace = true\n", "license.workspace = true\nrepository.workspace = true\n");
     }
     for path in shell.read_dir("docs/guide")? {
         if path.extension().is_some_and(|extension| extension == "md") {

@@ -42,7 +42,9 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         )
         .run()?;
     }
-    publish_with_an_interruption(&shell, &xtask)?;
+    let tag = format!("v{}", workspace.facade()?.version);
+    cmd!(shell, "git tag --force {tag}").run()?;
+    publish(&shell, &xtask)?;
 
     let readme = shell.read_file("README.md")?;
     let server_chapter = shell.read_file("docs/guide/server.md")?;
@@ -53,11 +55,28 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     Ok(workspace.shell.remove_path(&directory)?)
 }
 
-fn publish_with_an_interruption(shell: &Shell, xtask: &Path) -> Result<()> {
-    let publish = cmd!(shell, "{xtask} publish --registry {REGISTRY}");
-    eprintln!("The stand-in accepts one crate but answers with an error, so the first run must stop there.");
-    ensure!(publish.run().is_err(), "`cargo xtask publish` ignored an error of the registry");
-    publish.run().context("`cargo xtask publish` did not resume")
+/// Publishes the clone in the current directory, and checks how the task meets each refusal of the stand-in.
+fn publish(shell: &Shell, xtask: &Path) -> Result<()> {
+    let expect = |is_success: bool, expected: &str| {
+        let output = cmd!(shell, "{xtask} publish --registry {REGISTRY}").ignore_status().output()?;
+        let log = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            output.status.success() == is_success && log.contains(expected),
+            "`cargo xtask publish` should have reported {expected:?}, but ended with {}:\n{log}",
+            output.status
+        );
+        Ok(())
+    };
+    // The stand-in stores one of the first crates, but answers with an error.
+    expect(false, "status 502")?;
+    expect(true, "for the registry's rate limit")?;
+
+    let manifest = shell.read_file("Cargo.toml")?;
+    shell.write_file(
+        "Cargo.toml",
+        manifest.replace("\nrepository = \"https://", "\nrepository = \"https://other."),
+    )?;
+    expect(false, "is taken")
 }
 
 /// Runs the guide's command, and then the same with the newest dependencies that the manifests allow.

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 use cargo_metadata::{Dependency, DependencyKind, Package};
+use xshell::cmd;
 
 use crate::workspace::Workspace;
 
@@ -25,6 +26,10 @@ pub(crate) struct Options {
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let registry = options.registry.as_str();
+    // The registry knows only versions. The tag keeps a resumed run from adding the crates of another commit.
+    let tag = format!("v{}", workspace.facade()?.version);
+    let tags = cmd!(workspace.shell, "git tag --points-at HEAD").read()?;
+    ensure!(tags.lines().any(|line| line == tag), "the current commit does not have the tag `{tag}`");
     // All names are checked first, because the uploads take hours and cannot be undone.
     let mut missing = Vec::new();
     for package in in_dependency_order(workspace.published_packages())? {
