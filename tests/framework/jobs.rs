@@ -1,7 +1,7 @@
 //! Tests recurring jobs, with their progress in the embedded broker and in a database.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use corriere::core::Timestamp;
 use corriere::observability::HealthStatus;
@@ -111,22 +111,31 @@ async fn success_supersedes_the_retries_of_earlier_runs_unless_runs_may_overlap(
     }
 }
 
-#[corriere::scheduled(cron = "0 * * * *", zone = "UTC")]
-async fn poll_supplier(calls: Bean<AtomicU64>) -> Result<(), ListenerError> {
-    calls.fetch_add(1, Ordering::Relaxed);
-    Err(ListenerError::postpone(secs(HOUR), "the supplier is closed"))
+/// The occurrence of each call of `report_late`.
+type Calls = Mutex<Vec<Timestamp>>;
+
+/// Postpones each occurrence five times.
+#[corriere::scheduled(cron = "0 * * * *", zone = "UTC", send_to = "hours")]
+async fn report_late(occurrence: Occurrence, calls: Bean<Calls>) -> Result<u64, ListenerError> {
+    let mut calls = calls.lock().unwrap();
+    calls.push(occurrence.time);
+    if calls.iter().filter(|time| **time == occurrence.time).count() <= 5 {
+        return Err(ListenerError::postpone(secs(HOUR - 60), "the data has not arrived"));
+    }
+    Ok(occurrence.time.0 / 1_000 / HOUR % 24)
 }
 
 #[corriere::test]
-async fn postponed_occurrences_do_not_add_up(app: TestApp) {
-    let app = app.listeners([poll_supplier::DEF]).bean(AtomicU64::new(0)).start().await;
-    for _ in 0..8 {
-        app.advance(secs(HOUR));
-        app.idle().await;
+async fn only_the_oldest_postponed_occurrence_keeps_coming_back(app: TestApp) {
+    let app = app.listeners([report_late::DEF]).bean(Calls::default()).start().await;
+    let mut hours = Vec::new();
+    for _ in 0..6 {
+        hours.extend(runs_after(&app, HOUR).await);
     }
-    // The previous occurrence may come back just before the next one is claimed.
-    let calls = app.bean_by_type::<Bean<AtomicU64>>().load(Ordering::Relaxed);
-    assert!((8..16).contains(&calls), "{calls} calls");
+    assert_eq!(hours, [1]);
+    // Without skipping, there would be 16 calls or more.
+    let calls = app.bean_by_type::<Bean<Calls>>().lock().unwrap().len();
+    assert!(calls <= 12, "{calls} calls");
 }
 
 #[tokio::test]

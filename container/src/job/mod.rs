@@ -10,6 +10,7 @@ mod recurrence;
 mod run;
 mod store;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,8 +52,8 @@ pub struct Job {
     status: Mutex<JobStatus>,
     /// The time of the next run that this process has most recently written to the job's store.
     announced: Mutex<Option<Timestamp>>,
-    /// The latest occurrence that the handler has postponed in this process. Zero means none.
-    postponed: Mutex<Timestamp>,
+    /// The occurrences that the handler has postponed in this process, each with the steady time at which it comes back.
+    postponed: Mutex<BTreeMap<Timestamp, Timestamp>>,
 }
 
 /// What this process last saw of a job.

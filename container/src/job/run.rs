@@ -44,17 +44,14 @@ impl Job {
         let is_exclusive = !self.settings.allow_overlap;
         let is_redelivery = invocation.delivery().delivery_count() > 1 && !invocation.is_dead_letter;
         // Checking before taking the lease lets a backlog drain without any writes.
-        let progress = self.load().await?;
-        if is_exclusive
-            && (progress.covers(occurrence, is_redelivery) || self.has_successor(occurrence, progress))
-        {
+        if self.load().await?.covers(occurrence, is_redelivery) && is_exclusive {
             return Ok(self.skip(occurrence));
         }
         let run = self.begin(occurrence, invocation.shutdown()).await?;
         let mut completed = occurrence;
         if is_exclusive {
             let progress = self.load().await?;
-            if progress.covers(occurrence, is_redelivery) {
+            if progress.covers(occurrence, is_redelivery) || self.follows_postponed(occurrence, progress) {
                 run.succeed(NEVER).await;
                 return Ok(self.skip(occurrence));
             }
@@ -79,8 +76,10 @@ impl Job {
             Outcome::Failed(error) if invocation.is_interrupted_by(error) => run.succeed(NEVER).await,
             // A postponed occurrence comes back without the redelivered flag. If it were recorded as failed, it would be
             // mistaken for a retried dead letter.
-            Outcome::Failed(error) if error.disposition().postponement().is_some() => {
-                self.on_postponed(occurrence);
+            Outcome::Failed(error) if let Some(delay) = error.disposition().postponement() => {
+                if is_exclusive {
+                    self.postponed.lock().insert(occurrence, self.clock.steady().saturating_add(delay));
+                }
                 run.succeed(NEVER).await;
             }
             Outcome::Failed(_) => run.fail(occurrence),
@@ -88,16 +87,13 @@ impl Job {
         Ok(outcome)
     }
 
-    /// Returns whether `occurrence` comes back from a postponement, and a later occurrence will do its work. Postponements never
-    /// run out, so each occurrence would otherwise add to the calls for as long as the handler postpones.
-    fn has_successor(&self, occurrence: Timestamp, progress: Progress) -> bool {
-        // An occurrence that may have failed can be a dead letter that an operator retries.
-        progress.failed < occurrence && occurrence <= *self.postponed.lock() && occurrence < progress.claimed
-    }
-
-    fn on_postponed(&self, occurrence: Timestamp) {
+    /// Returns whether `occurrence` comes back from a postponement while an older one still waits, whose success will cover it.
+    /// Postponements never run out, so each occurrence would otherwise add to the calls for as long as the handler postpones.
+    fn follows_postponed(&self, occurrence: Timestamp, progress: Progress) -> bool {
+        let now = self.clock.steady();
         let mut postponed = self.postponed.lock();
-        *postponed = occurrence.max(*postponed);
+        postponed.retain(|waiting, _| *waiting > progress.completed);
+        postponed.remove(&occurrence).is_some() && postponed.range(..occurrence).any(|(_, due)| now < *due)
     }
 
     fn skip(&self, occurrence: Timestamp) -> Outcome {

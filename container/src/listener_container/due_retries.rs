@@ -5,6 +5,7 @@
 //! decides what happens to its row.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
@@ -30,12 +31,20 @@ const CRASHED: &str = "its process ended repeatedly; it may crash its consumers"
 const GIVEN_UP: &str = "waits for its dead-letter queue: ";
 /// The delay before the next attempt to send a dead letter that could not be sent.
 const DEAD_LETTER_DELAY: Duration = Duration::from_secs(60);
+/// The maximum number of dead letters that wait for a full broker without keeping other stored retries from running.
+const MAX_BLOCKED_LETTERS: usize = 1_000;
 
 /// Polls for due stored retries and hands them to the workers, until the listener stops and the outcomes of its last handler
 /// calls are recorded.
 pub(super) async fn poll_stored_retries(shared: Arc<Shared>, retries: Arc<StoredRetries>) {
-    let mut poller =
-        StoredRetryPoller { shared, retries, loopback: None, lease: None, calls: JoinSet::new() };
+    let mut poller = StoredRetryPoller {
+        shared,
+        retries,
+        loopback: None,
+        lease: None,
+        calls: JoinSet::new(),
+        blocked_letters: Arc::default(),
+    };
     while !poller.shared.lifecycle.is_stopping() {
         match poller.start_calls().await {
             Ok(true) => continue,
@@ -68,8 +77,11 @@ struct StoredRetryPoller {
     loopback: Option<Loopback>,
     /// The lease for the next claim, which is kept while messages are due.
     lease: Option<Arc<dyn Lease>>,
-    /// One task for each handler call. There are at most as many tasks as the listener can have workers.
+    /// One task for each handler call. Apart from the `blocked_letters`, there are at most as many tasks as the listener can
+    /// have workers.
     calls: JoinSet<()>,
+    /// The number of tasks that only wait for a full broker to accept a dead letter.
+    blocked_letters: Arc<AtomicUsize>,
 }
 
 impl StoredRetryPoller {
@@ -80,7 +92,8 @@ impl StoredRetryPoller {
         let Self { shared, retries, .. } = self;
         let chain = shared.chain();
         let has_fault = chain.pause(&shared.settings.clock).is_some_and(|it| it.fault.is_some());
-        let is_suspended = has_fault || chain.rate_limited.is_active();
+        // Claiming begins shortly before a hold ends, because a poll would miss the brief gaps between repeated holds.
+        let is_suspended = has_fault || chain.rate_limited.outlasts(2 * POLL_INTERVAL);
         if shared.lifecycle.state() != ContainerState::Running
             || is_suspended
             || shared.connector.failure().is_some()
@@ -90,7 +103,9 @@ impl StoredRetryPoller {
             self.lease = None;
             return Ok(false);
         }
-        let room = shared.workers.pool().concurrency().upper().saturating_sub(self.calls.len());
+        let blocked_letters = self.blocked_letters.load(Ordering::Relaxed).min(MAX_BLOCKED_LETTERS);
+        let room =
+            (shared.workers.pool().concurrency().upper() + blocked_letters).saturating_sub(self.calls.len());
         if room == 0 {
             return Ok(false);
         }
@@ -123,7 +138,8 @@ impl StoredRetryPoller {
             }
         };
         self.lease = Some(Arc::clone(&lease));
-        let claim = Arc::new(Claim { shared, retries, loopback, lease });
+        let blocked_letters = Arc::clone(&self.blocked_letters);
+        let claim = Arc::new(Claim { shared, retries, loopback, lease, blocked_letters });
         for rows in rows.chunks(if is_batch { limit } else { 1 }) {
             self.calls.spawn(Arc::clone(&claim).run(rows.to_vec()));
         }
@@ -145,6 +161,8 @@ struct Claim {
     retries: Arc<StoredRetries>,
     loopback: Loopback,
     lease: Arc<dyn Lease>,
+    /// See [`StoredRetryPoller::blocked_letters`].
+    blocked_letters: Arc<AtomicUsize>,
 }
 
 /// What happens to the row of a stored retry after it has been claimed.
@@ -289,16 +307,22 @@ impl Claim {
     /// blocks still arrives later, so giving it up would duplicate the letter.
     async fn await_broker(&self, sending: impl Future<Output = Result<()>>) -> Result<()> {
         let mut sending = Box::pin(sending);
-        loop {
-            if let Ok(result) = timeout(REQUEST_TIMEOUT, &mut sending).await {
-                return result;
-            }
+        if let Ok(result) = timeout(REQUEST_TIMEOUT, &mut sending).await {
+            return result;
+        }
+        self.blocked_letters.fetch_add(1, Ordering::Relaxed);
+        let result = loop {
             let error = anyhow!("the broker has not accepted the letter within {REQUEST_TIMEOUT:?}");
             if self.shared.lifecycle.is_stopping() {
-                return Err(error);
+                break Err(error);
             }
             self.retries.report_stuck_letter(&error, 2 * REQUEST_TIMEOUT);
-        }
+            if let Ok(result) = timeout(REQUEST_TIMEOUT, &mut sending).await {
+                break result;
+            }
+        };
+        self.blocked_letters.fetch_sub(1, Ordering::Relaxed);
+        result
     }
 
     /// Has the provider write the dead letter, with the same code as for a message that has stayed in the broker.

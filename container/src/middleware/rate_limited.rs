@@ -93,7 +93,12 @@ impl RateLimited {
     }
 
     pub(crate) fn is_active(&self) -> bool {
-        self.pause().is_some_and(|pause| self.clock.steady() < pause.until)
+        self.outlasts(Duration::ZERO)
+    }
+
+    /// Returns whether the hold will still be active after `duration`.
+    pub(crate) fn outlasts(&self, duration: Duration) -> bool {
+        self.pause().is_some_and(|pause| self.clock.steady().saturating_add(duration) < pause.until)
     }
 
     /// Describes the hold. Repeated holds stay a fault for `grace` after the latest one, so that the calls between them do
