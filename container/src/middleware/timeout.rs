@@ -67,7 +67,7 @@ impl Middleware for Timeout {
                 return outcome;
             }
             // A message must not fail because its own send or the output of an earlier message is blocked, or because
-            // other handlers hold all connections to the database.
+            // other handlers hold the connections or the lock that it needs.
             let waited = (blocked.total() + session.time_waited()).saturating_sub(waited_before);
             let used = start.elapsed().saturating_sub(waited);
             if used >= self.limit {

@@ -24,6 +24,8 @@ use crate::url_options::adapt;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const SQLITE_BUSY: &str = "5";
 
+/// The first statement on each connection to MySQL. If the server's default is off, single statements would never commit.
+pub const MYSQL_SETUP: &str = "SET autocommit = 1";
 /// The SQLite connection settings. WAL mode allows reads during a write, and `FULL` fsyncs every commit.
 const SQLITE_SETUP: &str =
     "PRAGMA busy_timeout = 30000; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL";
@@ -188,8 +190,7 @@ impl DataSource {
             if self.dialect != Dialect::Sqlite {
                 let mut connection = self.current_options().connect().await?;
                 if self.dialect == Dialect::MySql {
-                    // With a server whose default is off, single statements would never commit.
-                    connection.execute("SET autocommit = 1").await?;
+                    connection.execute(MYSQL_SETUP).await?;
                 }
                 return Ok(connection);
             }

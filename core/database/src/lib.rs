@@ -15,7 +15,7 @@ mod rotation;
 mod schema;
 mod url_options;
 
-pub use data_source::DataSource;
+pub use data_source::{DataSource, MYSQL_SETUP};
 pub use dialect::Dialect;
 pub use dialect::column;
 pub use error::{SqlError, is_read_only, is_shutdown, is_unavailable, pooler_advice};

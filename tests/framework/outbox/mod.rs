@@ -73,12 +73,18 @@ async fn outbox_and_inbox_scenarios_pass_on_mariadb() {
 }
 
 async fn own_connections_commit_whatever_the_default_of_the_server(database: &Database) {
-    let source = corriere_database::DataSource::from_url(&database.create("db_autocommit")).unwrap();
+    let url = database.create("db_autocommit");
     database.execute("db_autocommit", "CREATE TABLE marks (id INT); SET GLOBAL autocommit = 0");
-    let mut connection = source.connect().await.unwrap();
+    let app = brokers::with_database_url(&url).start().await.unwrap();
+    let mut pooled = app.bean::<sqlx::AnyPool>("database").unwrap().acquire().await.unwrap();
+    let mut own = corriere_database::DataSource::from_url(&url).unwrap().connect().await.unwrap();
     database.execute("db_autocommit", "SET GLOBAL autocommit = 1");
-    sqlx::query("INSERT INTO marks VALUES (1)").execute(&mut connection).await.unwrap();
-    assert_eq!(database.execute("db_autocommit", "SELECT COUNT(*) FROM marks"), "1");
+    for connection in [&mut *pooled, &mut own] {
+        sqlx::query("INSERT INTO marks VALUES (1)").execute(connection).await.unwrap();
+    }
+    assert_eq!(database.execute("db_autocommit", "SELECT COUNT(*) FROM marks"), "2");
+    drop(pooled);
+    app.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

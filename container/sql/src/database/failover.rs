@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corriere_database::{DataSource, Dialect, is_read_only};
+use corriere_database::{DataSource, Dialect, MYSQL_SETUP, is_read_only};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use sqlx::pool::{PoolConnection, PoolOptions};
@@ -81,6 +81,9 @@ impl Failover {
                     && let Ok(own) = runtime.spawn(async move { source.connect_with::<DB>().await }).await
                 {
                     _ = std::mem::replace(connection, own?).close().await;
+                }
+                if dialect == Dialect::MySql {
+                    connection.execute(MYSQL_SETUP).await?;
                 }
                 failover.examine(dialect, &mut *connection).await
             })

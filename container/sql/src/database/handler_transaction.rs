@@ -16,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::driver::Driver;
-use super::failover::{acquire_for_handler, in_time, release_for_handler};
+use super::failover::{PING_TIMEOUT, acquire_for_handler, in_time, release_for_handler};
 
 /// The pool's size divided by this number is the reserve of connections that handlers leave to the rest of the application.
 const RESERVE_DIVISOR: u32 = 5;
@@ -65,7 +65,14 @@ impl<DB: Driver> HandlerTransaction<DB> {
         let connection = BlockedTime::exclude(acquire_for_handler(pool)).await?;
         let mut this = Self { connection, stage: Stage::Beginning, permit };
         let statement = statement.map(|statement| AssertSqlSafe(statement).into_sql_str());
-        DB::TransactionManager::begin(&mut *this.connection, statement).await?;
+        let is_sqlite = DB::dialect(&this.connection) == Dialect::Sqlite;
+        let begin = DB::TransactionManager::begin(&mut *this.connection, statement);
+        if is_sqlite {
+            // This is where a handler waits for the others, because SQLite has one writer at a time.
+            BlockedTime::exclude(begin).await?;
+        } else {
+            begin.await?;
+        }
         this.stage = Stage::Open;
         Ok(this)
     }
@@ -84,7 +91,7 @@ impl<DB: Driver> HandlerTransaction<DB> {
         let script = AssertSqlSafe(format!("{statements}COMMIT; BEGIN")).into_sql_str();
         let rows = DB::execute_script(&mut self.connection, script).await?;
         // A rollback would save a round trip, but the server would count it, and monitoring alerts on the share of rollbacks.
-        tokio::spawn(self.commit());
+        tokio::spawn(timeout(PING_TIMEOUT, self.commit()));
         Ok(rows)
     }
 }

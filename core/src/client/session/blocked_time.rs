@@ -1,5 +1,5 @@
 //! Measures how long a handler's sends are blocked, so that back pressure shows in its listener's status, and does not
-//! count towards its timeout. Nor does the wait for a database connection that other handlers hold.
+//! count towards its timeout. Nor does the wait for a database connection or a lock that other handlers hold.
 
 use std::sync::Arc;
 use std::time::Duration;

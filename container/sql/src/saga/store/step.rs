@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 
 use corriere_container::listener::Invocation;
 use corriere_core::Message;
+use corriere_core::client::BlockedTime;
 use futures_util::future::BoxFuture;
 use sqlx::Any;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -55,16 +56,11 @@ impl SagaStore {
             vec![columns::bounded(message_key)],
             invocation.deliveries(),
         )?;
-        let turn = self.wait_for_turn(saga, key).await;
+        let turn = BlockedTime::exclude(self.wait_for_turn(saga, key)).await;
         let mut transaction = lock.begin(outbox, &tables.pool, BEGIN, invocation).await?;
-        let mut instance = in_time(SagaInstance::lock(
-            &mut transaction,
-            &tables.namespace,
-            saga,
-            key,
-            self.shared.clock.now(),
-        ))
-        .await?;
+        let locking =
+            SagaInstance::lock(&mut transaction, &tables.namespace, saga, key, self.shared.clock.now());
+        let mut instance = BlockedTime::exclude(in_time(locking)).await?;
         instance.forget_failed(method, message);
         let transaction = Arc::new(Mutex::new(transaction));
         let inbox = Inbox(Arc::clone(&transaction).lock_owned().await);
