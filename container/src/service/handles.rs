@@ -4,7 +4,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use easy_ext::ext;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::components::ServiceComponents;
@@ -226,9 +226,12 @@ impl ListenerHandle {
         written.map_err(unavailable)?;
         member.load_pauses().await.map_err(unavailable)?;
         if container.service_pause().is_none() {
-            // A pause from before a second listener was added has another key, and would keep `queue_demand` at zero.
-            for key in member.unmatched_pauses_of(&database_queue(&container)) {
-                store.remove(EntryKind::Pause, &key).await.map_err(unavailable)?;
+            // A pause from before a second listener shared the destination has the key without the id. It holds back no
+            // listener, but would keep `queue_demand` at zero.
+            if let Some(former_key) = controls.key.strip_suffix(&format!(" listener={}", self.id))
+                && member.has_pause(former_key, service_of(container.listener()))
+            {
+                store.remove(EntryKind::Pause, former_key).await.map_err(unavailable)?;
             }
             // Resuming also ends the wait after `rate_limited`. It fails harmlessly if the listener is stopped in this process.
             _ = container.resume();
@@ -250,6 +253,7 @@ impl ListenerHandle {
 
 fn stored_pause(member: &Member, container: &ListenerContainer, key: &str, author: &str) -> StoredPause {
     let settings = container.settings();
+    let subscription = settings.subscription.name().map(|name| &**name);
     let consumes_the_same = |other: &&ListenerContainer| {
         other.settings().destination == settings.destination
             && other.settings().subscription == settings.subscription
@@ -262,13 +266,8 @@ fn stored_pause(member: &Member, container: &ListenerContainer, key: &str, autho
         service: service_of(container.listener()).to_owned(),
         author: author.to_owned(),
         since: settings.clock.now(),
-        database_queue: stops_database_queue.then(|| database_queue(container)),
+        database_queue: stops_database_queue.then(
+            || json!({ "destination": settings.destination.to_string(), "subscription": subscription }),
+        ),
     }
-}
-
-/// Returns the value of [`StoredPause::database_queue`] for what `container` consumes.
-fn database_queue(container: &ListenerContainer) -> Value {
-    let settings = container.settings();
-    let subscription = settings.subscription.name().map(|name| &**name);
-    json!({ "destination": settings.destination.to_string(), "subscription": subscription })
 }

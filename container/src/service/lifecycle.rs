@@ -90,8 +90,11 @@ impl Membership {
         }
     }
 
-    /// Returns the permits and removes the summary, within `limit`. Call it when the listeners have stopped.
+    /// Answers the open orders, returns the permits and removes the summary, in about `limit` at most. Call it when the listeners have stopped.
     pub(crate) async fn leave(&self, limit: Duration) {
+        // An instance that has asked for a retry would otherwise wait in vain for its result.
+        self.member.open_orders.close();
+        _ = timeout(limit.min(LEAVE_TIMEOUT) / 2, self.member.open_orders.wait()).await;
         self.task.lock().take();
         let Some(store) = &self.member.store else { return };
         let left = async {

@@ -450,6 +450,14 @@ where
         self.profile.get_or_init(|| provider.profile())
     }
 
+    /// Returns whether the latest connection had `capability`. Before the first one, the provider's profile decides.
+    fn may_have(&self, capability: Capability) -> bool {
+        match *self.capabilities.lock() {
+            Some(capabilities) => capabilities.has(capability),
+            None => self.profile().may_have(capability),
+        }
+    }
+
     /// Returns whether the broker runs in this process.
     fn is_embedded(&self) -> bool {
         self.url.scheme == "vm"

@@ -53,16 +53,16 @@ async fn find(service: &Service, state: State, search: &str) -> QueuedMessage {
 async fn search_page_and_delete(app: &Application) {
     let (template, service) = (app.template().unwrap(), app.service());
     let id = template.to("hooks").convert_and_send("order 1").await.unwrap();
-    template.to("hooks").group("ada").convert_and_send("order 4711").await.unwrap();
-    // A search does not look at properties, so this is not a second message of `ada`.
-    template.to("hooks").property("reseller", "ada").convert_and_send("order 3").await.unwrap();
+    template.to("hooks").group("zoë").convert_and_send("order 4711").await.unwrap();
+    // A search does not look at properties, so the one for `4711` must not find this message.
+    template.to("hooks").property("reseller", "4711").convert_and_send("order 3").await.unwrap();
     template.to("hooks").delay(secs(3_600)).convert_and_send("remind 4711").await.unwrap();
 
     let first = select(&service, State::Waiting).limit(2).list().await.unwrap();
     let second = select(&service, State::Waiting).list_after(first.next.as_ref().unwrap()).await.unwrap();
     assert_eq!((first.examined, second.messages.len(), second.next), (2, 1, None));
     assert_eq!(find(&service, State::Waiting, &id.to_string()).await.id, first.messages[0].id);
-    assert_eq!(find(&service, State::Waiting, "ada").await.id, first.messages[1].id);
+    assert_eq!(find(&service, State::Waiting, "zoë").await.id, first.messages[1].id);
     for state in [State::Waiting, State::Scheduled] {
         let found = find(&service, state, "4711").await;
         assert_eq!(found.due_at.is_some(), state == State::Scheduled);

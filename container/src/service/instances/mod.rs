@@ -26,6 +26,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::TaskTracker;
 
 use self::actions::ActionLog;
 pub use self::actions::ActionSummary;
@@ -83,13 +84,6 @@ pub(super) struct StoredPause {
     pub(super) database_queue: Option<Value>,
 }
 
-impl StoredPause {
-    fn matches_any(&self, containers: &[ListenerContainer]) -> bool {
-        let mut controls = containers.iter().filter_map(|container| container.settings().controls.as_ref());
-        controls.any(|controls| controls.key == self.key)
-    }
-}
-
 /// A listener in another instance.
 pub(super) struct Counterpart {
     pub(super) instance: String,
@@ -115,6 +109,8 @@ pub(super) struct Member {
     summarizer: Mutex<Summarizer>,
     /// Notified to publish this instance's summary at once.
     pub(super) state_changed: Notify,
+    /// The orders of other instances that this one has not answered yet.
+    pub(super) open_orders: TaskTracker,
 }
 
 /// Returns the [`Instance::name`] of this process.
@@ -145,6 +141,7 @@ impl Member {
             refreshing: tokio::sync::Mutex::default(),
             summarizer: Mutex::default(),
             state_changed: Notify::new(),
+            open_orders: TaskTracker::new(),
         }
     }
 
@@ -160,20 +157,17 @@ impl Member {
         Some(Hold::paused_by(&pause.author, pause.since))
     }
 
-    /// Returns the keys of the pauses with this [`StoredPause::database_queue`] that match no listener of this process.
-    pub(super) fn unmatched_pauses_of(&self, database_queue: &Value) -> Vec<String> {
-        let containers = self.listeners.all();
-        let pauses = self.pauses.lock();
-        let of_queue = pauses.iter().filter(|pause| pause.database_queue.as_ref() == Some(database_queue));
-        of_queue.filter(|pause| !pause.matches_any(&containers)).map(|pause| pause.key.clone()).collect()
+    /// Returns whether a listener of `service` was paused under `key` when the pauses were last read.
+    pub(super) fn has_pause(&self, key: &str, service: &str) -> bool {
+        self.pauses.lock().iter().any(|pause| pause.key == key && pause.service == service)
     }
 
     pub(super) fn report_unmatched_pauses(&self) {
         let containers = self.listeners.all();
-        for pause in &*self.pauses.lock() {
-            let StoredPause { key, listener, service, .. } = pause;
+        for StoredPause { key, listener, service, .. } in &*self.pauses.lock() {
             let is_own = containers.iter().any(|it| service_of(it.listener()) == service);
-            if is_own && !pause.matches_any(&containers) {
+            let mut controls = containers.iter().filter_map(|it| it.settings().controls.as_ref());
+            if is_own && !controls.any(|controls| controls.key == *key) {
                 tracing::warn!(
                     listener,
                     key,
@@ -326,7 +320,8 @@ impl Member {
             for order in orders {
                 taken.entry(order.id.clone()).or_insert_with(|| {
                     let stop = CancellationToken::new();
-                    tasks.spawn(Arc::clone(self).carry_out(Arc::clone(store), order, stop.clone()));
+                    let work = Arc::clone(self).carry_out(Arc::clone(store), order, stop.clone());
+                    tasks.spawn(self.open_orders.track_future(work));
                     stop.drop_guard()
                 });
             }

@@ -163,7 +163,7 @@ async fn describe(container: &ListenerContainer) -> Result<QueueSummary> {
 
 /// Returns whether the messages that wait for their delivery time can be listed, in the broker or else in an outbox.
 fn can_list_scheduled(factory: &ConnectionFactory) -> bool {
-    if !factory.profile().may_have(Capability::Scheduling) {
+    if !factory.may_have(Capability::Scheduling) {
         return !outboxes::publishing_to(factory).is_empty();
     }
     // NATS delays messages itself, but does not list them.

@@ -179,6 +179,8 @@ DECLARE
     v_ids bigint[] := corriere.queue_in_state(p_queue, p_state, p_after, v_count + 1);
     v_header text := to_json(p_search);
     v_bytes bytea := convert_to(p_search, 'UTF8');
+    -- The headers have a group in an escaped form, unless it is plain ASCII.
+    v_group_key bigint := ('x' || encode(sha256(v_bytes), 'hex'))::bit(64)::bigint | 1;
     v_message record;
     v_headers jsonb;
     v_examined_bytes bigint := 0;
@@ -186,7 +188,7 @@ DECLARE
 BEGIN
     ids := '{}';
     examined := 0;
-    FOR v_message IN SELECT id, headers, body FROM corriere.queue_messages WHERE id = ANY (v_ids[:v_count]) ORDER BY id LOOP
+    FOR v_message IN SELECT id, group_key, headers, body FROM corriere.queue_messages WHERE id = ANY (v_ids[:v_count]) ORDER BY id LOOP
         IF cardinality(ids) = p_limit OR v_found_bytes >= p_max_bytes OR v_examined_bytes >= 256 * 1024 * 1024 THEN
             RETURN;
         END IF;
@@ -196,7 +198,7 @@ BEGIN
         -- Parsing is slow, so the headers are parsed only if one of them can match.
         v_headers := CASE WHEN strpos(v_message.headers, v_header) > 0 THEN corriere.json_or_null(convert_to(v_message.headers, 'UTF8')) END;
         IF p_search IS NULL OR p_search IN (v_headers ->> 'jms-message-id', v_headers ->> 'JMSXGroupID')
-            OR position(v_bytes IN v_message.body) > 0
+            OR v_message.group_key = v_group_key OR position(v_bytes IN v_message.body) > 0
         THEN
             ids := ids || v_message.id;
             v_found_bytes := v_found_bytes + octet_length(v_message.body);
