@@ -36,9 +36,10 @@ pub(crate) struct ReceiverCheck {
 }
 
 impl ReceiverCheck {
-    pub(crate) fn start(sends: Arc<SendTable>, listeners: WeakContainerSet) -> Self {
+    /// Starts the task. `accepts_clients` tells whether other processes can connect to the embedded broker.
+    pub(crate) fn start(sends: Arc<SendTable>, listeners: WeakContainerSet, accepts_clients: bool) -> Self {
         let stopping = CancellationToken::new();
-        let task = tokio::spawn(keep_checking(sends, listeners, stopping.clone()));
+        let task = tokio::spawn(keep_checking(sends, listeners, accepts_clients, stopping.clone()));
         Self { task: AbortOnDropHandle::new(task), stopping }
     }
 
@@ -49,7 +50,12 @@ impl ReceiverCheck {
     }
 }
 
-async fn keep_checking(sends: Arc<SendTable>, listeners: WeakContainerSet, stopping: CancellationToken) {
+async fn keep_checking(
+    sends: Arc<SendTable>,
+    listeners: WeakContainerSet,
+    accepts_clients: bool,
+    stopping: CancellationToken,
+) {
     let mut checked = HashSet::new();
     let mut warnings = Warnings::default();
     loop {
@@ -58,7 +64,7 @@ async fn keep_checking(sends: Arc<SendTable>, listeners: WeakContainerSet, stopp
         let mut suspects = Vec::new();
         for (_, route) in sends.routes() {
             let is_new = checked.insert((route.factory.url(), &route.destination));
-            if is_new && lacks_receiver(route, &listeners).await {
+            if is_new && lacks_receiver(route, &listeners, accepts_clients).await {
                 suspects.push(route);
             }
         }
@@ -66,7 +72,7 @@ async fn keep_checking(sends: Arc<SendTable>, listeners: WeakContainerSet, stopp
             stopping.run_until_cancelled(sleep(GRACE_PERIOD)).await;
         }
         for route in suspects {
-            if lacks_receiver(route, &listeners).await {
+            if lacks_receiver(route, &listeners, accepts_clients).await {
                 warnings.log(route, &listeners.all());
             }
         }
@@ -77,7 +83,7 @@ async fn keep_checking(sends: Arc<SendTable>, listeners: WeakContainerSet, stopp
 }
 
 /// Returns whether nobody receives from the destination of `route`. Returns `false` if the broker cannot tell.
-async fn lacks_receiver(route: &Route, listeners: &WeakContainerSet) -> bool {
+async fn lacks_receiver(route: &Route, listeners: &WeakContainerSet, accepts_clients: bool) -> bool {
     let Route { destination, factory, .. } = route;
     // Neither case is a mistake: the requester has chosen a reply address, and an operator reads a dead-letter queue.
     if destination.is_reply_address() || destination.name().starts_with("DLQ.") {
@@ -85,9 +91,9 @@ async fn lacks_receiver(route: &Route, listeners: &WeakContainerSet) -> bool {
     }
     for container in listeners.all() {
         let settings = container.settings();
-        // A topic keeps nothing for a listener that runs elsewhere and has not subscribed, and such a listener usually has
-        // an embedded broker of its own.
-        let will_receive = !(settings.is_send_only && (destination.is_topic() || factory.is_embedded()));
+        // A listener that runs elsewhere gets nothing from a topic before it has subscribed, and cannot reach a private broker.
+        let is_private = factory.is_embedded() && !accepts_clients;
+        let will_receive = !(settings.is_send_only && (destination.is_topic() || is_private));
         let is_its_own = (will_receive && settings.destination.overlaps(destination))
             || settings.dead_letter_queue.as_ref() == Some(destination);
         if is_its_own && settings.factory.url() == factory.url() {
@@ -142,7 +148,7 @@ fn advice(route: &Route, nearest: Option<&ListenerContainer>) -> String {
         format!("did you mean {}, which listener `{id}` receives from?", settings.destination)
     } else if settings.factory.url() != route.factory.url() {
         format!("listener `{id}` has another connection factory than the template")
-    } else if route.factory.is_embedded() {
+    } else if route.factory.is_embedded() && !route.destination.is_topic() {
         format!(
             "this process only sends, to a broker of its own; if listener `{id}` runs in another process, give both the same \
              `DATABASE_URL` on PostgreSQL, or the same `connection_factories.default.url`"

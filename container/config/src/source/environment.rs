@@ -110,7 +110,10 @@ pub(crate) fn ignored_variables(
     // The prefix is left out of the comparison, because it would make every name similar to the known ones.
     let suffix = |name: &str| name.trim_start_matches("CORRIERE_").to_owned();
     let mut warnings = Vec::new();
-    for variable in environment.keys().filter(|variable| is_ignored(variable)) {
+    for (variable, value) in environment {
+        if !is_ignored(variable) || is_service_link(variable, value) {
+            continue;
+        }
         let upper = variable.to_ascii_uppercase();
         let known = nearest(&suffix(&upper), [PROFILE, CHECK, CONFIG].map(suffix));
         let intended = known
@@ -118,14 +121,18 @@ pub(crate) fn ignored_variables(
             .or_else(|| with_two_underscores(named, &upper, listeners));
         let advice = match intended {
             Some(intended) => format!("did you mean {intended}?"),
-            // Kubernetes sets such variables for each service whose name begins with `corriere`.
-            None if upper.contains("_PORT") || upper.ends_with("_SERVICE_HOST") => continue,
             None => "expected the form CORRIERE__TABLE__KEY".to_owned(),
         };
         warnings.push(format!("ignoring environment variable {variable}; {advice}"));
     }
     warnings.sort_unstable();
     warnings
+}
+
+/// Returns whether Kubernetes has set `variable`, as it does for each service whose name begins with `corriere`.
+fn is_service_link(variable: &str, value: &str) -> bool {
+    let has_part = ["_SERVICE_HOST", "_SERVICE_PORT", "_PORT_"].iter().any(|part| variable.contains(part));
+    has_part || (variable.ends_with("_PORT") && value.contains("://"))
 }
 
 fn is_ignored(variable: &str) -> bool {

@@ -58,7 +58,10 @@ fn add_data_source(draft: &mut Draft<'_>) {
         let directory = provider.and_then(|provider| provider.data_directory);
         let url = saga_database_url(&directory.unwrap_or_default());
         draft.document.set_default(&["data_sources", "sagas", "url"], &url);
-        draft.notices.push(ConfigNotice::default_saga_database(url));
+        // An environment variable may replace the default.
+        if draft.document.text_in_each("data_sources", "url").iter().any(|(_, effective)| *effective == url) {
+            draft.notices.push(ConfigNotice::default_saga_database(url));
+        }
     }
 }
 

@@ -361,9 +361,6 @@ impl ApplicationBuilder {
         logging::finish_bootstrap();
         self.document = self.load()?;
         self.reads_environment = false;
-        for warning in self.document.ignored_variables(&self.listener_ids()) {
-            tracing::warn!("{warning}");
-        }
         if self.document.is_check_requested()? {
             let report = self.check();
             check::record(&report);
@@ -434,7 +431,9 @@ impl ApplicationBuilder {
         let mut receiver_check = None;
         // A test reads the outputs of its listeners from queues that have no consumer.
         if self.harness.is_none() {
-            receiver_check = Some(ReceiverCheck::start(sends, WeakContainerSet::new(&containers)));
+            let accepts_clients = launcher.document.contains(&["broker", "listen"]);
+            receiver_check =
+                Some(ReceiverCheck::start(sends, WeakContainerSet::new(&containers), accepts_clients));
             service.watch_deleted_retries();
             #[cfg(feature = "metrics")]
             service.publish_gauges(&monitor.health(), configuration.management.listen.is_some());
@@ -534,6 +533,10 @@ impl ApplicationBuilder {
     fn plan(&self, document: &Document) -> Result<(Document, Configuration, Plan), ConfigError> {
         let listeners = &self.selected_listeners();
         let listener_ids = &self.listener_ids();
+        for warning in document.ignored_variables(listener_ids) {
+            tracing::warn!("{warning}");
+        }
+        let defines_data_source = document.contains(&["data_sources"]);
         let plannings = &extension::plannings();
         let mut draft = Draft {
             document: document.with_listeners(listeners),
@@ -574,7 +577,11 @@ impl ApplicationBuilder {
         }
         let mut plan = Plan::new(&configuration, &inputs, &mut problems);
         if self.harness.is_none() && factories::uses_local_provider(&configuration, &self.factories) {
-            plan.notices.extend(defaults::embedded_broker_notices(&configuration, &document));
+            plan.notices.extend(defaults::embedded_broker_notices(
+                &configuration,
+                &document,
+                defines_data_source,
+            ));
         }
         plan.notices.extend(notices);
         plan.omitted_beans = omitted_beans;

@@ -23,13 +23,17 @@ pub(in crate::application) fn needs_provider(configuration: &Configuration, inpu
 pub(in crate::application) fn embedded_broker_notices(
     configuration: &Configuration,
     document: &Document,
+    defines_data_source: bool,
 ) -> Vec<ConfigNotice> {
     let mut notices = Vec::new();
     let Some(provider) = &configuration.local_provider else { return notices };
     if document.contains(&["broker", "persistent"]) {
         return notices;
     }
-    if let Some(reason) = why_database_url_is_ignored(document, provider.is_persistent) {
+    // A data source that the user has defined may be what the variable is for.
+    if !defines_data_source
+        && let Some(reason) = why_database_url_is_ignored(document, provider.is_persistent)
+    {
         notices.push(ConfigNotice::DatabaseUrlIgnored { reason });
     }
     if !provider.is_persistent {
@@ -42,7 +46,7 @@ pub(in crate::application) fn embedded_broker_notices(
 fn why_database_url_is_ignored(document: &Document, is_persistent: bool) -> Option<String> {
     if document.variable("DATABASE_URL")?.is_empty()
         || document.contains(&["broker", "store", "url"])
-        || document.contains(&["data_sources"])
+        || document.contains(&["data_sources", "database"])
     {
         return None;
     }
@@ -57,7 +61,7 @@ fn why_database_url_is_ignored(document: &Document, is_persistent: bool) -> Opti
         );
     }
     // With the feature, the variable would have defined a data source, and the queues would be there.
-    Some(format!("that {}", cargo_feature::required("postgres")))
+    Some(format!("keeping them there {}", cargo_feature::required("postgres")))
 }
 
 /// Returns whether `DATABASE_URL` names a PostgreSQL database.
