@@ -76,6 +76,8 @@ async function signIn() {
 }
 
 async function visitEveryPage() {
+  // The guide shows this picture, which the confirmations of the previous step must not cover.
+  if (screenshots) await page.locator("#toasts:empty").waitFor({ state: "attached" });
   await check("overview", "Unmatched selector");
   await open("Queues");
   await check("queues", "invoices");
