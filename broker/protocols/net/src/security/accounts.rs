@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use corriere_core::Destination;
+#[cfg(feature = "ldap")]
 use corriere_core::internal::ClockInternals;
 use corriere_core::provider::ProviderConnection;
 use corriere_core::virtual_topics::VirtualTopics;
