@@ -171,6 +171,7 @@ struct Pages {
 
 async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) -> Pages {
     const MESSAGES: usize = 50;
+    const SAMPLES: usize = 5;
     let name = format!("{obstacle:?}_{backlog}").to_lowercase();
     // The provider must go on renewing its lease meanwhile.
     let sql = |sql: &str| {
@@ -235,7 +236,14 @@ async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) ->
         let before = std::mem::replace(&mut total, pages.parse::<f64>().unwrap());
         total - before
     };
-    Pages { parking: receive(10).await / backlog as f64, claiming: receive(MESSAGES).await / MESSAGES as f64 }
+    let parking = receive(10).await / backlog as f64;
+    // The median leaves out a one-time cost of about 2,000 pages, which falls into the runs with either backlog at random.
+    let mut samples = Vec::new();
+    for _ in 0..SAMPLES {
+        samples.push(receive(MESSAGES / SAMPLES).await / (MESSAGES / SAMPLES) as f64);
+    }
+    samples.sort_by(f64::total_cmp);
+    Pages { parking, claiming: samples[SAMPLES / 2] }
 }
 
 #[tokio::test(flavor = "multi_thread")]
