@@ -310,11 +310,14 @@ pub impl QueueHandle {
             message.headers_mut().delivery_count = 0;
             prepared.push((Arc::new(message), duplicate_id));
         }
-        let (mut imported, mut retries, mut progress) = (0, 0, 0);
+        let mut imported = 0;
+        let mut retries = 0;
+        let mut progress = 0;
         while imported < prepared.len() && retries < MAX_IMPORT_RETRIES {
             let (first, first_id) = &prepared[imported];
             // A non-persistent message would overtake the persistent messages of its batch.
-            let (mode, has_ids) = (first.headers().delivery_mode, first_id.is_some());
+            let mode = first.headers().delivery_mode;
+            let has_ids = first_id.is_some();
             let batch: Vec<_> = prepared[imported..]
                 .iter()
                 .take_while(|(message, id)| {
@@ -323,7 +326,8 @@ pub impl QueueHandle {
                 .take(MAX_BATCH_MESSAGES)
                 .cloned()
                 .collect();
-            let (count, request) = (batch.len(), AdminRequest::Import(self.source.clone(), batch));
+            let count = batch.len();
+            let request = AdminRequest::Import(self.source.clone(), batch);
             let done = self.runtime.run_admin_request(request).await?.done as usize;
             if imported + done > progress {
                 (progress, retries) = (imported + done, 0);

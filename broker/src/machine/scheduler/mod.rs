@@ -85,7 +85,8 @@ impl Scheduler {
             return Ok(false);
         };
         if !schedule.has_elapsed(now) {
-            let (queue, due) = (reserved_names::job_queue(target)?, self.calendar.first(&schedule, now)?);
+            let queue = reserved_names::job_queue(target)?;
+            let due = self.calendar.first(&schedule, now)?;
             job::wrap(Arc::make_mut(message), queue, due, schedule.is_delivery_time().then_some(last_queue));
             return Ok(true);
         }
