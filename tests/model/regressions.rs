@@ -333,3 +333,24 @@ fn failed_send_that_is_resent_in_a_transaction_can_be_overtaken_before_the_commi
     let config = BrokerConfig { send_timeout: Duration::from_secs(3), ..BrokerConfig::default() };
     assert_no_violation(config, &history);
 }
+
+#[test]
+fn commit_that_a_full_store_fails_costs_the_message_of_a_closed_consumer_no_attempt() {
+    let history = [
+        send(true, 10, false),
+        Operation::RejectAppends,
+        subscribe(Credit::Window { prefetch: 1, extension: None }),
+        Operation::PauseStore,
+        Operation::Acknowledge {
+            subscription: FIRST,
+            skip: 0,
+            count: 1,
+            ack: AckAction::Standard,
+            transacted: true,
+        },
+        Operation::CloseSubscription { subscription: FIRST, delivered: 0 },
+        Operation::FailBatches,
+        Operation::Commit { session: FIRST },
+    ];
+    assert_no_violation(BrokerConfig::default(), &history);
+}

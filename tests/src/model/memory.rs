@@ -305,9 +305,7 @@ impl Model {
             self.requests.expect_now(pending.connection, pending.request_id, response);
             if let Some(id) = pending.transaction {
                 let key = transaction_key(pending.connection, &id);
-                if let Some(transaction) = self.transaction_mut(&key) {
-                    transaction.is_full |= !transaction.is_rollback_only;
-                }
+                self.record_lack_of_space(&key);
                 self.mark_rollback_only(&key);
             }
         }

@@ -96,7 +96,7 @@ pub struct Transaction {
     pub sends: Vec<TransactedSend>,
     /// Whether an operation in the transaction has failed.
     pub is_rollback_only: bool,
-    /// Whether the first failure was a send that timed out on a full broker.
+    /// Whether the first failure was for lack of space.
     pub is_full: bool,
     /// The pending commit or prepare request.
     pub completion: Option<(RequestId, CommitPhase)>,

@@ -45,6 +45,9 @@ impl Model {
             };
             let Some(key) = self.resolve_transaction(&transaction) else { continue };
             let is_prepared = self.transaction_mut(&key).is_some_and(|state| state.prepared.is_some());
+            if is_full && !is_prepared {
+                self.record_lack_of_space(&key);
+            }
             match (is_completion, is_durable) {
                 (true, true) => self.complete_transaction(&key),
                 (true, false) if is_prepared => self.stay_prepared(&key),

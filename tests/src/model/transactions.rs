@@ -87,6 +87,13 @@ impl Model {
         self.fail_blocked_sends(key);
     }
 
+    /// Records that the transaction is about to fail for lack of space, unless it has failed already.
+    pub(super) fn record_lack_of_space(&mut self, key: &TransactionKey) {
+        if let Some(transaction) = self.transaction_mut(key) {
+            transaction.is_full |= !transaction.is_rollback_only;
+        }
+    }
+
     fn fail_blocked_sends(&mut self, key: &TransactionKey) {
         for pending in self.blocked_sends.extract_if(.., |pending| pending.belongs_to(key)) {
             self.requests.expect_now(pending.connection, pending.request_id, ExpectedResponse::AnyError);
