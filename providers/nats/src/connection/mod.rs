@@ -1,6 +1,7 @@
 //! Connects to NATS, watches the connection and makes requests.
 
 mod replies;
+mod servers;
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -9,8 +10,7 @@ use std::time::Duration;
 
 use async_nats::connection::State;
 use async_nats::{
-    Client, ConnectErrorKind, Event, HeaderMap, PublishError, PublishErrorKind, ServerError, Subject,
-    Subscriber,
+    Client, Event, HeaderMap, PublishError, PublishErrorKind, ServerError, Subject, Subscriber,
 };
 use bytes::Bytes;
 use corriere_core::provider::{ConnectOptions, ProviderError};
@@ -48,22 +48,8 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) async fn open(endpoint: Endpoint, context: Arc<Context>) -> Result<Arc<Self>, ProviderError> {
-        let (sender, events) = mpsc::unbounded_channel();
-        let options = client_options(&endpoint, context.options()).await?.event_callback(move |event| {
-            _ = sender.send(event);
-            std::future::ready(())
-        });
-        let client =
-            Box::pin(options.connect(endpoint.servers.clone())).await.map_err(|error| {
-                match error.kind() {
-                    ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => {
-                        ProviderError::Security {
-                            reason: format!("NATS rejected the login: {}", error.kind()),
-                        }
-                    }
-                    _ => endpoint.unreachable(error),
-                }
-            })?;
+        let options = client_options(&endpoint, context.options()).await?;
+        let (client, events) = servers::connect_to_any(&endpoint, &options).await?;
         if !client.is_server_compatible(2, 12, 0) {
             let version = client.server_info().version;
             return Err(endpoint.unreachable(format!("NATS {version} is too old; 2.12 or later is required")));

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::Info;
-use corriere_provider_kit::Subscription;
+use corriere_provider_kit::{Subscription, Window};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::Tag;
 use crate::consumers::Consumer;
 
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -24,6 +25,32 @@ struct Findings {
     loss: Option<Loss>,
     /// The time at which the last of this process's retries that wait on the server is due.
     retries_until: Option<Instant>,
+    /// Whether the listener wants messages, and has none to run.
+    is_idle: bool,
+    /// Whether this process holds unsettled messages. Postponed messages wait in the process.
+    has_messages: bool,
+    /// The position of the newest delivered message, at the previous check.
+    delivered: u64,
+    /// Whether messages that wait have filled the consumer's `max_ack_pending`.
+    is_blocked: bool,
+}
+
+impl Findings {
+    /// Updates `is_blocked`. A full consumer alone is no fault, because any backlog fills it.
+    fn check_limit(&mut self, info: &Info) {
+        let limit = info.config.max_ack_pending;
+        let is_full = limit > 0 && info.num_ack_pending as i64 >= limit && info.num_pending > 0;
+        let has_advanced = self.delivered != info.delivered.stream_sequence;
+        self.delivered = info.delivered.stream_sequence;
+
+        // Only progress ends the fault, so that health does not flap whenever a retry runs.
+        let has_retries = self.retries_until.is_some_and(|due| Instant::now() < due);
+        if !is_full || has_advanced {
+            self.is_blocked = false;
+        } else if self.is_idle && (self.has_messages || has_retries) {
+            self.is_blocked = true;
+        }
+    }
 }
 
 /// How the receiver's requests for messages fare.
@@ -61,6 +88,12 @@ impl Monitor {
         self.0.lock().pulls = pulls;
     }
 
+    pub(super) fn note_window(&self, window: &Window<Tag>) {
+        let mut findings = self.0.lock();
+        findings.is_idle = window.has_demand() && !window.has_runnable_messages();
+        findings.has_messages = !window.is_empty();
+    }
+
     pub(super) fn note_retry(&self, due: Instant) {
         let mut findings = self.0.lock();
         findings.retries_until = findings.retries_until.max(Some(due));
@@ -96,7 +129,7 @@ impl Monitor {
 
     fn report(&self, consumer: &Consumer, info: &Info, Subscription { lag, health, .. }: &Subscription) {
         lag.set(info.num_pending);
-        let findings = self.0.lock();
+        let mut findings = self.0.lock();
         match findings.pulls {
             Pulls::Working => health.confirm(),
             Pulls::Lost => health.doubt(format!("{consumer} does not answer requests for messages")),
@@ -104,15 +137,16 @@ impl Monitor {
                 health.wait(format!("searching {consumer} for a message with malformed headers"));
             }
         }
+
+        findings.check_limit(info);
         let limit = info.config.max_ack_pending;
-        let is_full = limit > 0 && info.num_ack_pending as i64 >= limit && info.num_pending > 0;
         health.set_stuck(match &findings.loss {
             Some(loss) if loss.is_repeated && loss.lasts(info) => Some(loss.reason.clone()),
             // That is the operator's wish, and no reason to take the service out of its load balancer.
             _ if info.paused => Some(format!("{consumer} is paused")),
-            _ if is_full && findings.retries_until.is_some_and(|due| Instant::now() < due) => Some(format!(
-                "messages that wait for a retry hold back the others, because {consumer} has reached its \
-                 `max_ack_pending` of {limit}"
+            _ if findings.is_blocked => Some(format!(
+                "messages that are postponed or wait for a retry hold back the others, because \
+                 {consumer} has reached its `max_ack_pending` of {limit}"
             )),
             _ => None,
         });

@@ -307,6 +307,7 @@ impl PullReceiver {
 
     pub(super) async fn adjust(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         self.push_arrived(window).await;
+        self.monitor.note_window(window);
         if self.held.is_empty() {
             self.extended_at = None;
         } else if self.has_lapsed() {

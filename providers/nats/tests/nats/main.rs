@@ -5,6 +5,7 @@
 mod creation;
 mod dead_letters;
 mod delivery;
+mod health;
 mod neighbours;
 mod permissions;
 mod security;
