@@ -1,25 +1,134 @@
-# Prometheus rules for a service. Every instance reports the whole service, so the rules take the maximum, and each role can
-# have its own job.
+# Prometheus rules for a service. Every instance reports the queues and the listeners of the whole
+# service, so the rules take the maximum, and each role can have its own job.
+#
+# Each `runbook_url` is a path in the repository. Put the address of your copy before it.
 groups:
   - name: corriere-service
     rules:
-      - alert: MessagesWaitTooLong
-        expr: max by (job, destination, subscription) (corriere_queue_due_seconds) > 600
+      # The second half selects the targets that run Corriere, whatever their job is called.
+      - alert: InstanceIsUnreachable
+        expr: |
+          up == 0
+          and on (job, instance) last_over_time(corriere_health_status{component="application"}[1d])
         for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}."
+          runbook_url: docs/guide/service-runbook.md#instanceisunreachable
+
+      # An instance that starts, stands by or finishes its last jobs is no fault while another runs.
+      - alert: ComponentIsDown
+        expr: |
+          corriere_health_status{component!="application"} == 2
+          or min by (job, component) (corriere_health_status{component="application"}) == 2
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.job }} is not ready, because {{ $labels.component }} is down."
+          runbook_url: docs/guide/service-runbook.md#componentisdown
+
+      # The range bridges the gaps in a fault that keeps returning.
+      - alert: ComponentIsDegraded
+        expr: |
+          max_over_time(corriere_health_status{component!="application"}[2m]) > 0
+          unless min_over_time(corriere_health_status[2m]) == 2
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.component }} of {{ $labels.instance }} stays degraded."
+          runbook_url: docs/guide/service-runbook.md#componentisdegraded
+
+      - alert: SendsKeepFailing
+        expr: sum by (job, kind, destination) (rate(corriere_send_errors_total[5m])) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Sends from {{ $labels.job }} to {{ $labels.destination }} keep failing."
+          runbook_url: docs/guide/service-runbook.md#sendskeepfailing
+
+      - alert: OutboxIsStuck
+        expr: max by (job, data_source) (corriere_outbox_lag_seconds) > 300
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "Committed messages do not leave the outbox of {{ $labels.data_source }}."
+          runbook_url: docs/guide/service-runbook.md#outboxisstuck
+
+      # Remove this rule if you scale the workers to zero. `MessagesWaitTooLong` then tells you if
+      # they do not come back.
+      - alert: NoInstanceReceives
+        expr: |
+          max by (job, listener) (corriere_listener_instances) == 0
+          unless on (job, listener) last_over_time(
+            corriere_listener_held_instances{reason="paused"}[5m])
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "No instance runs the listener {{ $labels.listener }}."
+          runbook_url: docs/guide/service-runbook.md#noinstancereceives
+
+      - alert: ListenerIsPaused
+        expr: max by (job, listener) (corriere_listener_held_instances{reason="paused"}) > 0
+        for: 1h
+        labels: { severity: info }
+        annotations:
+          summary: "The listener {{ $labels.listener }} has been paused for over an hour."
+          runbook_url: docs/guide/service-runbook.md#listenerispaused
+
+      - alert: HandlerIsStalled
+        expr: corriere_listener_stalled_workers > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A handler of {{ $labels.listener }} has exceeded its stall_threshold."
+          runbook_url: docs/guide/service-runbook.md#handlerisstalled
+
+      # A backlog behind a pause or a limit is deliberate.
+      - alert: MessagesWaitTooLong
+        expr: |
+          max by (job, destination, subscription) (corriere_queue_due_seconds) > 600
+          unless on (job, destination, subscription) last_over_time(
+            corriere_listener_held_instances{reason=~"paused|rate_limit_reached|shared_concurrency"}[5m])
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Messages in {{ $labels.destination }} wait for over ten minutes."
+          runbook_url: docs/guide/service-runbook.md#messageswaittoolong
+
       - alert: BacklogIsLarge
-        expr: max by (job, destination, subscription) (corriere_queue_due_messages) > 10000
+        expr: |
+          max by (job, destination, subscription) (corriere_queue_due_messages) > 10000
+          unless on (job, destination, subscription) last_over_time(
+            corriere_listener_held_instances{reason=~"paused|rate_limit_reached|shared_concurrency"}[5m])
         for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Over 10,000 messages wait in {{ $labels.destination }}."
+          runbook_url: docs/guide/service-runbook.md#backlogislarge
+
       - alert: MessagesKeepFailing
-        expr: max by (job, destination, subscription) (corriere_queue_oldest_seconds{state="retrying"}) > 3600
+        expr: |
+          max by (job, destination, subscription) (corriere_queue_oldest_seconds{state="retrying"}) > 3600
+          unless on (job, destination, subscription) last_over_time(
+            corriere_listener_held_instances{reason="paused"}[5m])
         for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "A message in {{ $labels.destination }} is still retried after an hour."
+          runbook_url: docs/guide/service-runbook.md#messageskeepfailing
+
       - alert: DeadLetters
-        expr: max by (job, destination, listener) (corriere_queue_messages{state="dead"} or corriere_dead_letters) > 0
+        expr: |
+          max by (job, destination, listener)
+            (corriere_queue_messages{state="dead"} or corriere_dead_letters) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ or $labels.listener $labels.destination }} has dead letters."
+          runbook_url: docs/guide/service-runbook.md#deadletters
+
       - alert: QueueHasNoConsumer
         expr: min by (job, destination, subscription) (corriere_queue_unconsumed_messages) > 0
         for: 15m
-      # Remove this rule if you scale the workers to zero. `MessagesWaitTooLong` then tells you if they do not come back.
-      - alert: NoInstanceReceives
-        expr: max by (job, listener) (corriere_listener_instances) == 0
-        for: 5m
-      - alert: HandlerIsStalled
-        expr: corriere_listener_stalled_workers > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Messages wait in {{ $labels.destination }}, which nobody consumes."
+          runbook_url: docs/guide/service-runbook.md#queuehasnoconsumer

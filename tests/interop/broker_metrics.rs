@@ -79,15 +79,32 @@ fn sample_alerts_fire_on_failures_and_are_otherwise_silent() {
 
 #[test]
 fn every_sample_alert_has_a_test_case_and_links_to_its_runbook_entry() {
+    assert_documented(
+        "broker/server/deploy/alerts.yml",
+        "docs/guide/runbook.md",
+        "tests/interop/alert_cases.yml",
+    );
+    assert_documented(
+        "container/observability/alerts.yml",
+        "docs/guide/service-runbook.md",
+        "tests/interop/service_alert_cases.yml",
+    );
+}
+
+fn assert_documented(rules_path: &str, runbook_path: &str, cases_path: &str) {
     let read = |path: &str| fs::read_to_string(workspace().join(path)).unwrap();
-    let (rules, runbook) = (read("broker/server/deploy/alerts.yml"), read("docs/guide/runbook.md"));
-    let cases = read("tests/interop/alert_cases.yml");
+    let rules = read(rules_path);
+    let runbook = read(runbook_path);
+    let cases = read(cases_path);
+
     let mut alerts = Vec::new();
     for rule in rules.split("- alert: ").skip(1) {
         let name = rule.lines().next().unwrap();
-        let link = format!("runbook_url: docs/guide/runbook.md#{}\n", name.to_lowercase());
+        let link = format!("runbook_url: {runbook_path}#{}\n", name.to_lowercase());
         assert!(rule.contains(&link), "{name} does not link to its runbook entry");
         assert!(cases.contains(&format!("alertname=\"{name}\"")), "{name} has no test case");
+        assert!(rule.contains("summary: "), "{name} has no summary");
+        assert!(rule.contains("severity: "), "{name} has no severity");
         alerts.push(name);
     }
     let entries: Vec<_> = runbook.lines().filter_map(|line| line.strip_prefix("## ")).collect();

@@ -27,6 +27,7 @@ mod programs;
 mod protobuf;
 mod security;
 mod selectors;
+mod service_alerts;
 mod service_console;
 mod soap;
 mod suite;

@@ -174,6 +174,9 @@ mod persistence {}
 #[doc = include_str!("../../docs/guide/observability.md")]
 mod observability {}
 
+#[doc = include_str!("../../docs/guide/service-runbook.md")]
+mod service_runbook {}
+
 #[doc = include_str!("../../docs/guide/java.md")]
 mod java {}
 

@@ -25,6 +25,8 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "rollback_stays_fast_when_many_unrelated_sends_are_blocked",
     "scheduled_messages_arrive_in_delivery_time_order_from_many_index_pages",
     "transaction_of_100k_messages_is_atomic",
+    // Further states of a service whose alerts CI tests.
+    "lost_broker_fires_in_every_role",
     // Stored retries at scale, and on further peers.
     "fifty_thousand_failures_stop_no_healthy_message",
     "retries_of_kafka_wait_in_postgres",

@@ -149,6 +149,30 @@ impl Health {
         self.is_scraped.load(std::sync::atomic::Ordering::Relaxed)
     }
 
+    /// Returns the gauges whose values need I/O, including the readiness of each component.
+    #[cfg(feature = "metrics")]
+    pub(crate) async fn read_gauges(&self) -> Vec<GaugeValue> {
+        // A silent database makes each of these wait for its timeout. The waits must not add up.
+        let indicators = self.indicators.lock().clone();
+        let readings = join_all(indicators.iter().map(|indicator| indicator.read_gauges()));
+        let (readings, report) = join(readings, self.readiness()).await;
+
+        let mut gauges = Vec::from_iter(readings.into_iter().flatten());
+        for (component, health) in report.components {
+            gauges.push(GaugeValue {
+                name: "corriere_health_status",
+                description: "Readiness of a component: 0 is UP, 1 is DEGRADED and 2 is DOWN.",
+                labels: vec![("component", component)],
+                value: match health.status {
+                    HealthStatus::Up => 0.0,
+                    HealthStatus::Degraded => 1.0,
+                    HealthStatus::Down => 2.0,
+                },
+            });
+        }
+        gauges
+    }
+
     /// Checks whether the application can continue without a restart. This method does no I/O.
     ///
     /// The status is [`HealthStatus::Down`] if the embedded broker has failed, a listener has given up
@@ -215,11 +239,8 @@ pub impl Health {
     /// the queue is gone.
     #[cfg(feature = "metrics")]
     async fn record_gauges(&self, recorder: &(impl metrics::Recorder + Sync)) {
-        let indicators = self.indicators.lock().clone();
-        for indicator in indicators {
-            let gauges = indicator.read_gauges().await;
-            metrics::with_local_recorder(recorder, || gauges.iter().for_each(GaugeValue::record));
-        }
+        let gauges = self.read_gauges().await;
+        metrics::with_local_recorder(recorder, || gauges.iter().for_each(GaugeValue::record));
     }
 
     /// Updates the metrics that are sampled rather than counted.

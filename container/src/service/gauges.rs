@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::components::ServiceComponents;
 use super::dead_letters::Letters;
-use super::messages::{CatalogProvider, QueueSummary};
+use super::messages::{CatalogProvider, QueueSummary, subscription_of};
 use super::model::State;
 use crate::controls::{EntryKind, Reading, ServiceStore};
 use crate::internal::ListenerContainerInternals;
@@ -45,6 +45,8 @@ const UNCONSUMED: Metric =
     ("corriere_queue_unconsumed_messages", "Messages that wait in a queue that has no listener or consumer.");
 const INSTANCES: Metric =
     ("corriere_listener_instances", "Instances of the service in which the listener receives.");
+const HELD_INSTANCES: Metric =
+    ("corriere_listener_held_instances", "Instances of the service in which the listener is held back.");
 const DEAD_LETTERS: Metric = ("corriere_dead_letters", "Dead letters of a listener.");
 
 #[derive(Clone, Debug)]
@@ -81,15 +83,14 @@ impl Gauges {
     }
 
     /// Writes the gauges into the application's own recorder, if it has one and no endpoint asks for them.
-    pub(super) async fn publish(self, health: Health) {
+    pub(super) async fn publish(health: Health) {
         sleep(FIRST_DELAY).await;
         let mut previous = Vec::<GaugeValue>::new();
         loop {
             // The no-op recorder of `metrics` has a size of zero. Nothing else tells it from an installed recorder.
             let has_recorder = metrics::with_recorder(|recorder| size_of_val(recorder) > 0);
             if has_recorder && !health.is_scraped() {
-                self.clone().renew().await;
-                let latest = self.latest.lock().clone();
+                let latest = health.read_gauges().await;
                 let mut ended: HashMap<_, _> =
                     previous.iter().map(|it| ((it.name, &it.labels), it)).collect();
                 for gauge in &latest {
@@ -143,6 +144,21 @@ async fn read_instances(components: &ServiceComponents, values: &mut Vec<GaugeVa
             vec![("listener", container.listener().id.to_owned())],
             receiving as f64,
         ));
+
+        let mut holds = HashMap::<_, u32>::new();
+        for hold in instances.iter().filter_map(|it| it.listener(&container)?.hold.as_ref()) {
+            *holds.entry(hold.reason).or_default() += 1;
+        }
+        for (reason, count) in holds {
+            // The labels of the queue let an alert tell a deliberate backlog from an outage.
+            let labels = vec![
+                ("listener", container.listener().id.to_owned()),
+                ("destination", settings.destination.to_string()),
+                ("subscription", subscription_of(settings).unwrap_or_default().to_owned()),
+                ("reason", reason.to_string()),
+            ];
+            values.push(value_of(HELD_INSTANCES, labels, count.into()));
+        }
     }
     Ok(())
 }

@@ -18,4 +18,6 @@ mod stored;
 pub(crate) mod summary;
 
 pub(super) use self::queues::QueueFinder;
+#[cfg(feature = "metrics")]
+pub(super) use self::queues::subscription_of;
 pub use self::summary::{Catalog, CatalogProvider, QueueSummary};

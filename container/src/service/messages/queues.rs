@@ -186,6 +186,6 @@ fn known_backlog(settings: &ContainerSettings) -> Option<Count> {
     Some(Count { messages, is_complete: false, due: messages, ..Count::default() })
 }
 
-fn subscription_of(settings: &ContainerSettings) -> Option<&str> {
+pub(in crate::service) fn subscription_of(settings: &ContainerSettings) -> Option<&str> {
     settings.subscription.name().map(|name| &**name)
 }
