@@ -9,9 +9,10 @@ mod rate;
 mod store;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 pub(crate) use self::permits::Permit;
 use self::permits::Permits;

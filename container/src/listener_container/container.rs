@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use corriere_core::Destination;
 use corriere_core::internal::{ConnectionFactoryInternals, ConnectionInternals};
@@ -10,6 +10,7 @@ use corriere_core::provider::{Capability, RetryChange, RetryRequest, WaitingRetr
 use corriere_templates::MessageConverter;
 use easy_ext::ext;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::holds::watchdog;

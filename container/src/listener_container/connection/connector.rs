@@ -2,12 +2,13 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use corriere_core::provider::Capabilities;
 use corriere_core::{Connection, JmsError};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::source::ConnectionSource;
@@ -244,7 +245,7 @@ impl Backoff {
     async fn wait(&self) {
         let end = self.attempts.lock().next_attempt_at;
         if let Some(end) = end {
-            tokio::time::sleep_until(end.into()).await;
+            tokio::time::sleep_until(end).await;
         }
     }
 

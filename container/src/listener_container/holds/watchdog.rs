@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use corriere_core::text::Escaped;
+use tokio::time::Instant;
 
 use crate::display;
 use crate::hold::{Hold, HoldReason};

@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use corriere_core::attempts::Attempts;
@@ -17,6 +17,7 @@ use corriere_core::message::must_stay_in_broker;
 use corriere_core::provider::{Capability, Cause, CauseKind};
 use corriere_core::{Clock, Delivery, Destination, Message, RedeliveryPolicy};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::beans::Beans;
 use crate::internal::BeanInternals;

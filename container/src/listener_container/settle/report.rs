@@ -30,7 +30,7 @@ pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
         Report::Handled(outcome) => {
             span::record(&job.span, *outcome, None, false);
             let handled = shared.statistics.counters.handled.load(Ordering::Relaxed);
-            shared.statistics.recorder.on_handled(job.deliveries(), job.started_at, handled);
+            shared.statistics.recorder.on_handled(job.deliveries(), job.started_at.into_std(), handled);
             measure(shared, &job, *outcome);
             if shared.settings.observer.is_some() {
                 return notify_each(shared, &job, *outcome, None);
@@ -47,7 +47,12 @@ pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
                 }
                 (outcome, _) => outcome,
             };
-            shared.statistics.recorder.on_failed(&job.delivery, job.started_at, outcome, &failure.text);
+            shared.statistics.recorder.on_failed(
+                &job.delivery,
+                job.started_at.into_std(),
+                outcome,
+                &failure.text,
+            );
             measure(shared, &job, outcome);
             if failure.outcome == DeliveryOutcome::Discarded
                 && let Some(destination) = &job.delivery.headers().destination
@@ -66,7 +71,7 @@ pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
 #[inline]
 fn measure(shared: &Shared, job: &Job, outcome: DeliveryOutcome) {
     for _ in job.deliveries() {
-        shared.statistics.metrics.record(outcome, SecondsSince(job.started_at));
+        shared.statistics.metrics.record(outcome, SecondsSince(job.started_at.into_std()));
     }
 }
 

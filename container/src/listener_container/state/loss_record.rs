@@ -1,11 +1,12 @@
 //! Remembers the messages that the broker has taken back from a listener while their handlers were running.
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use corriere_core::Delivery;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// How long a loss is remembered beyond twice the handler's running time. A record must expire, because another process may
 /// finish the message.

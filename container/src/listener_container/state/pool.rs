@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::ops::{Add, Sub};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use corriere_core::provider::CauseKind;
 use corriere_core::{Clock, Delivery, Timestamp};
 use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
 use super::recorder::{DUE_RETRY_LIFETIME, shorten};
 use super::window::Window;

@@ -5,7 +5,7 @@ use std::mem::take;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use corriere_core::client::{
     Access, BlockedTime, LossWatch, Output, OwnedSession, RunTransaction, SessionOwner,
@@ -18,6 +18,7 @@ use futures_util::task::AtomicWaker;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tracing::Span;
 
 use crate::listener::{BoxFuture, Invocation, ListenerError, ListenerThread};

@@ -6,10 +6,11 @@
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use corriere_core::client::{LossWatch, Output};
 use corriere_core::{Delivery, Message};
+use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
 use super::loss::RunningCall;

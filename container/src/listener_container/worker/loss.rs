@@ -12,11 +12,12 @@ use std::future::{pending, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use corriere_core::Delivery;
 use corriere_core::client::LossWatch;
 use corriere_core::internal::DestinationInternals;
+use tokio::time::Instant;
 
 use crate::controls::Permit;
 use crate::internal::ListenerErrorInternals;

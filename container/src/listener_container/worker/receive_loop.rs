@@ -5,13 +5,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use corriere_core::internal::{ClockInternals, ConsumerInternals, DeliveryInternals, DestinationInternals};
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{AcknowledgeMode, Delivery, JmsError, Session};
 use futures_util::future::{Either, select};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::batcher::Batcher;
 use super::scaling::Backlog;

@@ -1,7 +1,8 @@
 //! Starts workers, and notices the backlog for which the pool should grow.
 
 use std::sync::Arc;
-use std::time::Instant;
+
+use tokio::time::Instant;
 
 use super::{BACKLOG_THRESHOLD, work};
 use crate::listener_container::state::Shared;

@@ -3,9 +3,10 @@
 //! The worker learns of that only from its next message, so on a quiet queue it would go on reporting that it is held up.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
+use tokio::time::Instant;
 
 use super::queues::QueueFinder;
 use crate::internal::ListenerContainerInternals;
