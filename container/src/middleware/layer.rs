@@ -121,7 +121,10 @@ impl<'a> Next<'a> {
             None => self.listener.invoke(invocation),
         });
         let outcome = result.await.unwrap_or_else(|panic| Outcome::Failed(HandlerPanic(panic).into()));
-        let Outcome::Failed(error) = &outcome else { return outcome };
+        let Outcome::Failed(error) = &outcome else {
+            invocation.has_handler_succeeded |= self.layers.is_empty();
+            return outcome;
+        };
         invocation.roll_back_participants();
         if error.is_duplicate() && invocation.deliveries().len() == 1 {
             record_duplicate(invocation.listener(), invocation.message());

@@ -289,3 +289,32 @@ async fn pausing_a_topic_listener_sends_its_batched_acks_to_the_broker() {
     fixture.reports.wait_for(2).await;
     assert_eq!(fixture.log.all(), ["one", "two"]);
 }
+
+#[jms_listener(queue = "in", ack = "client", idempotent(key = "key"))]
+async fn swallows_its_errors(text: String, delivery: Delivery) -> Result<(), ListenerError> {
+    match text.as_str() {
+        "acknowledge" | "duplicate" => Ok(delivery.acknowledge().await?),
+        "fail" => Err(ListenerError::dead_letter("invalid")),
+        _ => Ok(()),
+    }
+}
+
+#[tokio::test]
+async fn handler_that_acknowledges_only_some_messages_gets_one_warning() {
+    for (texts, warnings) in [
+        (["acknowledge", "skip", "skip again"], 1),
+        (["skip", "skip again", "acknowledge"], 1),
+        (["skip", "fail", "skip again"], 0),
+        (["duplicate", "fail", "duplicate"], 0),
+    ] {
+        let (log, _guard) = corriere_tests::log_capture::LogCapture::capture();
+        let app = TestApp::new().listeners([swallows_its_errors::DEF]).start().await;
+        for text in texts {
+            app.template().to("in").property("key", text).convert_and_send(text).await.unwrap();
+        }
+        app.idle().await;
+
+        let lines = log.lines_containing(&["WARN", "swallows_its_errors", "return the error", "manual"]);
+        assert_eq!(lines.len(), warnings, "{texts:?}");
+    }
+}

@@ -29,6 +29,8 @@ pub struct Invocation {
     participants: Vec<Box<dyn Participant>>,
     /// Whether the handler was skipped, because its message had already been processed.
     pub(crate) was_duplicate: bool,
+    /// Whether the handler itself has returned `Ok`. Middleware can succeed without calling it.
+    pub(crate) has_handler_succeeded: bool,
     /// Whether the message is a dead letter that an operator retries.
     pub(crate) is_dead_letter: bool,
     /// The listener's `timeout`, which is set when the timeout starts to run.
@@ -62,6 +64,7 @@ impl Invocation {
             holds_key_locks: false,
             participants: Vec::new(),
             was_duplicate: false,
+            has_handler_succeeded: false,
             is_dead_letter: false,
             timeout: None,
             converter,

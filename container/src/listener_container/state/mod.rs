@@ -4,6 +4,7 @@
 //! Only `window` uses a session, to submit retained sends and to requeue messages.
 
 pub(super) mod chain;
+mod handler_acks;
 mod lifecycle;
 mod loss_record;
 #[cfg(feature = "metrics")]

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use corriere_core::Clock;
 
+use super::handler_acks::HandlerAcks;
 use super::loss_record::LossRecord;
 #[cfg(feature = "metrics")]
 use super::metrics::ListenerMetrics;
@@ -15,6 +16,7 @@ pub(crate) struct Statistics {
     pub(crate) counters: Counters,
     pub(crate) recorder: Recorder,
     pub(crate) losses: LossRecord,
+    pub(crate) handler_acks: HandlerAcks,
     #[cfg(feature = "metrics")]
     pub(crate) metrics: ListenerMetrics,
     /// Whether a worker has received a message with a group.
@@ -29,6 +31,7 @@ impl Statistics {
         Self {
             counters: Counters::default(),
             recorder: Recorder::new(clock),
+            handler_acks: HandlerAcks::default(),
             losses: LossRecord::default(),
             #[cfg(feature = "metrics")]
             metrics: ListenerMetrics::new(listener),

@@ -15,7 +15,9 @@ use tracing::{Instrument, Span};
 
 use super::loss::RunningCall;
 use crate::controls::{Admission, Permit};
-use crate::listener::{HANDLED_MESSAGE, Invocation, ListenerError, ListenerThread, Outcome, Shutdown};
+use crate::listener::{
+    AckMode, HANDLED_MESSAGE, Invocation, ListenerError, ListenerThread, Outcome, Shutdown,
+};
 use crate::listener_container::failure::Refusal;
 use crate::listener_container::settle::settler::Settler;
 use crate::listener_container::settle::{reply, span};
@@ -143,6 +145,13 @@ pub(crate) async fn handle(
     };
     if admitted.is_redelivered && !watch.is_lost() {
         shared.statistics.losses.remove(invocation.delivery());
+    }
+    if shared.listener.can_acknowledge
+        && !matches!(shared.settings.acknowledge, AckMode::Manual | AckMode::Transacted)
+        && invocation.has_handler_succeeded
+        && !watch.is_lost()
+    {
+        shared.statistics.handler_acks.on_success(shared.listener.id, invocation.deliveries());
     }
     let has_participant = invocation.has_participant() || invocation.has_success_actions();
     let should_yield = match outcome {
