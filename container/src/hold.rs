@@ -1,12 +1,16 @@
 //! Describes what holds a listener back: a pause, a limit, a retry or a fault.
 
 use std::fmt;
+use std::time::Duration;
 
 use corriere_core::internal::ClockInternals;
 use corriere_core::{Clock, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::display;
+
+/// The longest wait for a limit during which a worker keeps its messages from other instances.
+pub(crate) const SHORT_HOLD: Duration = Duration::from_secs(5);
 
 /// What keeps a listener from starting more messages, and until when.
 ///

@@ -58,7 +58,8 @@ pub enum Disposition {
         /// The delay before redelivery.
         delay: Duration,
     },
-    /// Postpone the message, and hold back this instance's listener for as long, but for at most five minutes.
+    /// Hold back this instance's listener and redeliver the message, as
+    /// [`rate_limited`](crate::listener::ListenerError::rate_limited) describes.
     RateLimited {
         /// The delay before redelivery.
         delay: Duration,
@@ -219,11 +220,11 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Returns the delay if the application has asked the broker to deliver the message later. Back pressure does not count as
-    /// a postponement.
-    pub(crate) fn postponement(&self) -> Option<Duration> {
-        let delay = self.disposition.postponement()?;
-        (self.kind != CauseKind::Resource && self.custody == Custody::Broker).then_some(delay)
+    /// Returns a rate-limited message to its place at once, as back pressure does. Only the
+    /// listener's hold then delays the message, so it runs first however that hold ends.
+    pub(crate) fn wait_in_place(&mut self) {
+        self.kind = CauseKind::Resource;
+        self.disposition = Disposition::RateLimited { delay: Duration::ZERO };
     }
 }
 
@@ -1109,11 +1110,18 @@ pub fn interrupted() -> Cause {
 }
 
 fn decide_for_batch(failure: Failure) -> Stage {
-    let Some(delay) = failure.postponement() else {
+    let is_back_pressure = failure.kind == CauseKind::Resource;
+    let (kind, delay) = match failure.disposition {
+        Disposition::Postpone { delay } | Disposition::RateLimited { delay } if !is_back_pressure => {
+            (CauseKind::Postponed, delay)
+        }
+        Disposition::RateLimited { .. } => (CauseKind::Resource, Duration::ZERO),
         // It is not known yet which message has caused the failure, so the worker tries smaller batches.
-        return recover(Cause::failure("its batch failed").with_kind(CauseKind::Resource), Some(failure));
+        _ => {
+            return recover(Cause::failure("its batch failed").with_kind(CauseKind::Resource), Some(failure));
+        }
     };
-    let cause = Cause::failure(&*failure.text).with_kind(CauseKind::Postponed);
+    let cause = Cause::failure(&*failure.text).with_kind(kind);
     let report = failed(DeliveryOutcome::Redelivered, failure.text, failure.panicked);
     Stage::Decided(Box::new(Decision { step: Step::Recover(cause, delay), report, holds_back: false }))
 }

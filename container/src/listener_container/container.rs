@@ -164,10 +164,6 @@ impl ListenerContainer {
     /// Cancel safe.
     pub async fn ready(&self) {
         let shared = self.shared();
-        // A worker that middleware has paused opens no consumer, unless it would miss the messages of a topic.
-        if shared.settings.can_release_prefetch() && self.paused_until().is_some() {
-            return;
-        }
         let mut state = shared.lifecycle.subscribe();
         let lower = shared.workers.pool().concurrency().lower();
         tokio::select! {
@@ -247,6 +243,7 @@ impl ListenerContainer {
         self.check_not_stopped("resize")?;
         shared.workers.update(|pool| pool.set_concurrency(concurrency));
         shared.fill();
+        shared.grow();
         // Wake idle workers so that they check the new concurrency limits.
         shared.lifecycle.wake_workers();
         Ok(())
@@ -260,12 +257,12 @@ impl ListenerContainer {
 
     /// Returns whether a worker receives nothing until a failed message returns.
     pub(crate) fn has_blocking_retry(&self) -> bool {
-        self.shared().workers.pool().oldest_blocking_retry(&self.settings().clock).is_some()
+        self.shared().awaited_retries.oldest().is_some()
     }
 
     /// Records that the messages of the blocking retries that first failed before the time `before` will not be redelivered.
     pub(crate) fn forget_blocking_retries(&self, before: Instant) {
-        self.shared().workers.pool().forget_blocking_retries(|retry| retry.since < before);
+        self.shared().awaited_retries.forget(|retry| retry.since < before);
     }
 
     /// Returns whether the listener's connection can keep failed messages until their next attempt.
@@ -290,7 +287,7 @@ impl ListenerContainer {
             let gone = HashSet::<_>::from_iter(
                 retries.iter().filter_map(|it| it.message.headers().jms_message_id()),
             );
-            shared.workers.pool().forget_blocking_retries(|retry| gone.contains(&retry.message_id));
+            shared.awaited_retries.forget(|retry| gone.contains(&retry.message_id));
             for retry in &retries {
                 shared.statistics.recorder.forget_retry(&retry.message);
             }

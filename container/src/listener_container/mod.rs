@@ -41,6 +41,7 @@ pub use error::ContainerError;
 pub use observer::{DeliveryObserver, DeliveryReport, SlowListener};
 pub(crate) use registry::{ContainerSet, WeakContainerSet};
 pub use settings::ContainerSettings;
+pub(crate) use status::Condition;
 pub use status::{AbandonedInvocation, ContainerState, ContainerStatus, StopReport};
 pub(crate) use worker::retry::Retry;
 

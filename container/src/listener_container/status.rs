@@ -50,33 +50,60 @@ pub struct ContainerStatus {
     pub stuck: Option<String>,
 }
 
+/// Whether a listener works, and if not, why. The health checks, the metrics and the console all
+/// derive from this value.
+#[derive(Debug)]
+pub(crate) enum Condition {
+    /// The listener works, waits for a limit, or was paused or stopped on request.
+    Healthy,
+    /// The listener needs attention, but is still ready.
+    Degraded(String),
+    /// The listener cannot receive, and keeps trying.
+    Disconnected(String),
+    /// The listener has given up reconnecting.
+    Failed(String),
+}
+
 impl ContainerStatus {
-    /// Returns whether the listener would receive a message that arrives now.
+    pub(crate) fn condition(&self) -> Condition {
+        let Self { stalled, workers, .. } = self;
+        match (&self.hold, &self.connection_error, &self.stuck) {
+            (Some(hold), ..) if hold.reason == HoldReason::Disconnected => {
+                Condition::Disconnected(hold.description.clone())
+            }
+            // A listener that keeps trying has the hold above.
+            (_, Some(error), _) => Condition::Failed(error.clone()),
+            (.., Some(stuck)) => Condition::Degraded(stuck.clone()),
+            (Some(hold), ..) if hold.is_fault && hold.reason != HoldReason::Stalled => {
+                Condition::Degraded(hold.description.clone())
+            }
+            _ if *stalled > 0 => {
+                Condition::Degraded(format!("{stalled} of {workers} handlers exceeded `stall_threshold`"))
+            }
+            _ => Condition::Healthy,
+        }
+    }
+
+    /// Returns whether the listener takes messages as fast as its handlers and its limits allow.
     pub(crate) fn is_receiving(&self) -> bool {
-        // A worker gives up its consumer while middleware pauses it because of a fault.
         let is_suspension = |hold: &Hold| {
             hold.is_fault && matches!(hold.reason, HoldReason::CircuitBreaker | HoldReason::Other)
         };
         self.state == ContainerState::Running
-            && self.subscribed > 0
-            && self.connection_error.is_none()
+            && matches!(self.condition(), Condition::Healthy | Condition::Degraded(_))
             && !self.hold.as_ref().is_some_and(is_suspension)
     }
 
-    /// Describes why the listener is not processing messages normally, or returns `None` if it is healthy. A
-    /// listener that was paused or stopped on request is healthy.
+    /// Describes why the listener's health is not `UP`, or returns `None` if it is. A listener that
+    /// was paused or stopped on request is healthy.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
-        let Self { stalled, workers, .. } = self;
-        let stall =
-            (*stalled > 0).then(|| format!("{stalled} of {workers} handlers exceeded `stall_threshold`"));
-        let fault = match &self.hold {
-            Some(hold) if hold.is_fault && hold.reason != HoldReason::Stalled => {
-                Some(hold.description.clone())
+        match self.condition() {
+            Condition::Healthy => None,
+            Condition::Degraded(problem) | Condition::Disconnected(problem) | Condition::Failed(problem) => {
+                Some(problem)
             }
-            _ => None,
-        };
-        self.connection_error.clone().or_else(|| self.stuck.clone()).or(fault).or(stall)
+        }
     }
 }
 

@@ -7,8 +7,9 @@ use corriere_core::{Clock, Timestamp};
 use parking_lot::Mutex;
 
 use super::layer::{Middleware, Next, Pause};
-use crate::hold::HoldReason;
-use crate::listener::{Invocation, Outcome};
+use crate::hold::{HoldReason, SHORT_HOLD};
+use crate::internal::ListenerErrorInternals;
+use crate::listener::{Invocation, ListenerError, Outcome};
 
 /// The maximum timer lateness that the rate limiter compensates for. Without this compensation, late timers
 /// would push the actual rate below the configured rate.
@@ -29,15 +30,20 @@ impl RateLimit {
     }
 
     /// Reserves one time slot per message. Returns how long the caller must wait until the first reserved
-    /// slot begins.
-    fn reserve(&self, messages: usize) -> Duration {
+    /// slot begins, or `None` if that would take longer than [`SHORT_HOLD`].
+    fn reserve(&self, messages: usize) -> Option<Duration> {
         let now = self.clock.steady();
         let elapsed = now.since(Timestamp(0));
         let mut next_slot = self.next_slot.lock();
         let slot = if elapsed.saturating_sub(*next_slot) > TIMER_TOLERANCE { elapsed } else { *next_slot };
+        let wait = Timestamp(0).saturating_add(slot).since(now);
+        if wait > SHORT_HOLD {
+            return None;
+        }
+
         *next_slot =
             slot.saturating_add(self.interval.saturating_mul(messages.try_into().unwrap_or(u32::MAX)));
-        Timestamp(0).saturating_add(slot).since(now)
+        Some(wait)
     }
 }
 
@@ -45,7 +51,11 @@ impl RateLimit {
 impl Middleware for RateLimit {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
         // The slot is in the future only if several workers received a message at the same time.
-        let wait = self.reserve(invocation.deliveries().len());
+        let Some(wait) = self.reserve(invocation.deliveries().len()) else {
+            // A long wait here would look like a stalled handler, and would outlast a pause.
+            let error = ListenerError::redeliver("another call has reached the `rate_limit`");
+            return Outcome::Failed(error.into_interruption());
+        };
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }

@@ -55,7 +55,8 @@ impl RateLimited {
     }
 
     /// Holds the listener back for `delay` from now, unless it is already held for longer.
-    pub(crate) fn begin(&self, delay: Duration, reason: &str) {
+    /// Returns the time until the hold ends.
+    pub(crate) fn begin(&self, delay: Duration, reason: &str) -> Duration {
         let now = self.clock.steady();
         let mut latest = self.latest.lock();
         let hold = latest.get_or_insert_default();
@@ -66,6 +67,7 @@ impl RateLimited {
         hold.until = hold.until.max(now.saturating_add(delay.min(MAX_HOLD)));
         reason.clone_into(&mut hold.reason);
         self.is_set.store(true, Ordering::Relaxed);
+        hold.until.since(now)
     }
 
     /// Ends the hold. Returns whether there was one, in which case the caller must wake the workers.

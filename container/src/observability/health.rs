@@ -19,7 +19,7 @@ use serde::Serialize;
 #[cfg(feature = "metrics")]
 use self::sampler::Sampler;
 use crate::internal::ListenerContainerInternals;
-use crate::listener_container::{ContainerState, ContainerStatus, WeakContainerSet};
+use crate::listener_container::{Condition, ContainerState, ContainerStatus, WeakContainerSet};
 
 /// How long the readiness check waits for one broker of a `failover:` URL before it also tries the next one.
 const NEXT_BROKER_DELAY: Duration = Duration::from_millis(250);
@@ -289,27 +289,17 @@ fn local_checks(phase: &ApplicationPhase, unavailable: HealthStatus) -> BTreeMap
 }
 
 fn check_listener(status: &ContainerStatus, unavailable: HealthStatus) -> ComponentHealth {
-    use ContainerState::{Paused, Running, Stopped, Stopping};
-
-    // Workers also close their consumers to release prefetched messages, which is not an outage.
-    let has_subscribed = status.subscribed + status.busy > 0 || status.handled + status.failed > 0;
-    match (status.state, &status.connection_error, status.problem()) {
-        (Stopped, Some(error), _) => ComponentHealth::new(HealthStatus::Down, error),
-        (Running, Some(error), _) => ComponentHealth::new(unavailable, error),
-        (_, _, Some(problem)) => match &status.hold {
-            // Prefer the text of the hold to that of the problem, because only the hold says when it ends.
-            Some(hold) if hold.description == problem => {
-                ComponentHealth::new(HealthStatus::Degraded, hold.to_string())
-            }
-            _ => ComponentHealth::new(HealthStatus::Degraded, problem),
-        },
-        (Running, ..) if !has_subscribed => ComponentHealth::new(unavailable, "subscribing"),
-        (Running | Paused, ..) => match &status.hold {
-            Some(hold) => ComponentHealth::new(HealthStatus::Up, hold.to_string()),
-            None => ComponentHealth::UP,
-        },
-        // The application or an operator has requested the stop, so it is not a fault.
-        (Stopping | Stopped, ..) => ComponentHealth::new(HealthStatus::Up, "stopped"),
+    match (status.condition(), &status.hold) {
+        (Condition::Failed(error), _) => ComponentHealth::new(HealthStatus::Down, error),
+        (Condition::Disconnected(error), _) => ComponentHealth::new(unavailable, error),
+        // Only the hold says when the problem ends.
+        (Condition::Degraded(problem), Some(hold)) if hold.description == problem => {
+            ComponentHealth::new(HealthStatus::Degraded, hold.to_string())
+        }
+        (Condition::Degraded(problem), _) => ComponentHealth::new(HealthStatus::Degraded, problem),
+        (Condition::Healthy, Some(hold)) => ComponentHealth::new(HealthStatus::Up, hold.to_string()),
+        (Condition::Healthy, None) if status.state == ContainerState::Running => ComponentHealth::UP,
+        (Condition::Healthy, None) => ComponentHealth::new(HealthStatus::Up, "stopped"),
     }
 }
 

@@ -44,6 +44,10 @@ fn with_workers(range: &str) -> impl FnOnce(&mut ContainerSettings) {
     }
 }
 
+fn without_order(settings: &mut ContainerSettings) {
+    settings.options.redelivery.non_blocking = Some(true);
+}
+
 #[tokio::test]
 async fn postponing_tenants_delay_neither_a_healthy_one_nor_each_other() {
     let fixture = Fixture::new().await;
@@ -75,10 +79,10 @@ async fn rate_limited_handler_holds_back_every_worker_and_uses_no_attempt() {
     for _ in 0..8 {
         fixture.send("in", "healthy").await;
     }
+    wait_until("the workers have closed their consumers", || container.status().subscribed == 0).await;
     fixture.clock.advance(secs(29));
-    wait_until("each worker has a message", || fixture.counts("in").in_flight == 4).await;
     assert_eq!(time_held(&fixture, &container), secs(1));
-    assert_eq!((container.status().problem(), container.status().subscribed), (None, 4));
+    assert_eq!((container.status().problem(), fixture.counts("in").in_flight), (None, 0));
     assert_eq!(fixture.log.all(), ["limit 30"]);
 
     fixture.clock.advance(secs(1));
@@ -108,7 +112,7 @@ async fn resume_and_restart_end_a_hold_but_not_the_postponement() {
         let fixture = Fixture::new().await;
         fixture.send("in", "limit 60").await;
         fixture.send("in", "healthy").await;
-        let container = fixture.start(calls_service::DEF).await;
+        let container = fixture.start_with(calls_service::DEF, without_order).await;
         fixture.reports.wait_for(1).await;
         if is_restart {
             assert!(container.stop().await.is_clean());
@@ -122,9 +126,25 @@ async fn resume_and_restart_end_a_hold_but_not_the_postponement() {
 }
 
 #[tokio::test]
+async fn only_an_ordered_listener_begins_with_the_rate_limited_message_after_the_hold() {
+    for (non_blocking, expected) in [(None, "limit 60"), (Some(true), "healthy")] {
+        let fixture = Fixture::new().await;
+        fixture.send("in", "limit 60").await;
+        fixture.send("in", "healthy").await;
+        let configure = |it: &mut ContainerSettings| it.options.redelivery.non_blocking = non_blocking;
+        let container = fixture.start_with(calls_service::DEF, configure).await;
+        fixture.reports.wait_for(1).await;
+        wait_until("the consumer is closed", || container.status().subscribed == 0).await;
+
+        fixture.clock.advance(secs(60));
+        assert_eq!(fixture.log.wait_for(2).await[1], expected);
+    }
+}
+
+#[tokio::test]
 async fn repeated_holds_degrade_the_health_until_a_call_succeeds() {
     let fixture = Fixture::new().await;
-    let container = fixture.start(calls_service::DEF).await;
+    let container = fixture.start_with(calls_service::DEF, without_order).await;
     fixture.send("in", "limit 5").await;
     for holds in 1..=3 {
         fixture.reports.wait_for(holds).await;

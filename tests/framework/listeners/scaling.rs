@@ -6,6 +6,7 @@ use corriere::prelude::*;
 use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener::AckMode;
 use corriere_container::listener_container::Suspend;
+use corriere_tests::application_helpers::DeadLettersOf;
 
 use crate::listeners::support::{Fixture, Log, wait_until, with_timeout};
 
@@ -249,5 +250,40 @@ async fn messages_behind_a_slow_handler_move_to_a_worker_that_is_never_idle_for_
     tokio::select! {
         () = traffic => {}
         () = corriere_tests::client_helpers::or_timeout(quick_ones) => {}
+    }
+}
+
+#[jms_listener(queue = "work", concurrency = "1-4")]
+async fn rejects_the_first(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
+    log.add(&text);
+    if log.all().len() == 1 {
+        return Err(ListenerError::dead_letter("invalid"));
+    }
+    log.pass_gate().await;
+    Ok(())
+}
+
+#[tokio::test]
+async fn retried_dead_letter_and_new_message_do_not_wait_for_each_other() {
+    for is_letter_first in [true, false] {
+        let app = TestApp::new().listeners([rejects_the_first::DEF]).bean(Log::default()).start().await;
+        let log: Bean<Log> = app.bean_by_type();
+        app.send("work", "letter").await;
+        app.idle().await;
+
+        if !is_letter_first {
+            app.send("work", "new").await;
+            log.wait_for(2).await;
+        }
+        let letters = app.application().service().dead("rejects_the_first");
+        let retry = tokio::spawn(async move { letters.retry().await });
+        if is_letter_first {
+            log.wait_for(2).await;
+            app.send("work", "new").await;
+        }
+
+        log.wait_for(3).await;
+        log.gate.add_permits(2);
+        retry.await.unwrap().unwrap();
     }
 }

@@ -24,7 +24,12 @@ fn sample_inputs(store: &SagaStore, containers: &[ListenerContainer]) {
     for input in containers.iter().filter(|container| can_be_overtaken(container)) {
         let status = input.status();
         let catch_up = store.catch_up(input.listener().id);
-        let is_connected = status.subscribed > 0 && status.connection_error.is_none();
+        // A worker closes its consumer during a long wait for the `rate_limit`.
+        let is_limited = status
+            .hold
+            .as_ref()
+            .is_some_and(|hold| hold.reason == HoldReason::RateLimitReached && hold.until.is_some());
+        let is_connected = (status.subscribed > 0 || is_limited) && status.connection_error.is_none();
         let is_held = status.hold.is_some_and(|hold| match hold.reason {
             // Repeated rate limits stay a fault beyond their end, and only the saga's retries can then clear it.
             HoldReason::RateLimited => hold.until.is_some(),

@@ -1,6 +1,6 @@
 //! Manages the container's connection and reconnects with backoff.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -31,6 +31,7 @@ pub(crate) struct Connector {
     observed: Mutex<Weak<Connection>>,
     worker_connections: WorkerConnections,
     failure: watch::Sender<Option<String>>,
+    has_subscribed: AtomicBool,
     /// The number of failures since a worker last subscribed.
     failure_count: AtomicU32,
     /// Cancelled by the first failure that is not an outage.
@@ -47,6 +48,7 @@ impl Connector {
             observed: Mutex::default(),
             worker_connections: WorkerConnections::new(settings),
             failure: watch::Sender::new(None),
+            has_subscribed: AtomicBool::new(false),
             failure_count: AtomicU32::new(0),
             refused: CancellationToken::new(),
         }
@@ -109,7 +111,14 @@ impl Connector {
 
     /// Clears the last error. Called when a worker has created its consumer.
     pub(crate) fn on_subscribed(&self) {
+        self.has_subscribed.store(true, Ordering::Relaxed);
         self.set_failure(None);
+    }
+
+    /// Returns whether a worker has created a consumer, and nothing has failed since. That consumer
+    /// may be closed by now, for example because the listener waits for a limit.
+    pub(crate) fn is_established(&self) -> bool {
+        self.has_subscribed.load(Ordering::Relaxed) && self.failure.borrow().is_none()
     }
 
     /// Records a receive failure. If the connection is still open, this method sleeps for the backoff delay.

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use corriere_core::provider::{CauseKind, ConsumerProblem};
+use corriere_core::provider::ConsumerProblem;
 
 use super::ContainerState;
 use super::state::Shared;
-use super::state::pool::BlockingRetry;
+use super::state::awaited_retries::AwaitedRetry;
 use super::state::window::Window;
 use super::status::ContainerStatus;
 use crate::config::ListenerOptions;
@@ -38,9 +38,6 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
     let state = shared.lifecycle.state();
     let summary = shared.workers.pool().summary();
     let mut windows = shared.workers.pool().windows();
-    let threshold = shared.settings.options.stall_threshold;
-    let is_stalled =
-        |window: &Window| window.activities().iter().any(|it| it.started_at.elapsed() >= threshold);
     let mut status = ContainerStatus {
         state,
         workers: summary.workers,
@@ -49,8 +46,8 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
         handled: shared.statistics.counters.handled.load(Ordering::Relaxed),
         failed: shared.statistics.counters.failed.load(Ordering::Relaxed),
         panicked: shared.statistics.counters.panicked.load(Ordering::Relaxed),
-        connection_error: shared.connection_error(),
-        stalled: windows.iter().filter(|(_, window)| is_stalled(window)).count(),
+        connection_error: shared.connection_error(state),
+        stalled: windows.iter().filter(|(_, window)| is_stalled(window, shared)).count(),
         hold: None,
         stuck: shared.statistics.losses.problem(),
     };
@@ -81,6 +78,11 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
     status
 }
 
+fn is_stalled(window: &Window, shared: &Shared) -> bool {
+    let threshold = shared.settings.options.stall_threshold;
+    window.activities().iter().any(|it| it.started_at.elapsed() >= threshold)
+}
+
 /// Returns everything that holds back a running listener, with causes before their consequences.
 fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> Vec<Hold> {
     let settings = &shared.settings;
@@ -88,6 +90,8 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
     let mut holds = Vec::new();
     if let Some(error) = &status.connection_error {
         holds.push(Hold::new(HoldReason::Disconnected, error).into_fault());
+    } else if !shared.connector.is_established() {
+        holds.push(Hold::new(HoldReason::Disconnected, "subscribing").into_fault());
     }
     holds.extend(chain.rate_limited.hold(settings.options.stall_threshold));
     let unanswered = windows.iter().map(|window| window.time_unanswered()).max().unwrap_or_default();
@@ -105,14 +109,14 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
     if let Some(pause) = chain.pause(&settings.clock) {
         holds.push(hold_of_pause(pause, &settings.options).ending_at(pause.until, &settings.clock));
     }
-    let retry = shared.workers.pool().oldest_blocking_retry(&settings.clock);
-    holds.extend(retry.map(|retry| hold_of_retry(&retry, shared)));
+    holds.extend(shared.awaited_retries.oldest().map(|retry| hold_of_retry(&retry, shared)));
     if windows.iter().any(|window| window.is_full_of_retries()) {
         holds.push(
             Hold::new(HoldReason::RetryWindowFull, with_failing_group(FULL_OF_RETRIES, shared)).into_fault(),
         );
     }
-    if status.stalled >= shared.workers.pool().concurrency().upper() {
+    let stalled = windows.iter().filter(|window| is_stalled(window, shared)).count();
+    if stalled >= shared.workers.pool().concurrency().upper() {
         holds.push(
             Hold::new(HoldReason::Stalled, "every handler has exceeded `stall_threshold`").into_fault(),
         );
@@ -145,26 +149,25 @@ fn hold_of_limit(reason: HoldReason, options: &ListenerOptions) -> Hold {
     Hold::new(reason, description)
 }
 
-fn hold_of_retry(retry: &BlockingRetry, shared: &Shared) -> Hold {
-    let BlockingRetry { message_id, error, .. } = retry;
+fn hold_of_retry(retry: &AwaitedRetry, shared: &Shared) -> Hold {
+    let AwaitedRetry { message_id, error, .. } = retry;
     let is_fault = retry.since.elapsed() >= shared.settings.options.stall_threshold;
-    let (reason, description) = match retry.cause {
-        CauseKind::Resource | CauseKind::Overtaken => (
-            HoldReason::BackPressure,
-            format!("message {message_id} waits, without using up attempts: {error}"),
-        ),
-        _ if is_fault => (
+    let (reason, description) = if retry.is_back_pressure {
+        (HoldReason::BackPressure, format!("message {message_id} waits, without using up attempts: {error}"))
+    } else if is_fault {
+        (
             HoldReason::BlockingRetry,
             format!(
                 "the retries of message {message_id} have held up later messages for longer than `stall_threshold`; to \
                  let them pass, send messages with a group, raise `concurrency`, or set `redelivery.non_blocking = true` \
                  or `redelivery = \"patient\"`"
             ),
-        ),
-        _ => (
+        )
+    } else {
+        (
             HoldReason::BlockingRetry,
             format!("later messages wait for the retry of message {message_id}: {error}"),
-        ),
+        )
     };
     let hold = Hold { is_fault, ..Hold::new(reason, description) };
     match retry.due_at {

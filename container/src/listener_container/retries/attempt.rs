@@ -29,10 +29,18 @@ pub(crate) struct NextAttempt {
     pub(crate) cause: CauseKind,
     /// The delay without jitter.
     pub(crate) delay: Duration,
+    /// The most that jitter can add to `delay`.
+    pub(crate) max_jitter: Duration,
     /// Whether `delay` is certain, because the handler or the listener has set it, or the client knows the broker's policy.
     pub(crate) is_delay_known: bool,
     /// Whether the worker receives nothing else until the message comes back.
     pub(crate) blocks_worker: bool,
+}
+
+impl NextAttempt {
+    pub(crate) fn non_blocking(cause: CauseKind, delay: Duration) -> Self {
+        Self { cause, delay, max_jitter: Duration::ZERO, is_delay_known: true, blocks_worker: false }
+    }
 }
 
 impl FailedAttempt {
@@ -50,7 +58,7 @@ impl FailedAttempt {
         let mut attempt = Self { number: delivery.delivery_count(), limit, next: None, may_server_override };
         match (custody, ack) {
             (Custody::Stored { attempt: number, cause, delay }, _) => {
-                let next = NextAttempt { cause, delay, is_delay_known: true, blocks_worker: false };
+                let next = NextAttempt::non_blocking(cause, delay);
                 attempt = Self { number, limit, next: Some(next), may_server_override: false };
             }
             (Custody::Exhausted, _) => attempt.number = limit.unwrap_or(attempt.number),
@@ -59,9 +67,12 @@ impl FailedAttempt {
             (_, AckKind::Redelivered { delay, cause }) => {
                 let is_grouped = delivery.group_id().is_some();
                 let failures = if cause.kind == CauseKind::Failure { attempt.number } else { 1 };
+                let policy_delay = policy.for_message(is_grouped).delay_after(failures);
+                let has_jitter = delay.is_none() && (policy.jitter_percent > 0 || may_server_override);
                 attempt.next = Some(NextAttempt {
                     cause: cause.kind,
-                    delay: delay.unwrap_or_else(|| policy.for_message(is_grouped).delay_after(failures)),
+                    delay: delay.unwrap_or(policy_delay),
+                    max_jitter: if has_jitter { policy_delay } else { Duration::ZERO },
                     is_delay_known: delay.is_some()
                         || !may_server_override
                         || sets_delay(&settings.redelivery(), failures),

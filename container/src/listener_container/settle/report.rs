@@ -1,6 +1,5 @@
 //! Reports the outcomes of messages to their spans, the log, the counters, the observer and the pool.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -15,7 +14,6 @@ use super::span;
 use crate::display;
 use crate::listener_container::DeliveryReport;
 use crate::listener_container::state::Shared;
-use crate::listener_container::state::pool::BlockingRetry;
 use crate::listener_container::state::statistics::Counters;
 use crate::listener_container::state::window::{Call, Job, SentReply};
 use crate::settlement::{DeliveryOutcome, Failure, FailureReport, Report};
@@ -206,19 +204,6 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
         server_may_override = attempt.is_some_and(|attempt| attempt.may_server_override).then_some(true),
         "listener failed"
     );
-}
-
-/// Tells the pool that the worker has released the message of `job`. The broker may send the worker nothing during the
-/// redelivery delay, so the worker cannot see a backlog build up.
-pub(crate) fn await_redelivery(shared: &Arc<Shared>, worker: u64, job: &Job, error: &str) {
-    let blocker = match job.failed_attempt.as_ref().and_then(|attempt| attempt.next) {
-        Some(next) if next.blocks_worker => {
-            BlockingRetry::of(&job.delivery, next, error, &shared.settings.clock)
-        }
-        _ => None,
-    };
-    shared.workers.pool().await_redelivery(worker, blocker);
-    shared.grow();
 }
 
 /// Returns whether each consumer redelivers its own failed messages, as on ActiveMQ. Closing such a consumer ends their delays,

@@ -24,32 +24,45 @@ use super::report;
 use crate::listener::{BoxFuture, ListenerError};
 use crate::listener_container::ContainerState;
 use crate::listener_container::failure::{self, ReplyError};
-use crate::listener_container::retries::attempt::FailedAttempt;
-use crate::listener_container::retries::stored::StoredRetries;
+use crate::listener_container::retries::attempt::{FailedAttempt, NextAttempt};
 use crate::listener_container::state::Shared;
 use crate::listener_container::state::chain::Chain;
 use crate::listener_container::state::window::{Call, Job, Window, WorkerMachine};
 use crate::middleware::HandlerPanic;
 use crate::settlement::{
-    self, Action, Custody, DeliveryOutcome, Disposition, Ending, OutputTransaction, Release, Remedy, Report,
-    Resolution, SettlementRun, Setup, Step,
+    self, Action, Custody, DeliveryOutcome, Disposition, Ending, Failure, FailureReport, OutputTransaction,
+    Release, Remedy, Report, Resolution, SettlementRun, Setup, Step,
 };
+
+/// Where a worker's messages come from.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Source {
+    /// A retried dead letter or a stored retry. If it fails, its owner keeps it for the next attempt.
+    PendingRetry,
+    Consumer,
+}
 
 pub(crate) struct Settler<'a> {
     shared: &'a Arc<Shared>,
     chain: &'a Chain,
     pub(crate) worker: u64,
     pub(crate) window: Arc<Window>,
-    pub(crate) stored_retries: Option<&'a StoredRetries>,
+    source: Source,
     clock: Clock,
     /// Whether the pool may take the worker to be waiting for a redelivery.
-    has_released: AtomicBool,
+    is_blocked: AtomicBool,
     /// Whether a call has failed, or its messages have gone back to the broker without an outcome.
     has_failed: AtomicBool,
 }
 
 impl<'a> Settler<'a> {
-    pub(crate) fn new(shared: &'a Arc<Shared>, chain: &'a Chain, worker: u64, session: &Session) -> Self {
+    pub(crate) fn new(
+        shared: &'a Arc<Shared>,
+        chain: &'a Chain,
+        worker: u64,
+        session: &Session,
+        source: Source,
+    ) -> Self {
         let window = Window::new(session, |session| setup(shared, session));
         shared.workers.pool().set_window(worker, Some(Arc::clone(&window)));
         Self {
@@ -57,10 +70,9 @@ impl<'a> Settler<'a> {
             chain,
             worker,
             window,
-            stored_retries: chain.stored_retries.as_deref(),
+            source,
             clock: session.connection().clock().clone(),
-            // The worker's previous session may have released one.
-            has_released: AtomicBool::new(true),
+            is_blocked: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
         }
     }
@@ -118,11 +130,14 @@ impl<'a> Settler<'a> {
         self.window.wait_until(is_ready).await;
     }
 
-    /// Returns whether a message has been released for redelivery since the last call.
+    /// Records that the worker has received `deliveries` from its consumer.
     #[inline]
-    pub(crate) fn take_released(&self) -> bool {
+    pub(crate) fn on_received(&self, deliveries: &[Delivery]) {
+        self.shared.awaited_retries.on_started(self.worker, deliveries);
         // Loading first spares almost every message a locked instruction.
-        self.has_released.load(Ordering::Relaxed) && self.has_released.swap(false, Ordering::Relaxed)
+        if self.is_blocked.load(Ordering::Relaxed) && self.is_blocked.swap(false, Ordering::Relaxed) {
+            self.shared.workers.pool().set_awaits_redelivery(self.worker, false);
+        }
     }
 
     /// Returns whether a call has failed since this method was last called. A postponement is no failure.
@@ -162,18 +177,43 @@ impl<'a> Settler<'a> {
     #[inline]
     fn report(&self, job: Job, report: &Report) {
         match report {
-            Report::Requeued(_) => self.has_failed.store(true, Ordering::Relaxed),
-            Report::Failed(failure) if failure.outcome == DeliveryOutcome::Redelivered => {
-                self.has_released.store(true, Ordering::Relaxed);
-                let next = job.failed_attempt.as_ref().and_then(|attempt| attempt.next);
-                if next.is_some_and(|next| next.cause != CauseKind::Postponed) {
-                    self.has_failed.store(true, Ordering::Relaxed);
-                }
-                report::await_redelivery(self.shared, self.worker, &job, &failure.text);
-            }
-            Report::Handled(_) | Report::Failed(_) => {}
+            Report::Handled(_) => self.shared.awaited_retries.on_finished(job.deliveries()),
+            Report::Requeued(failure) => self.note_requeue(&job, failure.as_deref()),
+            Report::Failed(failure) => self.note_failure(&job, failure),
         }
         report::report(self.shared, job, report);
+    }
+
+    fn note_requeue(&self, job: &Job, failure: Option<&Failure>) {
+        self.has_failed.store(true, Ordering::Relaxed);
+        match failure {
+            Some(failure) if failure.kind == CauseKind::Resource => {
+                let next = NextAttempt::non_blocking(failure.kind, Duration::ZERO);
+                self.shared.awaited_retries.on_released(self.worker, job.deliveries(), next, &failure.text);
+            }
+            _ => self.shared.awaited_retries.on_requeued(self.worker),
+        }
+    }
+
+    fn note_failure(&self, job: &Job, failure: &FailureReport) {
+        let next = job.failed_attempt.as_ref().and_then(|attempt| attempt.next);
+        let mut next = match (failure.outcome, next) {
+            (DeliveryOutcome::Redelivered, Some(next)) => next,
+            (DeliveryOutcome::Unsettled, _) => return self.shared.awaited_retries.on_requeued(self.worker),
+            _ => return self.shared.awaited_retries.on_finished(job.deliveries()),
+        };
+        if next.cause != CauseKind::Postponed {
+            self.has_failed.store(true, Ordering::Relaxed);
+        }
+
+        next.blocks_worker &= self.source == Source::Consumer;
+        self.shared.awaited_retries.on_released(self.worker, job.deliveries(), next, &failure.text);
+        if next.blocks_worker {
+            self.is_blocked.store(true, Ordering::Relaxed);
+            self.shared.workers.pool().set_awaits_redelivery(self.worker, true);
+        }
+        // During the delay, this worker may be unable to see a backlog or to hand it over.
+        self.shared.grow();
     }
 
     /// Polls `step`, and starts further ones until one has to wait or there is none.
@@ -312,7 +352,7 @@ impl<'a> Settler<'a> {
             Some((Rejected::Send | Rejected::Commit, error)) => error.into(),
             None => call.error.take().expect("a failed call has its error"),
         };
-        let (failure, refusal) = {
+        let (mut failure, refusal) = {
             let handler = self.chain.error_handler.as_deref();
             let resolve = pin!(failure::resolve(error, &mut call.invocation, is_batch, handler));
             let resolve = self.run_user_code(scope, resolve);
@@ -321,13 +361,31 @@ impl<'a> Settler<'a> {
         call.refusal = refusal;
         call.custody = failure.custody;
         match failure.disposition {
-            Disposition::RateLimited { delay } => self.chain.rate_limited.begin(delay, &failure.text),
+            Disposition::RateLimited { delay } => {
+                let hold = self.chain.rate_limited.begin(delay, &failure.text);
+                if failure.custody == Custody::Broker && self.must_keep_place(call.invocation.deliveries()) {
+                    failure.wait_in_place();
+                    call.awaited_hold = Some(hold);
+                }
+            }
             Disposition::DeadLetter | Disposition::Discard => self.chain.rate_limited.on_progress(),
             Disposition::Redeliver { .. } | Disposition::Postpone { .. } => {}
         }
         let is_suspended = self.shared.lifecycle.state() != ContainerState::Running;
         let resolution = Resolution { failure, is_settled: delivery.is_settled(), is_suspended };
         self.return_call(call).on_resolved(resolution);
+    }
+
+    /// Returns whether the listener has promised that no later message passes one of `deliveries`.
+    fn must_keep_place(&self, deliveries: &[Delivery]) -> bool {
+        self.source == Source::Consumer
+            && self.shared.settings.keeps_queue_order()
+            && deliveries.iter().any(|delivery| delivery.group_id().is_none())
+    }
+
+    /// Returns the length of the rate limit's hold, if the oldest message waits in its place for that.
+    fn awaited_hold(&self) -> Option<Duration> {
+        self.with_oldest(|job| job.call.as_ref()?.awaited_hold).flatten()
     }
 
     /// Records what happens next to the oldest message, which is about to be released with `ack`.
@@ -337,7 +395,10 @@ impl<'a> Settler<'a> {
             return;
         };
         // `FailedAttempt::new` may ask the broker for its policy, which must not happen under the machine's lock.
-        let attempt = FailedAttempt::new(&self.shared.settings, &delivery, ack, custody);
+        let mut attempt = FailedAttempt::new(&self.shared.settings, &delivery, ack, custody);
+        if let Some(hold) = self.awaited_hold() {
+            attempt.next = Some(NextAttempt::non_blocking(CauseKind::Postponed, hold));
+        }
         match (ack, attempt.next) {
             (AckKind::Redelivered { cause, .. }, Some(next)) => {
                 self.shared.statistics.recorder.on_retry(
@@ -354,8 +415,8 @@ impl<'a> Settler<'a> {
     /// Stores those of `deliveries` whose retries should wait in the data source, and returns them. The returned deliveries
     /// need an ack instead of the `release`.
     async fn store<'d>(&self, deliveries: &'d [Delivery], release: &AckKind) -> Vec<&'d Delivery> {
-        let stored = match (self.stored_retries, release) {
-            (Some(retries), AckKind::Redelivered { delay, cause }) => {
+        let stored = match (&self.chain.stored_retries, release) {
+            (Some(retries), AckKind::Redelivered { delay, cause }) if self.source == Source::Consumer => {
                 retries.store(deliveries, *delay, cause).await
             }
             _ => Vec::new(),
@@ -409,7 +470,7 @@ impl<'a> Settler<'a> {
     }
 
     async fn recover(&self, cause: Cause, delay: Duration) {
-        if cause.kind == CauseKind::Postponed {
+        if cause.kind == CauseKind::Postponed || self.awaited_hold().is_some() {
             let kind = AckKind::Redelivered { delay: Some(delay), cause: cause.clone() };
             self.note_release(&kind);
             let batch = self.with_oldest(|job| job.deliveries().to_vec()).unwrap_or_default();

@@ -3,6 +3,7 @@
 //! Each component owns its locks. This folder may use `connection` and `retries`, and never calls a listener's handler.
 //! Only `window` uses a session, to submit retained sends and to requeue messages.
 
+pub(super) mod awaited_retries;
 pub(super) mod chain;
 mod handler_acks;
 mod lifecycle;
@@ -22,6 +23,7 @@ use corriere_core::panic::catch_panic_sync;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
+use self::awaited_retries::AwaitedRetries;
 use self::chain::Chain;
 use self::lifecycle::Lifecycle;
 use self::statistics::Statistics;
@@ -42,6 +44,7 @@ pub(super) struct Shared {
     pub(super) workers: Workers,
     pub(super) connector: Connector,
     pub(super) pending_retries: PendingRetries,
+    pub(super) awaited_retries: AwaitedRetries,
     pub(super) statistics: Statistics,
     runtime: Handle,
     /// The beans and middleware. They are released at shutdown, so that a container handle that outlives the
@@ -63,6 +66,7 @@ impl Shared {
             workers: Workers::new(settings.concurrency),
             connector: Connector::new(listener.id, &settings),
             pending_retries: PendingRetries::default(),
+            awaited_retries: AwaitedRetries::new(settings.clock.clone()),
             statistics: Statistics::new(listener.id, settings.clock.clone()),
             runtime,
             chain: Mutex::new(Arc::new(chain)),
@@ -101,8 +105,8 @@ impl Shared {
 
     /// Returns the connection error that currently prevents the container from receiving. Returns `None` if
     /// the container was paused or stopped explicitly, even if the broker was unreachable at the time.
-    pub(super) fn connection_error(&self) -> Option<String> {
-        let is_running = self.lifecycle.state() == ContainerState::Running;
+    pub(super) fn connection_error(&self, state: ContainerState) -> Option<String> {
+        let is_running = state == ContainerState::Running;
         let failures = self.connector.failure_count();
         let has_given_up =
             self.settings.options.maximum_recovery_attempts.is_some_and(|limit| failures > limit);

@@ -5,15 +5,11 @@ use std::ops::{Add, Sub};
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::provider::CauseKind;
-use corriere_core::{Clock, Delivery, Timestamp};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::recorder::{DUE_RETRY_LIFETIME, shorten};
 use super::window::Window;
 use crate::listener::Concurrency;
-use crate::listener_container::retries::attempt::NextAttempt;
 
 /// Tracks a container's workers and decides when to add or retire one.
 #[derive(Debug)]
@@ -28,9 +24,11 @@ pub(crate) struct Pool {
 /// Whether a worker has something to do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Occupancy {
-    /// The worker is starting, paused, or waiting for a message or a limit.
+    /// The worker is starting, paused, or waiting for a message.
     #[default]
     Free,
+    /// The worker waits for a limit or for middleware.
+    Held,
     /// The worker has waited for a message for so long that the other workers should return their prefetched messages.
     Idle,
     /// The worker is handling messages.
@@ -48,59 +46,14 @@ struct Entry {
     is_replaced: bool,
     /// The unsettled messages of the worker's session, if it has one.
     window: Option<Arc<Window>>,
-    /// Whether the worker released its last message for redelivery. With blocking redelivery, it receives
-    /// nothing else until the delay has passed.
+    /// Whether the worker's consumer receives nothing until a released message comes back.
     awaits_redelivery: bool,
-    blocking_retry: Option<BlockingRetry>,
     /// The start and the length of the last delay to end, among those that would end with the worker's consumer.
     local_delay: Option<(Instant, Duration)>,
     task: Option<AbortHandle>,
 }
 
-/// A message whose retries keep a worker from receiving any other.
-#[derive(Clone, Debug)]
-pub(crate) struct BlockingRetry {
-    pub(crate) message_id: String,
-    /// The time of the first failure.
-    pub(crate) since: Instant,
-    /// The time at which the broker removes the message, which ends the wait.
-    expiration: Option<Timestamp>,
-    /// The steady time of the next attempt, or `None` if only the broker knows it.
-    pub(crate) due_at: Option<Timestamp>,
-    /// The redelivery delay without jitter. Jitter can at most double the delay.
-    delay: Duration,
-    pub(crate) cause: CauseKind,
-    /// The error of the latest attempt.
-    pub(crate) error: String,
-}
-
-impl BlockingRetry {
-    /// Returns `None` if the message has no id.
-    pub(crate) fn of(delivery: &Delivery, next: NextAttempt, error: &str, clock: &Clock) -> Option<Self> {
-        let headers = delivery.headers();
-        Some(Self {
-            message_id: headers.jms_message_id()?,
-            since: Instant::now(),
-            expiration: headers.expiration,
-            due_at: next.is_delay_known.then(|| clock.steady().saturating_add(next.delay)),
-            delay: next.delay,
-            cause: next.cause,
-            error: shorten(error),
-        })
-    }
-}
-
 impl Entry {
-    /// Returns the retry that blocks this worker, unless the message has expired or has gone to another consumer.
-    fn blocking_retry(&self, clock: &Clock) -> Option<&BlockingRetry> {
-        let retry = self.blocking_retry.as_ref()?;
-        let has_expired = retry.expiration.is_some_and(|expiration| expiration <= clock.now());
-        let is_overdue = retry.due_at.is_some_and(|due_at| {
-            clock.steady().since(due_at).saturating_sub(retry.delay) > DUE_RETRY_LIFETIME
-        });
-        if has_expired || (is_overdue && self.awaits_redelivery) { None } else { Some(retry) }
-    }
-
     fn is_available(&self) -> bool {
         !self.is_replaced && self.occupancy != Occupancy::Occupied && !self.awaits_redelivery
     }
@@ -111,28 +64,27 @@ impl Entry {
 pub(crate) struct Summary {
     pub(crate) workers: usize,
     replaced: usize,
-    awaiting_redelivery: usize,
     /// The workers that can take a new message: they are neither occupied nor waiting for a redelivery.
     pub(crate) available: usize,
     /// The available workers that are [idle](Occupancy::Idle).
     pub(crate) idle: usize,
     pub(crate) subscribed: usize,
-    /// The workers that are subscribed, or have closed their consumer only until their handler returns.
+    /// The workers that are subscribed, or need no consumer until their handler or their hold ends.
     pub(crate) ready: usize,
 }
 
 impl Summary {
     /// Adds `worker` to each count or subtracts it, depending on `operation`.
     fn apply(&mut self, worker: &Entry, operation: fn(usize, usize) -> usize) {
-        let is_handling = worker.occupancy == Occupancy::Occupied && !worker.is_replaced;
+        let needs_no_consumer =
+            matches!(worker.occupancy, Occupancy::Occupied | Occupancy::Held) && !worker.is_replaced;
         for (count, includes_worker) in [
             (&mut self.workers, true),
             (&mut self.replaced, worker.is_replaced),
-            (&mut self.awaiting_redelivery, worker.awaits_redelivery),
             (&mut self.available, worker.is_available()),
             (&mut self.idle, worker.is_available() && worker.occupancy == Occupancy::Idle),
             (&mut self.subscribed, worker.subscribed),
-            (&mut self.ready, worker.subscribed || is_handling),
+            (&mut self.ready, worker.subscribed || needs_no_consumer),
         ] {
             *count = operation(*count, usize::from(includes_worker));
         }
@@ -242,7 +194,10 @@ impl Pool {
     }
 
     pub(crate) fn set_subscribed(&mut self, id: u64, subscribed: bool) {
-        self.change(id, |worker| worker.subscribed = subscribed);
+        self.change(id, |worker| {
+            worker.subscribed = subscribed;
+            worker.awaits_redelivery = false;
+        });
     }
 
     pub(crate) fn set_subscribing_since(&mut self, id: u64, since: Option<Instant>) {
@@ -263,31 +218,12 @@ impl Pool {
         }
     }
 
-    /// Marks the worker as unavailable until it receives a message. `blocker` is the released message, if the worker
-    /// receives no other in the meantime.
-    pub(crate) fn await_redelivery(&mut self, id: u64, mut blocker: Option<BlockingRetry>) {
-        self.change(id, |worker| worker.awaits_redelivery = true);
-        let Some(worker) = self.workers.get_mut(&id) else { return };
-        if let (Some(new), Some(previous)) = (&mut blocker, &worker.blocking_retry)
-            && new.message_id == previous.message_id
-        {
-            new.since = previous.since;
-        }
-        worker.blocking_retry = blocker;
+    pub(crate) fn set_awaits_redelivery(&mut self, id: u64, awaits_redelivery: bool) {
+        self.change(id, |worker| worker.awaits_redelivery = awaits_redelivery);
     }
 
-    /// Records that the worker has received a message, after it had released one.
-    pub(crate) fn on_received(&mut self, id: u64) {
-        self.change(id, |worker| worker.awaits_redelivery = false);
-    }
-
-    /// Records that the worker has handled that message. Unless it has released it too, nothing holds the worker up.
-    pub(crate) fn on_handled(&mut self, id: u64) {
-        if let Some(worker) = self.workers.get_mut(&id)
-            && !worker.awaits_redelivery
-        {
-            worker.blocking_retry = None;
-        }
+    pub(crate) fn awaits_redelivery(&self, id: u64) -> bool {
+        self.workers.get(&id).is_some_and(|worker| worker.awaits_redelivery)
     }
 
     /// Records a redelivery delay that lasts only as long as the worker's consumer.
@@ -303,18 +239,6 @@ impl Pool {
     pub(crate) fn has_local_delay(&self, id: u64) -> bool {
         let delay = self.workers.get(&id).and_then(|worker| worker.local_delay);
         delay.is_some_and(|(start, length)| start.elapsed() < length)
-    }
-
-    /// Returns the message that has held up a worker for the longest time.
-    pub(crate) fn oldest_blocking_retry(&self, clock: &Clock) -> Option<BlockingRetry> {
-        let retries = self.workers.values().filter_map(|worker| worker.blocking_retry(clock));
-        retries.min_by_key(|retry| retry.since).cloned()
-    }
-
-    pub(crate) fn forget_blocking_retries(&mut self, is_gone: impl Fn(&BlockingRetry) -> bool) {
-        for worker in self.workers.values_mut() {
-            worker.blocking_retry.take_if(|retry| is_gone(retry));
-        }
     }
 
     /// Removes the worker `id`, and returns whether the pool had it.
@@ -340,15 +264,12 @@ impl Pool {
     /// Removes the idle worker `id` if the pool exceeds its minimum size. Returns `true` if the worker was
     /// removed.
     ///
-    /// The last available worker is kept for new messages while another worker waits for a redelivery. If
-    /// `keep_last_idle` is set, it is also kept while the others are busy.
-    pub(crate) fn retire_idle(&mut self, id: u64, keep_last_idle: bool) -> bool {
+    /// The last available worker stays, because the others may have no consumer that would notice a
+    /// new message.
+    pub(crate) fn retire_idle(&mut self, id: u64) -> bool {
         let is_last_available =
             self.summary.available == 1 && self.workers.get(&id).is_some_and(Entry::is_available);
-        if is_last_available && (keep_last_idle || self.summary.awaiting_redelivery > 0) {
-            return false;
-        }
-        self.retire(id, self.concurrency.lower())
+        !is_last_available && self.retire(id, self.concurrency.lower())
     }
 
     fn retire(&mut self, id: u64, bound: usize) -> bool {
@@ -371,7 +292,7 @@ mod tests {
         for _ in 0..16 {
             assert!(!pool.may_grow(), "the new workers are idle");
             for id in added {
-                pool.await_redelivery(id, None);
+                pool.set_occupancy(id, Occupancy::Occupied);
             }
             added = pool.grow();
         }
@@ -385,7 +306,7 @@ mod tests {
         let second = pool.add_missing().unwrap();
         assert_eq!(pool.add_missing(), None);
         assert!(!pool.may_grow(), "both workers are idle");
-        assert!(!pool.retire_idle(first, false) && !pool.retire_surplus(second));
+        assert!(!pool.retire_idle(first) && !pool.retire_surplus(second));
 
         pool.set_concurrency(Concurrency::ONE);
         assert!(pool.retire_surplus(first));

@@ -82,6 +82,8 @@ pub(crate) struct Call {
     pub(crate) error: Option<ListenerError>,
     pub(crate) refusal: Refusal,
     pub(crate) custody: Custody,
+    /// The length of the rate limit's hold, if the message waits in its place for the end of it.
+    pub(crate) awaited_hold: Option<Duration>,
     pub(crate) reply: Option<SentReply>,
 }
 

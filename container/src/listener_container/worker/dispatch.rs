@@ -201,6 +201,7 @@ fn finish(
             error,
             refusal: Refusal::default(),
             custody: Custody::Broker,
+            awaited_hold: None,
             reply,
         }))
     };

@@ -9,7 +9,7 @@ mod receive_loop;
 pub(super) mod retry;
 mod scaling;
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,12 +18,13 @@ use corriere_core::client::pipeline_acks;
 use corriere_core::internal::{ConnectionFactoryInternals, ConsumerInternals, DestinationInternals};
 use corriere_core::provider::{SubscriptionKind, SubscriptionOptions};
 use corriere_core::{Consumer, ConsumerOptions, JmsError, Session, with_session};
+use futures_util::future::{Either, select};
 
 use self::batcher::Batcher;
 use self::receive_loop::ReceiveLoop;
 use self::scaling::Backlog;
 use super::settle::report;
-use super::settle::settler::Settler;
+use super::settle::settler::{Settler, Source};
 use super::state::Shared;
 use super::state::pool::Occupancy;
 use super::state::window::Window;
@@ -87,8 +88,10 @@ impl Worker {
         if *reported == occupancy {
             return;
         }
-        // Only a change to or from `Idle` concerns the other workers. The other changes can happen for each message.
-        if std::mem::replace(reported, occupancy) == Occupancy::Idle || occupancy == Occupancy::Idle {
+        // Nobody waits for the other changes, which can happen for each message.
+        if std::mem::replace(reported, occupancy) == Occupancy::Idle
+            || matches!(occupancy, Occupancy::Idle | Occupancy::Held)
+        {
             self.shared.workers.update(|pool| pool.set_occupancy(self.id, occupancy));
         } else {
             self.shared.workers.pool().set_occupancy(self.id, occupancy);
@@ -116,7 +119,7 @@ impl Worker {
     /// Receives messages on `session` until an error occurs or the worker must stop.
     async fn use_session(&self, session: &Session, batcher: &mut Option<Batcher>, backlog: Backlog) -> Next {
         let chain = self.shared.chain();
-        let settler = Settler::new(&self.shared, &chain, self.id, session);
+        let settler = Settler::new(&self.shared, &chain, self.id, session, Source::Consumer);
         let mut receive_loop = ReceiveLoop::new(self, session, &chain, &settler, batcher, backlog);
         let receiving = pin!(receive_loop.run());
         // One scope for all handler calls saves entering it for each message.
@@ -127,6 +130,25 @@ impl Worker {
             drain::leave_session(&self.shared, &settler.window.session);
         }
         next
+    }
+
+    /// Runs a handler's `call`, and lets other workers take the messages that arrive meanwhile.
+    async fn run_call<F: Future>(
+        &self,
+        call: Pin<&mut F>,
+        consumer: &mut Option<ActiveConsumer>,
+        window: &Window,
+        keeps_consumer: bool,
+    ) -> F::Output {
+        if consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog) {
+            self.shared.grow();
+        }
+
+        let released = pin!(self.release_prefetch_if_due(consumer, window, keeps_consumer));
+        match select(call, released).await {
+            Either::Left((output, _)) => output,
+            Either::Right(((), call)) => call.await,
+        }
     }
 
     /// Closes the consumer if its prefetched messages are stuck behind a slow handler. That releases them to other
@@ -142,6 +164,8 @@ impl Worker {
             Box::pin(self.wait_to_release_prefetch(&open.consumer, window, keeps_consumer)).await;
             close_consumer(consumer, window).await;
         }
+        // Without a consumer, this worker cannot notice new messages. Another worker must be free.
+        self.shared.grow();
     }
 
     /// Returns whether the worker may close its consumer merely to spread the load.
@@ -350,6 +374,10 @@ impl Drop for SubscribedGuard {
 impl Drop for Worker {
     fn drop(&mut self) {
         self.shared.workers.update(|pool| pool.remove(self.id));
+        // Only this worker could have ended these waits.
+        self.shared
+            .awaited_retries
+            .forget(|retry| retry.worker == self.id && (retry.is_running || retry.due_at.is_none()));
         // Handler panics are caught earlier. Other panics, for example in a tracing subscriber, must not
         // shrink the pool permanently.
         if std::thread::panicking() && !self.shared.lifecycle.is_stopping() {

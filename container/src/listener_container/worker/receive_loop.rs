@@ -10,7 +10,7 @@ use std::time::Duration;
 use corriere_core::internal::{ClockInternals, ConsumerInternals, DeliveryInternals, DestinationInternals};
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{AcknowledgeMode, Delivery, JmsError, Session};
-use futures_util::future::{Either, select};
+use futures_util::future::Either;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -18,16 +18,17 @@ use super::batcher::Batcher;
 use super::scaling::Backlog;
 use super::{ActiveConsumer, BACKLOG_THRESHOLD, Next, Worker, close_consumer, dispatch, retry};
 use crate::controls::{Admission, Controls, SLOW_ADMISSION};
+use crate::hold::SHORT_HOLD;
 use crate::listener::Shutdown;
 use crate::listener_container::ContainerState;
 use crate::listener_container::settle::report;
-use crate::listener_container::settle::settler::Settler;
+use crate::listener_container::settle::settler::{Settler, Source};
 use crate::listener_container::state::chain::Chain;
 use crate::listener_container::state::pool::Occupancy;
 use crate::listener_container::state::window::{Gathered, Window, WorkerMachine, deliveries_of};
 use crate::middleware::Pause;
 
-/// How often a paused topic listener checks whether its connection is still open.
+/// How often a waiting worker checks whether its connection is still open.
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits until the connection of `session` is lost. A paused worker has to check the connection periodically,
@@ -90,17 +91,11 @@ pub(super) struct ReceiveLoop<'a> {
     is_retrying: bool,
     /// The source that the worker prefers next. Pending retries and new messages take turns, so that neither backlog stops the
     /// other.
-    next_source: NextSource,
+    next_source: Source,
     /// The listener's controls, if they have a limit.
     limits: Option<&'a Controls>,
     /// The admission that `limits` have granted for the message or the pending retry that the worker is about to take.
     admission: Option<Admission>,
-}
-
-#[derive(Clone, Copy, PartialEq)]
-enum NextSource {
-    PendingRetry,
-    Consumer,
 }
 
 /// Waits until `state` has an unseen change, and leaves it unseen.
@@ -135,7 +130,7 @@ impl<'a> ReceiveLoop<'a> {
             is_pool_elastic: false,
             may_have_peers: false,
             is_retrying: false,
-            next_source: NextSource::PendingRetry,
+            next_source: Source::PendingRetry,
             limits: worker.shared.settings.controls.as_deref().filter(|controls| controls.has_limits()),
             admission: None,
         }
@@ -150,6 +145,9 @@ impl<'a> ReceiveLoop<'a> {
                 State::Reviewing | State::Deciding => {}
                 State::Handling(..) | State::Retrying => {
                     self.worker.report(&mut self.occupancy, Occupancy::Occupied);
+                }
+                State::Paused(Some(_)) | State::AwaitingAdmission(_) => {
+                    self.worker.report(&mut self.occupancy, Occupancy::Held);
                 }
                 _ => self.worker.report(&mut self.occupancy, Occupancy::Free),
             }
@@ -225,6 +223,8 @@ impl<'a> ReceiveLoop<'a> {
         match &self.consumer {
             // A paused topic listener still subscribes, so that it misses no messages.
             None if is_paused && !shared.settings.can_release_prefetch() => State::Subscribing,
+            // Only a consumer proves that the listener is ready, so a limit must not delay the first one.
+            None if !self.is_container_paused && !shared.connector.is_established() => State::Subscribing,
             // Under slow limits, subscribing now would take the oldest message away from the worker that is admitted next.
             None if !is_paused => self.slow_limits().map_or(State::Subscribing, State::AwaitingAdmission),
             Some(open)
@@ -237,7 +237,7 @@ impl<'a> ReceiveLoop<'a> {
             Some(open)
                 if self.is_retrying
                     && !is_paused
-                    && (self.next_source == NextSource::PendingRetry || !open.consumer.has_buffered()) =>
+                    && (self.next_source == Source::PendingRetry || !open.consumer.has_buffered()) =>
             {
                 State::Retrying
             }
@@ -256,14 +256,8 @@ impl<'a> ReceiveLoop<'a> {
     async fn pause(&mut self, pause: Option<Pause>) -> State<'a> {
         let settings = &self.worker.shared.settings;
         self.window.flush().await;
-        // Release prefetched queue messages to other consumers, unless the listener is only throttled or that
-        // would reorder them. A topic subscription must stay open.
-        let keeps_messages = match pause {
-            Some(pause) => pause.fault.is_none() || self.worker.would_reorder(self.window),
-            None => self.worker.keeps_groups_in_pause(self.window),
-        };
         let is_closed = self.consumer.as_ref().is_some_and(|open| open.consumer.is_closed());
-        if (!keeps_messages || is_closed) && settings.can_release_prefetch() {
+        if (!self.keeps_messages_during(pause) || is_closed) && settings.can_release_prefetch() {
             close_consumer(&mut self.consumer, self.window).await;
         }
         // Flush batched acks, so that they are not delayed for the whole pause.
@@ -279,11 +273,28 @@ impl<'a> ReceiveLoop<'a> {
                 None => pending().await,
             }
         };
+        let needs_connection = pause.is_some() || !settings.can_release_prefetch();
         tokio::select! {
             () = unseen_change(&mut self.container_state) => State::Deciding,
             () = end_of_pause => State::Deciding,
-            error = connection_loss(self.session), if !settings.can_release_prefetch() => State::Failed(error),
+            error = connection_loss(self.session), if needs_connection => State::Failed(error),
         }
+    }
+
+    /// Returns whether the worker keeps its prefetched messages during the middleware's `pause`, or
+    /// else during the container's pause.
+    fn keeps_messages_during(&self, pause: Option<Pause>) -> bool {
+        let Worker { shared, id } = self.worker;
+        let Some(pause) = pause else { return self.worker.keeps_groups_in_pause(self.window) };
+        if pause.fault.is_some() {
+            return self.worker.would_reorder(self.window);
+        }
+
+        let is_short = pause.until.since(shared.settings.clock.steady()) <= SHORT_HOLD;
+        // A new consumer might not wait for the retry that this one is waiting for.
+        let guards_order =
+            shared.settings.keeps_queue_order() && shared.workers.pool().awaits_redelivery(*id);
+        is_short || guards_order || !self.can_close_freely()
     }
 
     /// Opens a consumer. If there already is one, it is closed first, which returns its buffered messages.
@@ -364,7 +375,7 @@ impl<'a> ReceiveLoop<'a> {
             return self.give_admission_back(State::Deciding);
         }
         let has_pending_retry = self.is_retrying && shared.pending_retries.has_waiting();
-        if has_pending_retry && self.next_source == NextSource::PendingRetry {
+        if has_pending_retry && self.next_source == Source::PendingRetry {
             return State::Retrying;
         }
         let received = if must_subscribe {
@@ -435,7 +446,7 @@ impl<'a> ReceiveLoop<'a> {
         {
             return State::AwaitingAdmission(limits);
         }
-        self.next_source = NextSource::Consumer;
+        self.next_source = Source::Consumer;
         // The pool knows one window for each worker, and the letter needs its own.
         self.window.flush().await;
         if self.slow_limits().is_some() {
@@ -449,15 +460,12 @@ impl<'a> ReceiveLoop<'a> {
             return self.give_admission_back(State::Receiving);
         };
         let admission = self.admission.take();
-        if let Err(error) =
-            retry::handle(shared, self.chain, &self.shutdown, *id, pending_retry, admission).await
-        {
+        let shutdown = self.shutdown.clone();
+        let handled = pin!(retry::handle(shared, self.chain, &shutdown, *id, pending_retry, admission));
+        if let Err(error) = self.worker.run_call(handled, &mut self.consumer, self.window, false).await {
             tracing::warn!(listener = shared.listener.id, %error, "cannot give a retried message to its listener");
         }
         shared.workers.pool().set_window(*id, Some(Arc::clone(&self.settler.window)));
-        // The letter waits for its next attempt elsewhere.
-        shared.workers.pool().on_received(*id);
-        shared.workers.pool().on_handled(*id);
         let may_continue = self.limits.is_none()
             && !self.container_state.has_changed().unwrap_or(true)
             && self.chain.pause(&shared.settings.clock).is_none();
@@ -472,10 +480,9 @@ impl<'a> ReceiveLoop<'a> {
 
     fn retire_if_idle(&self) -> State<'a> {
         let Worker { shared, id } = self.worker;
-        let keep_last_idle = self.consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog);
         if !self.window.has_earlier()
             && !shared.workers.pool().has_local_delay(*id)
-            && shared.workers.update(|pool| pool.retire_idle(*id, keep_last_idle))
+            && shared.workers.update(|pool| pool.retire_idle(*id))
         {
             return State::Leaving(Next::Exit);
         }
@@ -503,27 +510,26 @@ impl<'a> ReceiveLoop<'a> {
                 () = unseen_change(&mut self.container_state) => {}
             }
         }
+        // The broker has already given the messages of a lost connection to other consumers.
+        if !self.session.connection().is_open() && self.worker.shared.settings.outlives_connection() {
+            return State::Failed(ProviderError::ConnectionLost.into());
+        }
         State::Handling(first, (batch.len() > 1).then(|| Arc::new(batch)))
     }
 
     async fn handle(&mut self, delivery: Delivery, batch: Gathered) -> State<'a> {
-        let Worker { shared, id } = self.worker;
+        let shared = &self.worker.shared;
         // The worker has not suspended since it received the message, so no earlier one can have gone back unnoticed.
         let mut admitted = dispatch::admit(shared, self.window, &delivery, &batch, self.admission.take());
-        self.next_source = NextSource::PendingRetry;
+        self.next_source = Source::PendingRetry;
         let _entered = if self.is_retrying {
             Some(Box::pin(shared.pending_retries.enter(deliveries_of(&delivery, &batch))).await)
         } else {
             None
         };
-        let follows_release = self.settler.take_released();
-        if follows_release {
-            shared.workers.pool().on_received(*id);
-        }
+        self.settler.on_received(deliveries_of(&delivery, &batch));
         let has_buffered = self.consumer.as_ref().is_some_and(|open| open.consumer.has_buffered());
-        if self.backlog.is_sustained(has_buffered, admitted.started_at)
-            || self.consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog)
-        {
+        if self.backlog.is_sustained(has_buffered, admitted.started_at) {
             shared.grow();
         }
         // If a retry failed again after its consumer had closed, it would get no delay.
@@ -552,16 +558,8 @@ impl<'a> ReceiveLoop<'a> {
                 delivery,
                 batch
             ));
-            let released =
-                pin!(self.worker.release_prefetch_if_due(&mut self.consumer, self.window, keeps_consumer));
-            match select(handled, released).await {
-                Either::Left((should_yield, _)) => should_yield,
-                Either::Right(((), handled)) => handled.await,
-            }
+            self.worker.run_call(handled, &mut self.consumer, self.window, keeps_consumer).await
         };
-        if follows_release {
-            shared.workers.pool().on_handled(*id);
-        }
         // A blocking handler keeps running after its timeout. It must not join the next message's transaction.
         // Any other session is kept, because closing it would discard the messages of a non-durable subscription.
         let is_in_use = admitted.thread.as_ref().is_some_and(|thread| thread.is_running())

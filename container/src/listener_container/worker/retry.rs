@@ -19,7 +19,7 @@ use crate::controls::Admission;
 use crate::listener::Shutdown;
 use crate::listener_container::retries::loopback::{Attempt, Loopback};
 use crate::listener_container::retries::pending::PendingRetry;
-use crate::listener_container::settle::settler::Settler;
+use crate::listener_container::settle::settler::{Settler, Source};
 use crate::listener_container::state::Shared;
 use crate::listener_container::state::chain::Chain;
 use crate::listener_container::{ContainerState, ListenerContainer};
@@ -64,6 +64,7 @@ impl Retry {
     pub(crate) fn wake_workers(&self) {
         if self.shared.pending_retries.has_waiting() {
             self.shared.lifecycle.wake_workers();
+            self.shared.grow();
         }
     }
 
@@ -111,9 +112,7 @@ pub(crate) async fn handle(
     let deliveries = Vec::from_iter(received.map(Delivery::with_pipelined_ack));
     let Some(delivery) = deliveries.first().cloned() else { return Ok(()) };
     let batch = (deliveries.len() > 1).then(|| Arc::new(deliveries));
-    let mut settler = Settler::new(shared, chain, worker, &session);
-    // A failed retry is not stored again, because the code that has added it keeps the message for its next attempt.
-    settler.stored_retries = None;
+    let settler = Settler::new(shared, chain, worker, &session, Source::PendingRetry);
     let handled = async {
         let mut admitted = dispatch::admit(shared, &settler.window, &delivery, &batch, admission);
         admitted.is_dead_letter = is_dead_letter;

@@ -49,7 +49,8 @@ pub struct ListenerSummary {
     pub state: ContainerState,
     /// Why the listener is not processing messages normally.
     pub problem: Option<String>,
-    /// Whether the listener has a consumer, and would get a new message.
+    /// Whether the listener takes messages as fast as its handlers and its limits allow. It does
+    /// not while it is paused, disconnected or behind an open circuit breaker.
     #[serde(default)]
     pub is_receiving: bool,
     /// What keeps the listener from starting more messages. A pause is reported even if the listener is stopped in this

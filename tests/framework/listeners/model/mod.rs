@@ -7,6 +7,7 @@
 mod driver;
 mod handler;
 mod history;
+mod progress;
 mod rules;
 mod scenario;
 

@@ -227,11 +227,11 @@ impl fmt::Display for Scenario {
     }
 }
 
-fn pick<T: Copy>(random: &mut Random, from: &[T]) -> T {
+pub(super) fn pick<T: Copy>(random: &mut Random, from: &[T]) -> T {
     *random.pick(from)
 }
 
 /// Returns about a third of `items`.
-fn subset<T: Copy>(random: &mut Random, items: &[T]) -> Vec<T> {
+pub(super) fn subset<T: Copy>(random: &mut Random, items: &[T]) -> Vec<T> {
     items.iter().copied().filter(|_| random.one_in(3)).collect()
 }
