@@ -66,6 +66,8 @@ pub enum HoldReason {
     BackPressure,
     /// Every worker has a handler that has run for longer than `stall_threshold`.
     Stalled,
+    /// A message that may have crashed a process must run alone, so free workers stay idle.
+    CrashSuspect,
     /// The application's own middleware has paused the listener, or a later release has given a reason that this one lacks.
     #[serde(other)]
     Other,

@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
 use corriere::prelude::*;
-use corriere_container::listener_container::Suspend;
+use corriere_container::listener_container::{HoldReason, Suspend};
 use corriere_core::internal::ConsumerInternals;
 use corriere_core::{AcknowledgeMode, Destination};
 use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::log_capture::LogCapture;
 use corriere_tests::process::KillOnDrop;
-use lapin::options::QueueDeclareOptions;
+use lapin::options::{BasicGetOptions, BasicRejectOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 
 use crate::peer::{Peer, eventually, next, or_timeout, send_text, shared_rabbitmq, wait_until, with_timeout};
@@ -458,6 +458,31 @@ async fn message_that_crashes_the_process_is_saved_from_a_low_delivery_limit() {
     fill(&peer, &queue, 51).await;
     let url = format!("{}?rabbitmq.deliveryLimit=3", peer.url());
     assert_only_the_crasher_is_dead_lettered(&peer, &url, &queue, 0, ("ack", "auto")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn suspect_that_runs_alone_shows_as_a_hold() {
+    static JOB_MAY_END: tokio::sync::Notify = tokio::sync::Notify::const_new();
+    let peer = Peer::rabbitmq();
+    let queue = limited_queue(&peer, "alone", 20, 1).await;
+    let channel = raw_channel(&peer).await;
+    // Each return doubles the time for which the message runs alone.
+    for _ in 0..8 {
+        wait_for_ready(&peer, queue.name(), 1).await;
+        let message =
+            channel.basic_get(queue.name().into(), BasicGetOptions::default()).await.unwrap().unwrap();
+        message.reject(BasicRejectOptions { requeue: true }).await.unwrap();
+    }
+
+    let listener = ListenerDef::new("orders", async |_: u32| JOB_MAY_END.notified().await);
+    let app = start(&peer, &queue, listener.set("concurrency", "2-2")).await;
+    let hold = || app.listener_registry().get("orders").unwrap().status().hold.map(|hold| hold.reason);
+    wait_until("the listener names the hold", || hold() == Some(HoldReason::CrashSuspect)).await;
+
+    JOB_MAY_END.notify_one();
+    wait_until("the hold has ended", || hold().is_none()).await;
+    or_timeout(app.stop()).await;
 }
 
 /// Restarts a service until it has handled all of `0..=50` but `fatal`.

@@ -67,6 +67,7 @@ const HOLD_LABELS = {
   shared_concurrency: "At shared limit",
   blocking_retry: "Awaits a retry",
   retry_window_full: "Full of retries",
+  crash_suspect: "Isolating a crash suspect",
   back_pressure: "Back pressure",
   stalled: "Stalled",
 };

@@ -181,6 +181,12 @@ impl DeliverySink for Sink {
                     buffer.state.lock().is_full_of_retries = is_full;
                 }
             }
+            Event::IsolationChanged { subscription, is_isolating } => {
+                let buffers = self.buffers.read();
+                if let Some(buffer) = buffers.get(&subscription) {
+                    buffer.state.lock().is_isolating = is_isolating;
+                }
+            }
             Event::HealthChanged { subscription, problem } => {
                 if let Some(buffer) = self.open_or_closed_buffer(subscription) {
                     buffer.state.lock().problem = problem;
@@ -227,6 +233,8 @@ struct BufferState {
     is_complete: bool,
     /// See [`Event::RetryWindowChanged`].
     is_full_of_retries: bool,
+    /// See [`Event::IsolationChanged`].
+    is_isolating: bool,
     /// See [`Event::HealthChanged`].
     problem: Option<ConsumerProblem>,
     /// The delivery numbers of the revoked messages. See [`Event::Revoked`].
@@ -333,6 +341,11 @@ impl Buffer {
         state.is_full_of_retries && state.close_reason.is_none()
     }
 
+    pub(super) fn is_isolating(&self) -> bool {
+        let state = self.state.lock();
+        state.is_isolating && state.close_reason.is_none()
+    }
+
     /// Returns whether there is a next delivery, and `accepts` refuses it.
     pub(super) fn next_is_refused_by(&self, accepts: impl Fn(&Dispatch) -> bool) -> bool {
         self.state.lock().queue.front().is_some_and(|next| !accepts(next))
@@ -368,6 +381,7 @@ impl Buffer {
     fn clear(&self) {
         let mut state = self.state.lock();
         state.is_full_of_retries = false;
+        state.is_isolating = false;
         state.problem = None;
         state.queue.clear();
         self.len.store(0, Ordering::Release);

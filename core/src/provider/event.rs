@@ -115,6 +115,14 @@ pub enum Event {
         /// Whether the window is full now.
         is_full: bool,
     },
+    /// Messages wait because a message that may have crashed a process must run alone, or they no
+    /// longer do. Sent when that changes.
+    IsolationChanged {
+        /// The consumer's subscription.
+        subscription: SubscriptionId,
+        /// Whether messages wait now.
+        is_isolating: bool,
+    },
     /// A consumer has a new problem, or no longer has one. The provider keeps trying to recover.
     HealthChanged {
         /// The consumer's subscription.

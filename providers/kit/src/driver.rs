@@ -392,6 +392,12 @@ pub trait Receiver: Send + 'static {
         false
     }
 
+    /// Returns `true` while the receiver itself holds messages back, to find a message that crashes
+    /// the process. The listener reports a hold meanwhile. Default: `false`.
+    fn is_isolating(&self) -> bool {
+        false
+    }
+
     /// Returns `true` to stay open without consumers, because opening is slow and a template's next receive may
     /// follow. The kit asks again each time that [`Self::receive`] returns.
     fn lingers(&self) -> bool {

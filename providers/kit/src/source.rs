@@ -359,6 +359,7 @@ impl<L: Link> Task<L> {
         self.extend_if_due().await?;
         self.release_if_due().await?;
         self.receiver.adjust(&mut self.window).await?;
+        self.window.report_isolation(self.receiver.is_isolating());
         self.deliver();
         self.set_timers();
         self.report_stuck_letters();

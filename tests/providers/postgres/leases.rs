@@ -1,5 +1,7 @@
 //! What happens to claimed messages when their process is slow, stops or dies.
 
+use ::corriere::listener_container::HoldReason;
+
 use super::*;
 
 #[tokio::test]
@@ -49,6 +51,48 @@ async fn message_that_kills_its_process_is_dead_lettered_and_prefetched_ones_los
     let (container, calls) = listen(&survivor, ONE_ATTEMPT, "1");
     assert_eq!(calls.wait_for(1).await, [nth("innocent", 2)]);
     assert_eq!(text(&survivor.dead_letters(&jobs(), 1).await[0]), "crasher");
+    or_timeout(container.stop()).await;
+}
+
+/// Lets a process die with a message that has one attempt left after `failures`. Returns a listener
+/// in another process, which is running a long job.
+async fn survivor_of_a_crash(schema: Schema, failures: u32) -> (ListenerContainer, Calls) {
+    let (process, proxy) = schema.mortal_process().await;
+    send(&process, ["claimed", "hang"]).await;
+    schema.sql(&format!(
+        "UPDATE queue_messages SET failures = {failures} WHERE id = (SELECT min(id) FROM queue_messages)"
+    ));
+    let dead = consumer(&process, 0).await;
+    next(&dead).await;
+
+    let options = format!("jms.redeliveryPolicy.maximumRedeliveries={failures}");
+    let (container, calls) = listen(&schema.process(""), &options, "2-8");
+    assert_eq!(calls.wait_for(1).await, [first("hang")]);
+    proxy.go_offline();
+    (container, calls)
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn crash_of_a_peer_does_not_stop_a_listener_without_retries() {
+    let schema = Schema("peer_crash");
+    let (container, calls) = survivor_of_a_crash(schema, 0).await;
+    assert_eq!(calls.wait_for(2).await[1], nth("claimed", 2));
+
+    send(&schema.process(""), ["new"; 100]).await;
+    calls.wait_for(102).await;
+    or_timeout(container.stop()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn suspect_that_waits_to_run_alone_shows_as_a_hold() {
+    let (container, calls) = survivor_of_a_crash(Schema("waiting_suspect"), 1).await;
+    wait_until("the listener names the hold", || {
+        container.status().hold.is_some_and(|hold| hold.reason == HoldReason::CrashSuspect && !hold.is_fault)
+    })
+    .await;
+    assert_eq!(calls.all(), [first("hang")]);
     or_timeout(container.stop()).await;
 }
 

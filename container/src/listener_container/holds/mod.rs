@@ -123,6 +123,11 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
     }
     let awaited_limit = settings.controls.as_deref().and_then(Controls::awaited_limit);
     holds.extend(awaited_limit.map(|reason| hold_of_limit(reason, &settings.options)));
+    if windows.iter().any(|window| window.is_isolating()) {
+        let description = "a message that may have crashed a process must run alone, so other \
+            messages wait for the running handlers";
+        holds.push(Hold { is_fault: status.stalled > 0, ..Hold::new(HoldReason::CrashSuspect, description) });
+    }
     holds
 }
 

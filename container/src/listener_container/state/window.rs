@@ -299,6 +299,11 @@ impl Window {
         self.machine.try_lock_for(STATUS_TIMEOUT).is_some_and(|_machine| self.session.is_full_of_retries())
     }
 
+    /// Returns whether the provider holds messages back, so that a crash suspect can run alone.
+    pub(crate) fn is_isolating(&self) -> bool {
+        self.machine.try_lock_for(STATUS_TIMEOUT).is_some_and(|_machine| self.session.is_isolating())
+    }
+
     /// Returns what the provider reports about the health of the worker's consumer.
     pub(crate) fn problem(&self) -> Option<ConsumerProblem> {
         let mut machine = self.machine.try_lock_for(STATUS_TIMEOUT)?;

@@ -599,6 +599,10 @@ impl Receiver for KafkaReceiver {
         true
     }
 
+    fn is_isolating(&self) -> bool {
+        self.partitions.iter().any(Partition::awaits_suspects)
+    }
+
     fn lingers(&self) -> bool {
         !self.subscription.destination.is_topic() && self.last_used.elapsed() < LINGER
     }

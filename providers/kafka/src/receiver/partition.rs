@@ -264,6 +264,13 @@ impl Partition {
         self.followers.is_stuck() || (self.ledger.is_full() && self.progress.has_stood_still)
     }
 
+    /// Returns `true` if the next record waits because only a few suspects may run at a time.
+    pub(super) fn awaits_suspects(&self) -> bool {
+        self.waiting.is_some()
+            && self.ledger.has_suspects()
+            && (self.ledger.is_isolating() || self.ledger.awaits_settlement())
+    }
+
     /// Returns `true` if a record below `end` can be delivered without waiting for the application.
     pub(super) fn has_records_below(&self, end: i64) -> bool {
         let is_blocked = self.is_revoked || self.followers.is_full() || self.ledger.awaits_settlement();

@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use corriere::listener_container::HoldReason;
 use corriere::prelude::*;
 use corriere_core::internal::ConsumerInternals;
 use parking_lot::Mutex;
@@ -48,6 +49,16 @@ fn assert_key_order(mut handled: Vec<u32>, count: u32) {
     expected.sort_by_key(|number| number % KEYS);
     handled.sort_by_key(|number| number % KEYS);
     assert_eq!(handled, expected);
+}
+
+/// Commits the beginning of the first partition of the queue `name`, with `metadata`.
+async fn commit_as_predecessor(name: &str, metadata: &str) {
+    let mut commit = TopicPartitionList::new();
+    let mut entry = commit.add_partition(name, 0);
+    entry.set_offset(Offset::Offset(0)).unwrap();
+    entry.set_metadata(metadata);
+    let predecessor: BaseConsumer = native_client(&format!("corriere.queue.{name}")).create().unwrap();
+    wait_until("the commit is stored", || predecessor.commit(&commit, CommitMode::Sync).is_ok()).await;
 }
 
 async fn wait_for_commit(name: &str, offset: i64) {
@@ -337,12 +348,8 @@ async fn workers_still_run_in_parallel_after_two_kills() {
     create_topics(&["killed"], 1).await;
     fill("killed", 0, (0..500).map(|number| (number.to_string(), number)));
     // What a process leaves behind that was killed while it repeated the records of a killed one.
-    let mut commit = TopicPartitionList::new();
-    let mut entry = commit.add_partition("killed", 0);
-    entry.set_offset(Offset::Offset(0)).unwrap();
-    entry.set_metadata(r#"corriere:{"offset":0,"claim":200,"crashes":1,"suspect_end":500}"#);
-    let predecessor: BaseConsumer = native_client("corriere.queue.killed").create().unwrap();
-    wait_until("the commit is stored", || predecessor.commit(&commit, CommitMode::Sync).is_ok()).await;
+    commit_as_predecessor("killed", r#"corriere:{"offset":0,"claim":200,"crashes":1,"suspect_end":500}"#)
+        .await;
 
     let handler = async |number: u32, headers: Headers| {
         assert_eq!(headers.redelivered(), number < 200);
@@ -353,6 +360,29 @@ async fn workers_still_run_in_parallel_after_two_kills() {
         start(&url(""), ListenerDef::new("killed", handler).queue("killed").set("concurrency", "4-4")).await;
     wait_for_commit("killed", 500).await;
     assert_eq!(RUNNING.load(Ordering::Relaxed), 500);
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn suspect_that_waits_to_run_alone_shows_as_a_hold() {
+    static JOBS_MAY_END: Semaphore = Semaphore::const_new(0);
+    create_topics(&["alone"], 1).await;
+    fill("alone", 0, (0..2).map(|number| (number.to_string(), number)));
+    commit_as_predecessor("alone", r#"corriere:{"offset":0,"claim":2,"crashes":2,"suspect_end":2}"#).await;
+
+    let listener = ListenerDef::new("alone", async |_: u32| drop(JOBS_MAY_END.acquire().await));
+    let listener = listener.queue("alone").set("concurrency", "2-2").set("stall_threshold", "100ms");
+    let app = start(&url(""), listener).await;
+    let container = app.listener_registry().get("alone").unwrap();
+    wait_until("the hold degrades the listener", || {
+        container.status().hold.is_some_and(|hold| hold.reason == HoldReason::CrashSuspect && hold.is_fault)
+    })
+    .await;
+
+    JOBS_MAY_END.add_permits(1);
+    wait_for_commit("alone", 2).await;
+    wait_until("the hold has ended", || container.status().hold.is_none()).await;
     or_timeout(app.stop()).await;
 }
 

@@ -46,6 +46,8 @@ pub(super) struct Consumer<T> {
     throttled: Vec<(Instant, u64)>,
     /// Whether the consumer has been told that retries have filled the window.
     is_told_full: bool,
+    /// Whether the consumer has been told that messages wait for a suspect.
+    is_told_isolating: bool,
     epoch: u32,
     last_number: u64,
     /// The dispatched messages that the application is not known to have received, with their delivery numbers.
@@ -68,6 +70,7 @@ impl<T> Consumer<T> {
             blocked_until: None,
             throttled: Vec::new(),
             is_told_full: false,
+            is_told_isolating: false,
             epoch: 0,
             last_number: 0,
             prefetched: VecDeque::new(),
@@ -127,9 +130,10 @@ impl<T> Consumer<T> {
 
     fn suspects(&self, entry: &Entry<T>) -> bool {
         let requeues = entry.incoming.requeues.saturating_sub(SUSPECT_MARGIN);
-        let is_last_attempt = self.policy.is_exhausted(entry.attempts.failures().saturating_add(1));
-        (requeues > 0 && self.policy.is_exhausted(requeues))
-            || (entry.incoming.was_in_crash && is_last_attempt)
+        let failures = entry.attempts.failures();
+        // Without retries, every message that a dead process had prefetched has its last attempt.
+        let is_last_retry = failures > 0 && self.policy.is_exhausted(failures.saturating_add(1));
+        (requeues > 0 && self.policy.is_exhausted(requeues)) || (entry.incoming.was_in_crash && is_last_retry)
     }
 
     fn mark_delivered(&mut self, last: u64) {
@@ -403,6 +407,16 @@ impl<T> Window<T> {
                 waiting = self.backlog.waiting(),
                 "too many messages wait for retries in this process; the others now wait behind them"
             );
+        }
+    }
+
+    /// Tells the consumers whether the window or the receiver holds messages back for a suspect.
+    pub(crate) fn report_isolation(&mut self, is_receiver_isolating: bool) {
+        let is_isolating = self.is_held_up || is_receiver_isolating;
+        for (&subscription, consumer) in &mut self.consumers {
+            if replace(&mut consumer.is_told_isolating, is_isolating) != is_isolating {
+                self.events.push(Event::IsolationChanged { subscription, is_isolating });
+            }
         }
     }
 

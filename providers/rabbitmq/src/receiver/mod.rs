@@ -178,6 +178,10 @@ impl Receiver for RabbitReceiver {
         (self.reader.prefetch() > prefetch && is_unused) || self.holds_too_many(window)
     }
 
+    fn is_isolating(&self) -> bool {
+        matches!(self.returns.fetch_mode, FetchMode::Isolating(_))
+    }
+
     fn keeps_messages(&self) -> bool {
         !self.subscription.is_private() && !self.subscription.destination.is_temporary()
     }

@@ -161,6 +161,12 @@ impl OwnedSession {
         self.inner().state.lock().subscriptions.values().any(|tracker| tracker.buffer.is_full_of_retries())
     }
 
+    /// Returns whether the provider holds messages back, so that a crash suspect can run alone.
+    #[must_use]
+    pub fn is_isolating(&self) -> bool {
+        self.inner().state.lock().subscriptions.values().any(|tracker| tracker.buffer.is_isolating())
+    }
+
     /// Waits for the next message of `consumer`, and receives it without an ack if `accepts` agrees. Returns `None` if it does
     /// not, or if the consumer has closed or failed. Cancel safe.
     pub async fn receive_if(
