@@ -10,17 +10,18 @@ use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::ProviderError;
 use corriere_provider_kit::{Context, Subscription};
 use parking_lot::Mutex;
-use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication, TopicResult};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::{ClientConfig, Offset};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::blocking::{self, Detached};
 use crate::error::{self, Operation};
 use crate::names;
 use crate::oauth::{self, AdminRequest, Tokens};
-use crate::producer::{Errors, Producer};
+use crate::observer::Observer;
+use crate::producer::{Errors, MetadataSource, Producer};
 use crate::settings::{DEFAULT_MAX_RECORD_BYTES, Settings};
 
 /// The time after which a request is repeated, so that it can reach another node.
@@ -73,15 +74,13 @@ pub(crate) enum Lane {
 }
 
 pub(crate) struct Cluster {
-    context: Arc<Context>,
+    pub(crate) context: Arc<Context>,
     pub(crate) settings: Settings,
     pub(crate) properties: ClientConfig,
     pub(crate) tokens: Option<Arc<Tokens>>,
-    /// The client for requests until there is a producer. This client needs no permission of its own.
-    ///
-    /// Queries for offsets use it, and never a client that sends or fetches. When a leader changes, such a query frees
-    /// metadata that librdkafka reads without a lock while it handles the answer to a send or a fetch.
-    observer: Arc<Producer>,
+    /// The client for offsets, and for metadata until there is a producer. This client needs no
+    /// permission of its own.
+    observer: Arc<Observer>,
     /// Each is created by its first record, because Kafka refuses an idempotent producer to a user who only reads.
     producers: Mutex<HashMap<Lane, Arc<Producer>>>,
     /// The topics that have been declared or looked up, and when.
@@ -101,7 +100,7 @@ impl Cluster {
         let options = context.options();
         let properties = settings.properties(options).await?;
         let tokens = settings.tokens(options).await?;
-        let created = Producer::create(without_idempotence(&properties), tokens.clone()).await;
+        let created = Observer::create(properties.clone(), tokens.clone()).await;
         let (observer, errors) = created.map_err(|error| settings.unreachable(error.to_string()))?;
         let producers = Default::default();
         let known_topics = Default::default();
@@ -172,7 +171,7 @@ impl Cluster {
         self.drop_denied_producers();
         let producers = self.producers.lock();
         for producer in producers.values() {
-            if let Some((_, reason)) = producer.client().fatal_error()
+            if let Some((_, reason)) = producer.fatal_error()
                 && !producer.is_denied()
             {
                 return Some(reason);
@@ -198,7 +197,7 @@ impl Cluster {
             properties.remove("compression.codec").remove("compression.level");
             properties.set("compression.type", "zstd").set("batch.num.messages", "1");
         }
-        let (producer, _) = Producer::create(properties, self.tokens.clone()).await?;
+        let producer = Producer::create(properties, self.tokens.clone()).await?;
         // Two producers could reorder the records of one sender.
         Ok(Arc::clone(self.producers.lock().entry(lane).or_insert(producer)))
     }
@@ -209,8 +208,11 @@ impl Cluster {
     }
 
     /// Returns the client for a request. The producer's own answers prove that it works, and refresh what it knows.
-    fn requester(&self) -> Arc<Producer> {
-        Arc::clone(self.producers.lock().get(&Lane::Ordinary).unwrap_or(&self.observer))
+    fn requester(&self) -> Arc<dyn MetadataSource> {
+        match self.producers.lock().get(&Lane::Ordinary) {
+            Some(producer) => Arc::<Producer>::clone(producer),
+            None => Arc::<Observer>::clone(&self.observer),
+        }
     }
 
     async fn probe(&self) -> KafkaResult<()> {
@@ -223,8 +225,11 @@ impl Cluster {
             return Vec::new();
         }
         // This request also tells the observer the current leaders.
-        let leaders =
-            find_leaders(Arc::clone(&self.observer), topic).await.ok().flatten().unwrap_or_default();
+        let leaders = find_leaders(Arc::<Observer>::clone(&self.observer), topic)
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or_default();
         let mut by_leader: HashMap<i32, Vec<i32>> = HashMap::new();
         for partition in partitions {
             if let Some(&leader) = leaders.get(partition)
@@ -237,11 +242,10 @@ impl Cluster {
         let queries = Vec::from_iter(by_leader.into_values().map(|ids| {
             let observer = Arc::clone(&self.observer);
             let topic = topic.to_owned();
-            let fetch = move |partition: i32| {
-                let (_, end) = observer.client().fetch_watermarks(&topic, partition, REQUEST_TIMEOUT).ok()?;
-                Some((partition, end))
-            };
-            blocking::start(move || Vec::from_iter(ids.into_iter().map_while(fetch)))
+            blocking::start(move || {
+                let ends = observer.offsets(&topic, &ids, Offset::End, REQUEST_TIMEOUT);
+                Vec::from_iter(ids.into_iter().zip(ends.unwrap_or_default()))
+            })
         }));
         let mut ends = HashMap::new();
         for query in queries {
@@ -252,14 +256,16 @@ impl Cluster {
 
     /// Returns the offsets that each partition still has. A missing topic has no partitions.
     pub(crate) async fn log_ranges(self: &Arc<Self>, topic: &str) -> KafkaResult<Vec<Range<i64>>> {
-        let partitions = count_partitions(Arc::clone(&self.observer), topic).await?.unwrap_or(0);
+        let partitions = count_partitions(Arc::<Observer>::clone(&self.observer), topic).await?.unwrap_or(0);
         let observer = Arc::clone(&self.observer);
         let topic = topic.to_owned();
-        let fetch = move |partition: i32| -> KafkaResult<Range<i64>> {
-            let (start, end) = observer.client().fetch_watermarks(&topic, partition, REQUEST_TIMEOUT)?;
-            Ok(start..end)
-        };
-        blocking::run(move || (0..partitions).map(fetch).collect()).await
+        blocking::run(move || {
+            let ids = Vec::from_iter(0..partitions);
+            let starts = observer.offsets(&topic, &ids, Offset::Beginning, REQUEST_TIMEOUT)?;
+            let ends = observer.offsets(&topic, &ids, Offset::End, REQUEST_TIMEOUT)?;
+            Ok(starts.into_iter().zip(ends).map(|(start, end)| start..end).collect())
+        })
+        .await
     }
 
     async fn look_up(self: &Arc<Self>, topic: &str) -> KafkaResult<Option<i32>> {
@@ -474,7 +480,7 @@ impl Cluster {
         let known = self.known_topics.lock().keys().next().cloned();
         blocking::run(move || {
             let topic = known.as_deref().unwrap_or(PROBE_TOPIC);
-            let metadata = requester.client().fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
+            let metadata = requester.metadata(topic, REQUEST_TIMEOUT)?;
             Ok(metadata.brokers().iter().map(|node| (node.host().to_owned(), node.port() as u16)).collect())
         })
         .await
@@ -490,15 +496,18 @@ impl Cluster {
 }
 
 /// Returns the number of partitions, or `None` if the node that answers does not know the topic.
-async fn count_partitions(requester: Arc<Producer>, topic: &str) -> KafkaResult<Option<i32>> {
+async fn count_partitions(requester: Arc<dyn MetadataSource>, topic: &str) -> KafkaResult<Option<i32>> {
     Ok(find_leaders(requester, topic).await?.map(|leaders| leaders.len() as i32))
 }
 
 /// Returns the leader of each partition, which is negative if there is none, or `None` for an unknown topic.
-async fn find_leaders(requester: Arc<Producer>, topic: &str) -> KafkaResult<Option<HashMap<i32, i32>>> {
+async fn find_leaders(
+    requester: Arc<dyn MetadataSource>,
+    topic: &str,
+) -> KafkaResult<Option<HashMap<i32, i32>>> {
     let topic = topic.to_owned();
     blocking::run(move || {
-        let metadata = requester.client().fetch_metadata(Some(&topic), REQUEST_TIMEOUT)?;
+        let metadata = requester.metadata(&topic, REQUEST_TIMEOUT)?;
         let Some(entry) = metadata.topics().first() else { return Ok(None) };
         match entry.error().map(Code::from) {
             None => Ok(Some(entry.partitions().iter().map(|it| (it.id(), it.leader())).collect())),

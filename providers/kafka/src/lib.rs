@@ -13,6 +13,7 @@ mod error;
 mod link;
 mod names;
 mod oauth;
+mod observer;
 mod producer;
 mod receiver;
 mod record;

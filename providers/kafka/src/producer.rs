@@ -1,12 +1,13 @@
-//! A client that sends records, or only asks for metadata.
+//! A client that sends records. It offers no query for offsets, which could crash the process.
 
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rdkafka::client::{Client, OAuthToken};
+use rdkafka::client::OAuthToken;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::metadata::Metadata;
 use rdkafka::producer::{BaseRecord, DeliveryResult, Producer as _, ProducerContext, ThreadedProducer};
 use rdkafka::{ClientConfig, ClientContext, Message as _};
 use tokio::sync::{mpsc, oneshot};
@@ -22,28 +23,33 @@ const FULL_BUFFER_DELAY: Duration = Duration::from_millis(10);
 /// The errors of a client, each with its description.
 pub(crate) type Errors = mpsc::UnboundedReceiver<(KafkaError, String)>;
 
+/// A client that can describe the cluster.
+pub(crate) trait MetadataSource: Send + Sync {
+    /// Asks for the nodes, and for the partitions of `topic`. This method blocks.
+    fn metadata(&self, topic: &str, timeout: Duration) -> KafkaResult<Metadata>;
+}
+
 pub(crate) struct Producer(Detached<ThreadedProducer<Events>>);
 
 impl Producer {
-    /// Creates a client. It logs its warnings only after the channel for its errors has been dropped.
     pub(crate) async fn create(
         properties: ClientConfig,
         tokens: Option<Arc<Tokens>>,
-    ) -> KafkaResult<(Arc<Self>, Errors)> {
-        let (sender, errors) = mpsc::unbounded_channel();
-        let events = Events { errors: sender, tokens };
+    ) -> KafkaResult<Arc<Self>> {
+        let (events, _) = Events::new(tokens);
         let client = blocking::run(move || properties.create_with_context(events).map(Detached::new)).await?;
-        Ok((Arc::new(Self(client)), errors))
+        Ok(Arc::new(Self(client)))
     }
 
-    pub(crate) fn client(&self) -> &Client<Events> {
-        self.0.client()
+    /// Returns why the client has stopped for good.
+    pub(crate) fn fatal_error(&self) -> Option<(Code, String)> {
+        self.0.client().fatal_error()
     }
 
     /// Returns `true` if the client has stopped for good because its user may not write to any topic. Kafka tells an
     /// idempotent producer so when it starts.
     pub(crate) fn is_denied(&self) -> bool {
-        self.client().fatal_error().is_some_and(|(code, _)| error::is_denial(code))
+        self.fatal_error().is_some_and(|(code, _)| error::is_denial(code))
     }
 
     /// Puts `record` into the buffer, and returns the channel for its offset.
@@ -74,10 +80,23 @@ impl Producer {
     }
 }
 
-/// The client's callbacks.
+impl MetadataSource for Producer {
+    fn metadata(&self, topic: &str, timeout: Duration) -> KafkaResult<Metadata> {
+        self.0.client().fetch_metadata(Some(topic), timeout)
+    }
+}
+
+/// The callbacks of a producer or an observer.
 pub(crate) struct Events {
     errors: mpsc::UnboundedSender<(KafkaError, String)>,
     tokens: Option<Arc<Tokens>>,
+}
+
+impl Events {
+    pub(crate) fn new(tokens: Option<Arc<Tokens>>) -> (Self, Errors) {
+        let (sender, errors) = mpsc::unbounded_channel();
+        (Self { errors: sender, tokens }, errors)
+    }
 }
 
 impl ClientContext for Events {

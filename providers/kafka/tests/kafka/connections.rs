@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
 
 use corriere::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -10,12 +11,17 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 use tokio::task::{JoinHandle, JoinSet};
 
+use crate::partitions::fill;
 use crate::support::fixture::Kafka;
-use crate::support::{SERVER, connect, next_text, or_timeout, problem, queue, send, start, url, wait_until};
+use crate::support::{
+    SERVER, connect, create_topics, next_text, or_timeout, problem, queue, send, start, url, wait_for_lag,
+    wait_until,
+};
 
 /// The keys of the requests that go to a group's coordinator, other than the one that finds it.
 const GROUP_REQUESTS: [i16; 6] = [8, 9, 11, HEARTBEAT, 13, 14];
 const HEARTBEAT: i16 = 12;
+const LIST_OFFSETS: i16 = 2;
 
 /// The node advertises only one port for a proxy.
 static PROXY_PORT: Mutex<()> = Mutex::const_new(());
@@ -25,6 +31,9 @@ struct ProxyState {
     /// Whether a request to a coordinator ends its connection.
     hides_coordinator: AtomicBool,
     has_seen_heartbeat: AtomicBool,
+    offset_queries: AtomicU32,
+    /// The time for which each request is delayed.
+    latency: Duration,
 }
 
 async fn start_proxy(state: Arc<ProxyState>) -> JoinHandle<()> {
@@ -50,6 +59,8 @@ async fn relay(mut client: TcpStream, state: Arc<ProxyState>) -> io::Result<()> 
             if GROUP_REQUESTS.contains(&key) && state.hides_coordinator.load(Ordering::Relaxed) {
                 return io::Result::Ok(());
             }
+            state.offset_queries.fetch_add(u32::from(key == LIST_OFFSETS), Ordering::Relaxed);
+            tokio::time::sleep(state.latency).await;
             to_node.write_all(&[&length.to_be_bytes()[..], &request].concat()).await?;
         }
     };
@@ -91,6 +102,31 @@ async fn idle_connection_ends_when_the_cluster_is_unreachable() {
     wait_until("the connection has ended", || !connection.is_open()).await;
     let error = connect(&url).await.unwrap_err().to_string();
     assert!(error.contains("Connection refused"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn offsets_of_a_distant_topic_are_not_queried_one_partition_at_a_time() {
+    create_topics(&["distant"], 128).await;
+    fill("distant", 127, (0..3).map(|number| ("key".to_owned(), number)));
+    let _turn = PROXY_PORT.lock().await;
+    let state = Arc::new(ProxyState { latency: Duration::from_millis(80), ..ProxyState::default() });
+    let proxy = start_proxy(Arc::clone(&state)).await;
+
+    let proxied = url("").replace(&SERVER.kafka.servers(), &format!("127.0.0.1:{}", SERVER.proxy_port));
+    let listener = ListenerDef::new("distant", async |_: u32| std::future::pending::<()>().await);
+    let app = start(&proxied, listener.queue("distant").set("shutdown_timeout", "10ms")).await;
+    wait_until("the handler runs", || app.listener_registry().get("distant").unwrap().status().busy == 1)
+        .await;
+    // The lag comes from the survey that also proves the listener's health.
+    wait_for_lag("distant", 3).await;
+    let queries = state.offset_queries.load(Ordering::Relaxed);
+    assert!(queries < 128, "{queries} queries");
+    wait_until("the listener is up", || problem(&app, "distant").is_none()).await;
+
+    or_timeout(app.stop()).await;
+    proxy.abort();
+    _ = proxy.await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
