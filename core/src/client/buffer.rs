@@ -205,6 +205,10 @@ impl DeliverySink for Sink {
             | Event::BrokersListed { .. } => {}
         }
     }
+
+    fn withdraw(&self, subscription: SubscriptionId, numbers: &[u64]) -> Vec<u64> {
+        self.buffers.read().get(&subscription).map(|buffer| buffer.withdraw(numbers)).unwrap_or_default()
+    }
 }
 
 /// A consumer's prefetched messages that have not been delivered to the application yet.
@@ -394,6 +398,27 @@ impl Buffer {
         state.queue.clear();
         self.len.store(0, Ordering::Release);
         state.epoch = state.epoch.wrapping_add(1);
+    }
+
+    /// See [`DeliverySink::withdraw`].
+    fn withdraw(&self, numbers: &[u64]) -> Vec<u64> {
+        let mut withdrawn = Vec::new();
+        let mut state = self.state.lock();
+        state.queue.retain(|dispatch| {
+            let is_withdrawn = numbers.binary_search(&dispatch.number).is_ok();
+            if is_withdrawn {
+                withdrawn.push(dispatch.number);
+            }
+            !is_withdrawn
+        });
+        self.len.store(state.queue.len(), Ordering::Release);
+        drop(state);
+
+        // A receiver that has refused the first delivery may accept the delivery behind it.
+        if !withdrawn.is_empty() {
+            self.wake_all();
+        }
+        withdrawn
     }
 
     /// Closes and clears the buffer. If called twice, the first reason wins.

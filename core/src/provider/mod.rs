@@ -63,6 +63,7 @@ pub use subscription_kind::{ListedSubscription, SHARED_CLIENT_ID, SubscriptionKi
 pub use waiting_retry::{RetryChange, RetryRequest, WaitingRetry};
 
 use crate::destination::Destination;
+use crate::id::SubscriptionId;
 use crate::internal::{CursorInternals, DestinationRoutingInternals};
 use crate::message::Message;
 use crate::redelivery::RedeliveryPolicy;
@@ -222,4 +223,12 @@ pub trait DeliverySink: Debug + Send + Sync {
 
     /// Handles a connection event.
     fn notify(&self, event: Event);
+
+    /// Discards the deliveries among `numbers` that the application has not received yet, and
+    /// returns their numbers. The client never settles a discarded delivery. Both lists ascend.
+    ///
+    /// The default discards nothing, which suits a sink that has passed its deliveries on.
+    fn withdraw(&self, _subscription: SubscriptionId, _numbers: &[u64]) -> Vec<u64> {
+        Vec::new()
+    }
 }

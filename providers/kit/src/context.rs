@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use corriere_core::Destination;
 use corriere_core::panic::catch_panic;
 use corriere_core::provider::{
     ConnectOptions, DeliverySink, Dispatch, Event, ProviderError, SHARED_CLIENT_ID, SubscriptionKind,
 };
+use corriere_core::{Destination, SubscriptionId};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -89,6 +89,14 @@ impl Context {
             && let Some(sink) = &*self.sink.lock()
         {
             sink.deliver(batch);
+        }
+    }
+
+    /// See [`DeliverySink::withdraw`].
+    pub(crate) fn withdraw(&self, subscription: SubscriptionId, numbers: &[u64]) -> Vec<u64> {
+        match &*self.sink.lock() {
+            Some(sink) if !numbers.is_empty() => sink.withdraw(subscription, numbers),
+            _ => Vec::new(),
         }
     }
 

@@ -388,11 +388,11 @@ impl KafkaReceiver {
         self.member.as_deref().map_or(Ok(()), Member::complete_rebalance)
     }
 
-    /// Stops delivering from the partitions `ids`, and hands them over once the workers have finished with them.
+    /// Stops delivering from the partitions `ids`, and hands them over once their running handlers have ended.
     async fn revoke(&mut self, ids: &[i32], window: &mut Window<Tag>) -> Result<(), ProviderError> {
         let patience = self.cluster.settings.rebalance_timeout();
         let deadline = *self.handover_deadline.get_or_insert_with(|| Instant::now() + patience);
-        self.take_back(window.withdraw(|tag| ids.contains(&tag.partition)));
+        self.take_back(window.withdraw_unstarted(&self.cluster.context, |tag| ids.contains(&tag.partition)));
         let mut is_busy = false;
         for partition in self.partitions.iter_mut().filter(|partition| ids.contains(&partition.id)) {
             partition.is_revoked = true;

@@ -6,6 +6,7 @@ mod acls;
 mod connections;
 mod creation;
 mod deployments;
+mod holds;
 mod identity_provider;
 mod native;
 mod neighbours;

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::backlog::{Backlog, Entry};
 use super::{Incoming, Window};
+use crate::context::Context;
 
 /// How far a message's requeue count may exceed the redelivery limit before the message is assumed to be
 /// crashing its consumers. The margin is needed because brokers also count the requeues of messages that
@@ -163,6 +164,23 @@ impl<T> Consumer<T> {
         // Otherwise the recalled messages would overtake these.
         for (due, arrival) in self.throttled.drain(..) {
             backlog.end_delay(due, arrival);
+        }
+    }
+
+    /// Takes back the prefetched messages with the delivery `numbers`, which ascend.
+    fn recall_some(&mut self, numbers: &[u64], backlog: &mut Backlog<T>) {
+        if numbers.is_empty() {
+            return;
+        }
+
+        for (number, entry) in take(&mut self.prefetched) {
+            if numbers.binary_search(&number).is_ok() {
+                self.granted += 1;
+                self.prefetched_bytes -= entry.bytes;
+                backlog.make_available(entry);
+            } else {
+                self.prefetched.push_back((number, entry));
+            }
         }
     }
 
@@ -387,6 +405,31 @@ impl<T> Window<T> {
             consumer.blocked_until = consumer.throttled.iter().map(|(due, _)| *due).max();
         }
         self.withdraw(|_| true)
+    }
+
+    /// [Withdraws](Self::withdraw) the matching messages, including those that are prefetched and
+    /// that the application has not received. A listener that is held back would keep its prefetched
+    /// messages until the hold ends. A consumer no longer waits for the retry of a withdrawn message.
+    pub fn withdraw_unstarted(
+        &mut self,
+        context: &Context,
+        mut matches: impl FnMut(&T) -> bool,
+    ) -> Vec<Incoming<T>> {
+        // A delivery that reached the client later would overtake the withdrawn messages.
+        context.deliver(take(&mut self.dispatched));
+
+        for (&subscription, consumer) in &mut self.consumers {
+            let matching = consumer.prefetched.iter().filter(|(_, entry)| matches(&entry.incoming.tag));
+            let numbers = Vec::from_iter(matching.map(|(number, _)| *number));
+            // Only the client knows which of these messages the application has received by now.
+            let withdrawn = context.withdraw(subscription, &numbers);
+            consumer.recall_some(&withdrawn, &mut self.backlog);
+        }
+
+        let messages = self.backlog.withdraw(matches);
+        self.unblock_consumers();
+        self.assign_ready();
+        messages
     }
 
     /// Tells the consumers and the log if retries have filled the window.

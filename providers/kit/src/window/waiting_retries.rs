@@ -44,7 +44,7 @@ impl<T> Window<T> {
     }
 
     /// Lets the consumers wait only for the blocking messages that are still delayed.
-    fn unblock_consumers(&mut self) {
+    pub(super) fn unblock_consumers(&mut self) {
         let last_blocking = self.backlog.delayed.iter().rfind(|(_, entry)| entry.is_blocking);
         let end = last_blocking.map(|((due, _), _)| *due);
         // `None` is less than any time, so it ends the wait.
