@@ -174,6 +174,7 @@ struct Shop {
     worker: Instance,
     /// The application through which the test sends and pauses. Nobody scrapes it.
     operator: Application,
+    config: String,
     proxy: FaultProxy,
     database: Database,
 }
@@ -189,7 +190,7 @@ impl Shop {
         let config = config.replace(&address, proxy.url().trim_start_matches("tcp://"));
         let web = Instance::start("web", &config).await;
         let worker = Instance::start("worker", &config).await;
-        let shop = Self { web, worker, operator, proxy, database };
+        let shop = Self { web, worker, operator, config, proxy, database };
         shop.scrape_when(is_at_rest).await;
         shop
     }
@@ -308,4 +309,32 @@ async fn listener_that_stays_degraded_fires() {
     let is_degraded =
         |it: &Scrape| it.has("listeners.mail", DEGRADED) && it.has("corriere_listener_instances", 1);
     assert_alerts("degraded", &[worker.scrape_when(is_degraded).await], &["ComponentIsDegraded"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL and Prometheus"]
+async fn backlog_behind_a_shared_concurrency_is_silent() {
+    assert_limit_is_silent("shared_concurrency = 1", "long", "shared_concurrency").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL and Prometheus"]
+async fn backlog_behind_a_shared_rate_limit_is_silent() {
+    let limit = "rate_limit = { messages = 1, per = '1h', shared = true }";
+    assert_limit_is_silent(limit, "quick", "rate_limit_reached").await;
+}
+
+async fn assert_limit_is_silent(limit: &str, job: &str, hold: &str) {
+    let shop = Shop::start(&format!("listeners.mail.{limit}")).await;
+    shop.send(job, 5).await;
+    shop.worker
+        .scrape_when(|it| it.is_positive("busy_workers") || it.is_positive("processed_messages"))
+        .await;
+
+    // This worker never gets a turn.
+    let latecomer = Instance::start("worker", &shop.config).await;
+    let both_wait = |it: &Scrape| it.is_connected() && it.has_backlog() && it.has(hold, 2);
+    let mut scrapes = Vec::from(shop.scrape_when(both_wait).await);
+    scrapes.push(latecomer.scrape_when(both_wait).await);
+    assert_alerts("at a limit", &scrapes, &[]);
 }

@@ -26,6 +26,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "scheduled_messages_arrive_in_delivery_time_order_from_many_index_pages",
     "transaction_of_100k_messages_is_atomic",
     // Further states of a service whose alerts CI tests.
+    "backlog_behind_a_shared_rate_limit_is_silent",
     "lost_broker_fires_in_every_role",
     // Stored retries at scale, and on further peers.
     "fifty_thousand_failures_stop_no_healthy_message",
