@@ -124,7 +124,7 @@ impl AwaitedRetries {
             let retries = state.blocking.iter_mut().chain(&mut state.back_pressure);
             for retry in retries.filter(|retry| retry.is_running && retry.worker == worker) {
                 retry.is_running = false;
-                retry.due_at = Some(self.clock.steady());
+                retry.due_at.get_or_insert(self.clock.steady());
             }
         });
     }

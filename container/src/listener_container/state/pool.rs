@@ -264,12 +264,12 @@ impl Pool {
     /// Removes the idle worker `id` if the pool exceeds its minimum size. Returns `true` if the worker was
     /// removed.
     ///
-    /// The last available worker stays, because the others may have no consumer that would notice a
-    /// new message.
+    /// Another worker must be available, because a busy or blocked worker may not notice a new
+    /// message.
     pub(crate) fn retire_idle(&mut self, id: u64) -> bool {
-        let is_last_available =
-            self.summary.available == 1 && self.workers.get(&id).is_some_and(Entry::is_available);
-        !is_last_available && self.retire(id, self.concurrency.lower())
+        let is_available = self.workers.get(&id).is_some_and(Entry::is_available);
+        let others_available = self.summary.available - usize::from(is_available);
+        others_available > 0 && self.retire(id, self.concurrency.lower())
     }
 
     fn retire(&mut self, id: u64, bound: usize) -> bool {
@@ -297,6 +297,19 @@ mod tests {
             added = pool.grow();
         }
         assert_eq!(pool.summary().workers, 500);
+    }
+
+    #[test]
+    fn blocked_worker_retires_only_if_another_worker_is_available() {
+        let mut pool = Pool::new(Concurrency::new(1, 2));
+        let busy = pool.add();
+        let blocked = pool.add();
+        pool.set_occupancy(busy, Occupancy::Occupied);
+        pool.set_awaits_redelivery(blocked, true);
+        assert!(!pool.retire_idle(blocked));
+
+        pool.set_occupancy(busy, Occupancy::Free);
+        assert!(pool.retire_idle(blocked));
     }
 
     #[test]

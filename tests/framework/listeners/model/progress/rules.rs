@@ -158,6 +158,11 @@ fn has_documented_wait(model: &Model, instance: usize, id: usize) -> bool {
     if retries().any(|retry| model.now < retry.due_at + REACTION_TIME) {
         return true;
     }
+    // The rest of a failed batch stays with its worker, which sees it only by prefetching.
+    let was_in_batch = model.calls.iter().any(|call| call.messages.len() > 1 && call.messages.contains(&id));
+    if was_in_batch && is_any_busy && settings.prefetch == Some(0) {
+        return true;
+    }
     if let Some(group) = model.messages[id].script.group {
         let mut earlier = model.messages[..id].iter().filter(|it| it.script.group == Some(group));
         // Only a worker with room in its prefetch learns that one of its groups waits.
