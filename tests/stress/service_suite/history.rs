@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
+use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
+use corriere::listener_container::HoldReason;
 use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
@@ -43,16 +45,18 @@ pub(super) enum Record {
     DeadLetter(u64),
     /// The rows that `Inbox` handlers have committed, in the order of their insertion.
     Effects(Vec<u64>),
+    /// Each instance reports its health once a second.
     Health {
         instance: u32,
         health: Health,
     },
-    /// An event is about to hit one instance, or all.
+    /// An event is about to hit one instance, or all. A pause is recorded when it is confirmed.
     Event {
         event: Event,
         instance: Option<u32>,
     },
-    /// The latest such event is over. Without this record, it has lasted no time.
+    /// The latest such event is over. Without this record, a pause goes on, and another event has
+    /// lasted no time.
     EventEnded {
         event: Event,
         instance: Option<u32>,
@@ -72,8 +76,8 @@ pub(super) enum Outcome {
     Failed,
     FailedInOutage,
     Postponed,
-    /// The call has postponed its job, and asked its listener to wait as long.
-    RateLimited,
+    /// The call has postponed its job by these milliseconds, and asked its listener to wait too.
+    RateLimited(u64),
     /// The call was cancelled, or has lost its process or its database connection.
     Interrupted,
 }
@@ -101,8 +105,28 @@ impl Event {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Health {
-    pub(super) is_ready: bool,
-    pub(super) is_listener_up: bool,
+    /// The readiness of the whole instance.
+    pub(super) readiness: Status,
+    /// The listener's component of the readiness.
+    pub(super) listener: Status,
+    pub(super) hold: Option<HoldReason>,
+}
+
+/// From the best to the worst.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Status {
+    Up,
+    Degraded,
+    #[default]
+    Down,
+}
+
+/// What an instance has said about itself at one moment.
+#[derive(Debug)]
+pub(super) struct Report {
+    pub(super) instance: u32,
+    pub(super) at: Moment,
+    pub(super) health: Health,
 }
 
 /// Appends to the history in `directory`, with the milliseconds of a clock that all processes share.
@@ -174,6 +198,10 @@ impl Call {
         self.ended.map_or(default, |(moment, _)| moment.millis)
     }
 
+    pub(super) fn is_running_at(&self, at: Moment) -> bool {
+        self.began.line < at.line && !self.has_ended_before(at.line)
+    }
+
     pub(super) fn has_ended_before(&self, line: usize) -> bool {
         self.ended.is_some_and(|(moment, _)| moment.line < line)
     }
@@ -183,12 +211,17 @@ impl Call {
 pub(super) struct Incident {
     pub(super) began: Moment,
     pub(super) ended_millis: u64,
+    pub(super) ended_line: Option<usize>,
     pub(super) event: Event,
     /// `None` stands for all instances.
-    instance: Option<u32>,
+    pub(super) instance: Option<u32>,
 }
 
 impl Incident {
+    pub(super) fn is_open_at(&self, at: Moment) -> bool {
+        self.began.line <= at.line && self.ended_line.is_none_or(|line| at.line < line)
+    }
+
     pub(super) fn hits(&self, instance: u32) -> bool {
         self.instance.is_none_or(|it| it == instance)
     }
@@ -220,10 +253,11 @@ pub(super) struct History {
     pub(super) runs: Vec<Call>,
     pub(super) succeeded: BTreeSet<u64>,
     pub(super) outputs: Vec<(u64, Moment)>,
-    /// When the client received each dead letter.
-    pub(super) dead_letters: BTreeMap<u64, Moment>,
+    /// When the client received the dead letters of each job.
+    pub(super) dead_letters: BTreeMap<u64, Vec<Moment>>,
     pub(super) effects: Option<Vec<u64>>,
-    pub(super) health: BTreeMap<u32, Health>,
+    /// The reports of each instance, the oldest first.
+    pub(super) reports: BTreeMap<u32, Vec<Report>>,
     /// The milliseconds of each instance's first call, or those from which it should have been able to make one.
     pub(super) started_at: BTreeMap<u32, u64>,
     pub(super) incidents: Vec<Incident>,
@@ -271,11 +305,19 @@ impl History {
                 }
             }
             Record::Output(job) => self.outputs.push((job, now)),
-            Record::DeadLetter(job) => _ = self.dead_letters.entry(job).or_insert(now),
+            Record::DeadLetter(job) => self.dead_letters.entry(job).or_default().push(now),
             Record::Effects(jobs) => self.effects = Some(jobs),
-            Record::Health { instance, health } => _ = self.health.insert(instance, health),
+            Record::Health { instance, health } => {
+                self.reports.entry(instance).or_default().push(Report { instance, at: now, health });
+            }
             Record::Event { event, instance } => {
-                self.incidents.push(Incident { began: now, ended_millis: millis, event, instance });
+                self.incidents.push(Incident {
+                    began: now,
+                    ended_millis: millis,
+                    ended_line: None,
+                    event,
+                    instance,
+                });
                 if let Some(instance) = instance {
                     self.interrupt_if_killed(instance, now);
                 }
@@ -283,7 +325,9 @@ impl History {
             Record::EventEnded { event, instance } => {
                 let incident =
                     self.incidents.iter_mut().rfind(|it| (it.event, it.instance) == (event, instance));
-                incident.unwrap().ended_millis = millis;
+                let incident = incident.unwrap();
+                incident.ended_millis = millis;
+                incident.ended_line = Some(now.line);
             }
             Record::Stalled { awaited, idle } => {
                 let idle = idle.into_iter().map(|instance| (instance, self.health_of(instance))).collect();
@@ -327,7 +371,42 @@ impl History {
     }
 
     pub(super) fn health_of(&self, instance: u32) -> Health {
-        self.health.get(&instance).copied().unwrap_or_default()
+        self.reports_of(instance).last().map(|report| report.health).unwrap_or_default()
+    }
+
+    pub(super) fn reports_of(&self, instance: u32) -> &[Report] {
+        self.reports.get(&instance).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn events_on(&self, instance: u32, event: Event) -> impl Iterator<Item = &Incident> {
+        self.incidents.iter().filter(move |it| it.event == event && it.hits(instance))
+    }
+
+    pub(super) fn is_paused(&self, instance: u32, at: Moment) -> bool {
+        self.events_on(instance, Event::Pause).any(|pause| pause.is_open_at(at))
+    }
+
+    /// Returns the milliseconds in which `call` holds back its listener, if it was rate limited.
+    /// Resuming the listener ends that hold.
+    pub(super) fn rate_limit_of(&self, call: &Call) -> Option<Range<u64>> {
+        let (ended, Outcome::RateLimited(delay)) = call.ended? else { return None };
+        let pauses = self.events_on(call.instance, Event::Pause);
+        let resumes = pauses.filter(|it| it.ended_line > Some(ended.line)).map(|it| it.ended_millis);
+        Some(ended.millis..resumes.fold(ended.millis + delay, u64::min))
+    }
+
+    /// Returns the latest time up to `millis` at which a call began or ended.
+    pub(super) fn latest_activity(&self, millis: u64) -> u64 {
+        let times = self.calls.iter().flat_map(|call| [call.began.millis, call.ended_millis_or(0)]);
+        times.filter(|time| *time <= millis).max().unwrap_or(0)
+    }
+
+    pub(super) fn dead_lettered_at(&self, job: u64) -> Option<Moment> {
+        self.dead_letters.get(&job).map(|letters| letters[0])
+    }
+
+    pub(super) fn calls_on(&self, instance: u32) -> impl Iterator<Item = &Call> {
+        self.calls.iter().filter(move |call| call.instance == instance)
     }
 
     pub(super) fn calls_of(&self, job: u64) -> impl Iterator<Item = &Call> {
@@ -350,7 +429,7 @@ impl History {
     /// Returns the moment of the job's first success or its dead letter, or else the end of the history.
     pub(super) fn done_at(&self, job: u64) -> Moment {
         let successes = self.calls_of(job).filter(|call| call.has_succeeded()).filter_map(|call| call.ended);
-        let ends = successes.map(|(at, _)| at).chain(self.dead_letters.get(&job).copied());
+        let ends = successes.map(|(at, _)| at).chain(self.dead_lettered_at(job));
         ends.min_by_key(|at| at.line).unwrap_or(self.latest)
     }
 

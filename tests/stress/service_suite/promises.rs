@@ -83,6 +83,54 @@ impl Exception {
     }
 }
 
+/// A documented wait for which a listener with free workers names no hold, because its broker does
+/// not show it the waiting job. A condition that is left out always holds.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct HiddenWait {
+    brokers: Option<Vec<Broker>>,
+    behind: Vec<Keeper>,
+    #[serde(default)]
+    needs_groups: bool,
+    /// The most jobs in a row that can go to the keeper while the other instances get none.
+    max_jobs_in_a_row: Option<usize>,
+    reason: String,
+}
+
+/// Who has a job that it cannot run now.
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+pub(super) enum Keeper {
+    BusyWorker,
+    /// An instance whose workers are all busy.
+    BusyInstance,
+    HeldInstance,
+}
+
+impl HiddenWait {
+    pub(super) fn all() -> Vec<Self> {
+        read_tables("promises.toml", "hidden_wait")
+    }
+
+    pub(super) fn covers(&self, broker: Broker, scenario: &Scenario) -> bool {
+        self.brokers.as_ref().is_none_or(|brokers| brokers.contains(&broker))
+            && (!self.needs_groups || scenario.groups > 0)
+    }
+
+    pub(super) fn explains(&self, keeper: Keeper, jobs_in_a_row: usize) -> bool {
+        self.behind.contains(&keeper) && self.max_jobs_in_a_row.is_none_or(|most| jobs_in_a_row <= most)
+    }
+
+    fn table_row(&self) -> String {
+        let brokers = self.brokers.as_ref().map_or_else(|| "All".to_owned(), |it| list(it, broker_name));
+        let keepers = list(&self.behind, |keeper| match keeper {
+            Keeper::BusyWorker => "a busy worker",
+            Keeper::BusyInstance => "an instance without a free worker",
+            Keeper::HeldInstance => "an instance with a hold",
+        });
+        format!("| {brokers} | {keepers} | {} |", self.reason)
+    }
+}
+
 fn list<T: Copy>(items: &[T], name: fn(T) -> &'static str) -> String {
     let text = Vec::from_iter(items.iter().copied().map(name)).join(", ");
     text[..1].to_uppercase() + &text[1..]
@@ -120,6 +168,8 @@ fn consequence(rule: Rule) -> &'static str {
         Rule::MaxAttempts => "attempts start again",
         Rule::OneRun => "overlapping runs of a recurring job",
         Rule::OneOutput => "repeated output",
+        Rule::OneDeadLetter => "repeated dead letter",
+        Rule::NoStaleRepeat => "repetition after later messages of the group",
         Rule::Order => "reordering",
         Rule::NoOverlap => "overlap",
         Rule::NoRepeat => "repetition",
@@ -129,6 +179,10 @@ fn consequence(rule: Rule) -> &'static str {
         | Rule::OneEffect
         | Rule::BatchSize
         | Rule::Progress
+        | Rule::Pause
+        | Rule::HoldIsNamed
+        | Rule::HoldEnds
+        | Rule::NoFalseAlarm
         | Rule::Health => {
             panic!("{rule:?} has no limits")
         }
@@ -136,16 +190,25 @@ fn consequence(rule: Rule) -> &'static str {
 }
 
 #[test]
-fn table_in_the_guide_is_up_to_date() {
+fn tables_in_the_guide_are_up_to_date() {
+    check_table(
+        "| Broker | After | Messages | What can happen | Why |\n| --- | --- | --- | --- | --- |\n",
+        Exception::limits().iter().map(Exception::table_row),
+    );
+    check_table(
+        "| Broker | A message can wait for | Why |\n| --- | --- | --- |\n",
+        HiddenWait::all().iter().map(HiddenWait::table_row),
+    );
+}
+
+fn check_table(header: &str, rows: impl Iterator<Item = String>) {
     const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/providers.md");
-    const HEADER: &str =
-        "| Broker | After | Messages | What can happen | Why |\n| --- | --- | --- | --- | --- |\n";
-    let rows = Vec::from_iter(Exception::limits().iter().map(Exception::table_row)).join("\n");
+    let rows = Vec::from_iter(rows).join("\n");
     let guide = std::fs::read_to_string(PATH).unwrap();
-    let (before, rest) = guide.split_once(HEADER).unwrap();
+    let (before, rest) = guide.split_once(header).unwrap();
     let (table, after) = rest.split_once("\n\n").unwrap();
     if std::env::var("CONFIG_DOCS").is_ok_and(|value| value == "overwrite") {
-        std::fs::write(PATH, format!("{before}{HEADER}{rows}\n\n{after}")).unwrap();
+        std::fs::write(PATH, format!("{before}{header}{rows}\n\n{after}")).unwrap();
     } else {
         assert_eq!(table, rows, "run this test with CONFIG_DOCS=overwrite");
     }

@@ -5,15 +5,16 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use corriere::listener_container::HoldReason;
 use nix::sys::signal::Signal;
 use tokio::time::sleep;
 
 use super::client::Client;
-use super::history::{self, Event, Health, History, Outcome, Reader, Record};
+use super::history::{self, Event, Health, History, Outcome, Reader, Record, Status};
 use super::network::{Network, ports_in};
 use super::process::Process;
-use super::scenario::{Scenario, Step, Work};
-use super::service::{self, HANG_FILE, HEALTH_FILE, OUTAGE_FILE, RELEASE_FILE};
+use super::scenario::{Scenario, Source, Step, Work};
+use super::service::{self, HANG_FILE, OUTAGE_FILE, RELEASE_FILE};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -115,16 +116,22 @@ impl Run {
             Step::Start => {
                 self.start_instance();
                 let has_started =
-                    |run: &mut Self| run.ids().last().is_some_and(|id| run.history.health.contains_key(id));
+                    |run: &mut Self| run.ids().last().is_some_and(|id| run.history.reports.contains_key(id));
                 self.wait_for("the instance to start", has_started).await?;
+
+                // A topic drops the jobs that are sent before its subscription exists.
+                if self.scenario.source != Source::Queue && self.history.jobs.is_empty() {
+                    self.wait_until_ready().await?;
+                }
             }
             Step::Stop => self.stop_victim().await?,
             Step::Kill => {
                 self.hit_victim(Event::Kill);
                 self.instances.remove(0);
             }
-            Step::Pause => self.hit_victim(Event::Pause).process.order("pause"),
-            Step::Resume => self.release_victim(Event::Pause).process.order("resume"),
+            Step::SpareVictim => self.instances.rotate_left(1),
+            Step::Pause => self.pause().await?,
+            Step::Resume => self.resume().await?,
             Step::Freeze => self.hit_victim(Event::Freeze).process.signal(Signal::SIGSTOP),
             Step::Thaw => self.release_victim(Event::Freeze).process.signal(Signal::SIGCONT),
             Step::Reset(count) => {
@@ -171,6 +178,14 @@ impl Run {
             Step::AwaitCancellation => {
                 self.wait_for("the lost call to end", |run| !run.has_ordered_call()).await?;
             }
+            Step::AwaitHold(reason) => {
+                let names_it = |history: &History, id| history.health_of(id).hold == Some(reason);
+                self.wait_for("the hold", |run| run.choose_victim(names_it)).await?;
+            }
+            Step::AwaitReadiness(status) => {
+                self.wait_for_health("readiness", |it| it.readiness == status).await?
+            }
+            Step::AwaitEmptyQueue => self.wait_for("the jobs to begin", |run| run.is_queue_empty()).await?,
             Step::Drain => self.drain().await?,
             Step::Probe => self.probe().await?,
         }
@@ -219,6 +234,17 @@ impl Run {
         Ok(())
     }
 
+    async fn pause(&mut self) -> Result<(), Stalled> {
+        let victim = self.ids()[0];
+        self.instances[0].process.order("pause");
+        self.wait_for("the pause", |run| run.history.is_paused(victim, run.history.latest)).await
+    }
+
+    async fn resume(&mut self) -> Result<(), Stalled> {
+        self.instances[0].process.order("resume");
+        self.wait_for_health("the pause to end", |health| health.hold != Some(HoldReason::Paused)).await
+    }
+
     /// Makes an instance that meets `condition` the victim. Returns whether there is one.
     fn choose_victim(&mut self, condition: impl Fn(&History, u32) -> bool) -> bool {
         let Some(index) = self.ids().into_iter().position(|id| condition(&self.history, id)) else {
@@ -236,6 +262,12 @@ impl Run {
     fn failures(&self) -> usize {
         let outcomes = self.history.calls.iter().filter_map(history::Call::outcome);
         outcomes.filter(|outcome| !matches!(outcome, Outcome::Succeeded | Outcome::Interrupted)).count()
+    }
+
+    fn is_queue_empty(&self) -> bool {
+        let is_running = |job| self.history.calls_of(job).any(|call| call.ended.is_none());
+        self.history.jobs.len() as u64 == self.client.latest_job()
+            && self.history.unfinished(false).into_iter().all(is_running)
     }
 
     fn is_drained(&self) -> bool {
@@ -278,26 +310,33 @@ impl Run {
         };
         if !self.poll(has_reached_all).await {
             let idle = idle(self);
-            // The checker needs their present health.
-            self.poll_health(&idle, |_, _| true).await;
             return Err(self.give_up("each instance to handle a new job", idle));
         }
         self.wait_until_ready().await
     }
 
     async fn wait_until_ready(&mut self) -> Result<(), Stalled> {
-        if self.poll_health(&self.ids(), |history, id| history.health_of(id).is_ready).await {
+        self.wait_for_health("readiness", |health| health.readiness != Status::Down).await
+    }
+
+    /// Waits until the health of each instance meets `condition`.
+    async fn wait_for_health(
+        &mut self,
+        awaited: &str,
+        condition: impl Fn(Health) -> bool,
+    ) -> Result<(), Stalled> {
+        if self.poll_health(&self.ids(), |history, id| condition(history.health_of(id))).await {
             return Ok(());
         }
-        Err(self.give_up("readiness", Vec::new()))
+        Err(self.give_up(awaited, Vec::new()))
     }
 
     /// Waits until instances that cannot reach the broker say so.
     pub(super) async fn wait_until_unhealthy(&mut self, ids: &[u32]) -> Result<(), Stalled> {
         let says_so = |history: &History, id| {
-            let Health { is_ready, is_listener_up } = history.health_of(id);
+            let Health { readiness, listener, .. } = history.health_of(id);
             // A listener whose workers are all busy is not trying to receive.
-            !is_ready && (!is_listener_up || history.is_busy(id))
+            readiness == Status::Down && (listener != Status::Up || history.is_busy(id))
         };
         if self.poll_health(ids, says_so).await {
             return Ok(());
@@ -308,12 +347,12 @@ impl Run {
     /// Returns whether new health reports of these instances met `condition` in time.
     async fn poll_health(&mut self, ids: &[u32], condition: impl Fn(&History, u32) -> bool) -> bool {
         self.reader.read_into(&mut self.history);
-        self.history.health.clear();
-        fs::write(self.directory.join(HEALTH_FILE), "").unwrap();
-        let holds = |history: &History, id: u32| history.health.contains_key(&id) && condition(history, id);
-        let is_met = self.poll(|run| ids.iter().all(|id| holds(&run.history, *id))).await;
-        fs::remove_file(self.directory.join(HEALTH_FILE)).unwrap();
-        is_met
+        let line = self.history.latest.line;
+        let holds = |history: &History, id: u32| {
+            history.reports_of(id).last().is_some_and(|report| report.at.line > line)
+                && condition(history, id)
+        };
+        self.poll(|run| ids.iter().all(|id| holds(&run.history, *id))).await
     }
 
     async fn wait_for(

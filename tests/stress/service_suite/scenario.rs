@@ -2,8 +2,11 @@
 
 use std::path::Path;
 
+use corriere::listener_container::HoldReason;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+use super::history::Status;
 
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 pub(crate) enum Broker {
@@ -55,6 +58,8 @@ pub(crate) struct Scenario {
     pub(super) shared_concurrency: Option<usize>,
     /// Its limit on the calls that they begin in a second.
     pub(super) shared_rate: Option<u64>,
+    /// Its `stall_threshold` in milliseconds, if a call or a retry is meant to exceed it.
+    pub(super) stall_threshold: Option<u64>,
     /// Whether its delays are long enough to wait in the data source, which it then has.
     pub(super) stores_retries: bool,
     pub(super) steps: Vec<Step>,
@@ -97,8 +102,19 @@ impl Scenario {
     }
 
     pub(super) fn needs_data_source(&self) -> bool {
-        let has_shared_limit = self.shared_concurrency.is_some() || self.shared_rate.is_some();
-        self.handler == Handler::Inbox || has_shared_limit || self.stores_retries || self.has_recurring_job
+        self.handler == Handler::Inbox
+            || self.has_shared_limit()
+            || self.stores_retries
+            || self.has_recurring_job
+    }
+
+    pub(super) fn has_shared_limit(&self) -> bool {
+        self.shared_concurrency.is_some() || self.shared_rate.is_some()
+    }
+
+    /// The default is an hour, because a long job that degrades the listener can hide a false `UP`.
+    pub(super) fn stall_threshold_millis(&self) -> u64 {
+        self.stall_threshold.unwrap_or(3_600_000)
     }
 
     /// Returns the value of a key in `settings`, without its quotes.
@@ -256,6 +272,9 @@ pub(super) enum Step {
     Start,
     Stop,
     Kill,
+    /// Makes the next instance the victim.
+    SpareVictim,
+    /// Pauses the listener through the victim. With a data source, that pauses every instance.
     Pause,
     Resume,
     Freeze,
@@ -282,6 +301,12 @@ pub(super) enum Step {
     AwaitRun,
     /// Waits until no job that must keep an order is running. Its call must be cancelled if its message has gone elsewhere.
     AwaitCancellation,
+    /// Waits until an instance names this hold, and makes that instance the victim.
+    AwaitHold(HoldReason),
+    /// Waits until each instance has this readiness.
+    AwaitReadiness(Status),
+    /// Waits until all jobs are running or finished.
+    AwaitEmptyQueue,
     /// Waits until all jobs are finished.
     Drain,
     /// Sends healthy jobs until each instance has handled one and is ready.
@@ -324,6 +349,8 @@ pub(super) enum Act {
     Throttle,
     /// Holds back the listener for [`POSTPONEMENT_MILLIS`].
     RateLimit(u64),
+    /// Holds back the listener once, for these milliseconds.
+    RateLimitFor(u64),
     Crash(u64),
     /// This many calls run until they are cancelled. All later ones fail.
     HangThenFail(u64),

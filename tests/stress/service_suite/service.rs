@@ -9,14 +9,14 @@ use std::process;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use corriere::listener_container::ListenerContainer;
 use corriere::observability::{self, HealthStatus};
 use corriere::prelude::*;
 use corriere::sql::sqlx::{self, Postgres};
-use corriere_container::listener_container::Suspend;
 use nix::sys::signal::{Signal, raise};
 use tokio::time::sleep;
 
-use super::history::{self, Event, Health, Outcome, Record};
+use super::history::{self, Event, Health, Outcome, Record, Status};
 use super::process::{Process, enter_child};
 use super::scenario::{Act, Handler, Job, POSTPONEMENT_MILLIS, Policy, Scenario};
 
@@ -26,8 +26,6 @@ pub(super) const OUTAGE_FILE: &str = "outage";
 pub(super) const RELEASE_FILE: &str = "release";
 /// A call creates this file when it begins to hang.
 pub(super) const HANG_FILE: &str = "hangs";
-/// While this file exists, the instances report their health. Each check opens a connection, which is expensive.
-pub(super) const HEALTH_FILE: &str = "report-health";
 pub(super) const EFFECTS_TABLE: &str = "CREATE TABLE effects (id serial, job bigint)";
 
 /// Starts an instance. `connections` configures its connection factory and its data source.
@@ -53,8 +51,7 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
         let linger = format!("'{}ms'", scenario.linger_millis());
         lines.push(format!("batch = {{ size = {}, linger = {linger} }}", scenario.batch_size()));
     }
-    // A long job would otherwise degrade the listener, and so hide a false `UP`.
-    lines.push("stall_threshold = '1h'".to_owned());
+    lines.push(format!("stall_threshold = '{}ms'", scenario.stall_threshold_millis()));
     if scenario.handler.has_output() {
         lines.push(format!("send_to = '{}'", scenario.output_queue()));
     }
@@ -148,7 +145,9 @@ impl Call {
         match self.outcome {
             Outcome::Succeeded => Ok(()),
             Outcome::Postponed => Err(ListenerError::postpone(delay, "not ready")),
-            Outcome::RateLimited => Err(ListenerError::rate_limited(delay, "too many requests")),
+            Outcome::RateLimited(millis) => {
+                Err(ListenerError::rate_limited(Duration::from_millis(millis), "too many requests"))
+            }
             _ => Err(ListenerError::redeliver("the job has failed")),
         }
     }
@@ -188,7 +187,11 @@ async fn act(jobs: &[Job]) -> Outcome {
             }
             Act::RateLimit(times) if acts < times => {
                 count();
-                return Outcome::RateLimited;
+                return Outcome::RateLimited(POSTPONEMENT_MILLIS);
+            }
+            Act::RateLimitFor(millis) if acts == 0 => {
+                count();
+                return Outcome::RateLimited(millis);
             }
             Act::Throttle if !Path::new(RELEASE_FILE).exists() => return Outcome::Postponed,
             Act::HangThenFail(times) if acts < times => {
@@ -212,18 +215,28 @@ fn record(record: &Record) {
     history::append(Path::new("."), record);
 }
 
-async fn report_health(checks: observability::Health, component: String) {
+async fn report_health(checks: observability::Health, container: ListenerContainer) {
+    let component = format!("listeners.{}", container.listener().id);
+    let convert = |status| match status {
+        HealthStatus::Up => Status::Up,
+        HealthStatus::Degraded => Status::Degraded,
+        _ => Status::Down,
+    };
+
+    let mut previous = None;
     loop {
         let report = checks.readiness().await;
-        let is_listener_up =
-            report.components.get(&component).is_some_and(|it| it.status == HealthStatus::Up);
-        let health = Health { is_ready: !report.is_down(), is_listener_up };
-        tracing::info!("{report:?}");
+        let health = Health {
+            readiness: convert(report.status),
+            listener: report.components.get(&component).map_or(Status::Down, |it| convert(it.status)),
+            hold: container.status().hold.map(|hold| hold.reason),
+        };
         record(&Record::Health { instance: process::id(), health });
-        sleep(Duration::from_secs(1)).await;
-        while !Path::new(HEALTH_FILE).exists() {
-            sleep(Duration::from_millis(200)).await;
+
+        if previous.replace(health) != Some(health) {
+            tracing::info!("{report:?}");
         }
+        sleep(Duration::from_secs(1)).await;
     }
 }
 
@@ -235,12 +248,20 @@ async fn child() {
     let app = builder.listeners(listeners).start().await.unwrap();
     let container =
         app.listener_registry().all().into_iter().find(|it| it.listener().id != recur::DEF.id).unwrap();
-    let reporter =
-        tokio::spawn(report_health(app.health(), format!("listeners.{}", container.listener().id)));
+    let listener = app.service().listener(container.listener().id).unwrap();
+    let reporter = tokio::spawn(report_health(app.health(), container));
+
+    let paused = if app.service().is_shared() { None } else { Some(process::id()) };
     loop {
         match orders.recv().await.as_deref() {
-            Some("pause") => container.pause().unwrap(),
-            Some("resume") => container.resume().unwrap(),
+            Some("pause") => {
+                listener.pause().await.unwrap();
+                record(&Record::Event { event: Event::Pause, instance: paused });
+            }
+            Some("resume") => {
+                record(&Record::EventEnded { event: Event::Pause, instance: paused });
+                listener.resume().await.unwrap();
+            }
             _ => break,
         }
     }

@@ -36,7 +36,11 @@ pub(super) async fn run_long(deployment: &mut dyn Deployment) {
     let first = env_u64("CORRIERE_SEED").unwrap_or(1);
     let mut scenarios = Scenario::fixed();
     for offset in 0..env_u64("CORRIERE_SEEDS").unwrap_or(10) {
-        scenarios.push(seeds::draw(first.wrapping_add(offset), deployment.faults().len()));
+        let seed = first.wrapping_add(offset);
+        scenarios.extend([
+            seeds::draw(seed, deployment.broker(), deployment.faults().len()),
+            seeds::draw_ordered(seed),
+        ]);
     }
     Box::pin(run(deployment, scenarios)).await;
 }

@@ -3,6 +3,8 @@
 //! A broker's limit excuses a violation only if one of its events has [touched](touch) the job. Each event excuses
 //! one violation of a rule for each [`Subject`], so that one crash explains one repetition of a job and not ten.
 
+mod health;
+mod pauses;
 mod retries;
 mod tests;
 mod touch;
@@ -14,8 +16,8 @@ use serde::Deserialize;
 
 use self::touch::Observation;
 pub(super) use self::touch::{Exposure, Touch};
-use super::history::{Call, History, Moment, Outcome};
-use super::promises::Exception;
+use super::history::{Call, History, Moment, Outcome, Status};
+use super::promises::{Exception, HiddenWait};
 use super::scenario::{Broker, Commit, Scenario};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -38,15 +40,27 @@ pub(super) enum Rule {
     OneEffect,
     /// An output arrives once for each success. With a transaction or an `Inbox`, it arrives once.
     OneOutput,
-    /// A job that has succeeded does not run again.
+    /// A dead letter arrives once.
+    OneDeadLetter,
+    /// A job that has succeeded or is dead-lettered does not run again, and has no second outcome.
     NoRepeat,
+    /// If a job is repeated after later jobs of its group, then those jobs are repeated after it.
+    NoStaleRepeat,
+    /// A listener that is paused or stopped begins no call.
+    Pause,
     /// Each retry waits for the delay that the policy gives to its attempt, and a listener waits for a rate limit.
     Schedule,
     /// Batches fill while jobs are waiting, and keep to their size.
     BatchSize,
     /// A job that is due runs soon, whatever unrelated jobs do.
     Progress,
-    /// A listener that does nothing is not `UP`.
+    /// A listener that has a free worker runs a due job, or names a hold.
+    HoldIsNamed,
+    /// A hold ends with its cause.
+    HoldEnds,
+    /// Health is not worse than the guide says. A pause, a limit and standing by leave it `UP`.
+    NoFalseAlarm,
+    /// Health is not better than the guide says. A listener that cannot receive is not `UP`.
     Health,
 }
 
@@ -75,8 +89,17 @@ enum Subject {
 pub(super) fn check(broker: Broker, scenario: &Scenario, history: &History) -> Vec<Violation> {
     let mut limits = Exception::limits();
     limits.retain(|limit| limit.covers(broker, scenario));
-    let mut checker =
-        Checker { scenario, history, limits, used_excuses: BTreeSet::new(), violations: Vec::new() };
+    let mut hidden_waits = HiddenWait::all();
+    hidden_waits.retain(|wait| wait.covers(broker, scenario));
+
+    let mut checker = Checker {
+        scenario,
+        history,
+        limits,
+        hidden_waits,
+        used_excuses: BTreeSet::new(),
+        violations: Vec::new(),
+    };
     checker.check_completion();
     checker.check_order_of_calls();
     checker.check_order_of("output", &history.outputs);
@@ -92,6 +115,10 @@ pub(super) fn check(broker: Broker, scenario: &Scenario, history: &History) -> V
     checker.check_waits(&waits);
     checker.check_batches(&waits);
     checker.check_recurring_job();
+    checker.check_dead_letters();
+    checker.check_stale_repeats();
+    checker.check_pauses();
+    checker.check_reports(&waits);
     checker.violations
 }
 
@@ -100,6 +127,7 @@ struct Checker<'a> {
     history: &'a History,
     /// The limits of this broker and this listener.
     limits: Vec<Exception>,
+    hidden_waits: Vec<HiddenWait>,
     /// The line of the event is `None` for a limit that applies once, however many events there are.
     used_excuses: BTreeSet<(Rule, Subject, Option<usize>)>,
     violations: Vec<Violation>,
@@ -171,7 +199,7 @@ impl Checker<'_> {
         let Some(stall) = &self.history.stall else { return };
         self.report_at_end(Rule::Progress, &format!("gave up waiting for {}", stall.awaited));
         for (instance, health) in &stall.idle {
-            if health.is_listener_up {
+            if health.listener == Status::Up {
                 self.report_at_end(Rule::Health, &format!("instance {instance} does nothing, and is UP"));
             }
         }
@@ -209,6 +237,34 @@ impl Checker<'_> {
             let description = format!("job {job} overtook job {previous}");
             let subject = Subject::Group("call", group);
             self.report_unless_excused(Rule::Order, subject, call.began, touches, &description);
+        }
+    }
+
+    /// A group may go back, as in 1, 2, 1, 2. After 1, 2, 1, an old state has replaced a newer one.
+    fn check_stale_repeats(&mut self) {
+        let history = self.history;
+        for &job in history.jobs.keys().filter(|job| history.copies_of(**job) == 1) {
+            let Some(group) = self.group_of(job) else { continue };
+            for repeat in history.calls_of(job).skip_while(|call| !call.has_succeeded()).skip(1) {
+                let place = |call: &Call, job| (call.began.line, call.jobs.iter().position(|it| *it == job));
+                let is_overwritten = |later: &u64| {
+                    self.group_of(*later) == Some(group)
+                        && history.succeeded.contains(later)
+                        && history.calls_of(*later).all(|call| place(call, *later) < place(repeat, job))
+                };
+                let mut later_jobs = history.jobs.range(job + 1..).map(|(later, _)| *later);
+                let Some(later) = later_jobs.find(is_overwritten) else { continue };
+
+                let touches = self.touches(job, repeat.began, &[repeat]);
+                let description = format!("job {job} ran again after the last call of job {later}");
+                self.report_unless_excused(
+                    Rule::NoStaleRepeat,
+                    Subject::Job(job),
+                    repeat.began,
+                    touches,
+                    &description,
+                );
+            }
         }
     }
 
@@ -315,6 +371,45 @@ impl Checker<'_> {
                 self.report_unless_excused(Rule::OneOutput, subject, at, touches, &description);
             }
             done_millis = at.millis;
+        }
+    }
+
+    /// Checks that a dead letter is the end of its job.
+    fn check_dead_letters(&mut self) {
+        let history = self.history;
+        for (&job, letters) in &history.dead_letters {
+            let Some(&sent_millis) = history.sent_at.get(&job) else {
+                self.report(Rule::OneDeadLetter, letters[0], &format!("job {job} was never sent"));
+                continue;
+            };
+            let calls = Vec::from_iter(history.calls_of(job));
+            let touches_at = |at, done_millis| {
+                Observation { at, calls: &calls, sent_millis, done_millis }.touches(history)
+            };
+            let copies = history.copies_of(job);
+
+            for pair in letters.windows(2).skip(copies - 1) {
+                let touches = touches_at(pair[1], pair[0].millis);
+                let description = format!("the dead letter of job {job} arrived again");
+                self.report_unless_excused(
+                    Rule::OneDeadLetter,
+                    Subject::Job(job),
+                    pair[1],
+                    touches,
+                    &description,
+                );
+            }
+
+            let Some(&letter) = letters.get(copies - 1) else { continue };
+            let (at, description) = match calls.iter().find(|call| call.began.line > letter.line) {
+                Some(call) => (call.began, format!("job {job} ran again after its dead letter")),
+                None if calls.last().is_some_and(|call| call.has_succeeded()) => {
+                    (letter, format!("job {job} was dead-lettered after its success"))
+                }
+                None => continue,
+            };
+            let touches = touches_at(at, history.done_at(job).millis);
+            self.report_unless_excused(Rule::NoRepeat, Subject::Job(job), at, touches, &description);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Follows each job from call to call, and checks its attempts, its delays and its repetitions.
 
-use super::touch::Touch;
+use super::touch::{SETTLING_MILLIS, Touch};
 use super::waits::Wait;
 use super::{Checker, Rule, Subject};
 use crate::service_suite::history::{Call, Moment, Outcome};
@@ -22,7 +22,7 @@ impl<'a> Checker<'a> {
     pub(super) fn check_retries(&mut self, job: u64) -> Vec<Wait<'a>> {
         let history = self.history;
         let calls = Vec::from_iter(history.calls_of(job));
-        let end = history.dead_letters.get(&job).copied().unwrap_or(history.latest);
+        let end = history.dead_lettered_at(job).unwrap_or(history.latest);
         let mut attempts = Attempts::default();
         let mut waits = Vec::new();
         for index in 0..=calls.len() {
@@ -59,11 +59,10 @@ impl<'a> Checker<'a> {
 
     /// Returns the delay in milliseconds after a call of a job that had used `attempts` before.
     fn delay_after(&self, job: u64, call: Option<&Call>, attempts: usize) -> u64 {
-        match call {
-            Some(call) if matches!(call.outcome(), Some(Outcome::Postponed | Outcome::RateLimited)) => {
-                POSTPONEMENT_MILLIS
-            }
-            Some(call) if call.has_failed_alone() => {
+        match call.and_then(Call::outcome) {
+            Some(Outcome::Postponed) => POSTPONEMENT_MILLIS,
+            Some(Outcome::RateLimited(millis)) => millis,
+            _ if call.is_some_and(Call::has_failed_alone) => {
                 self.scenario.policy.delay_millis(attempts + 1, self.blocks_listener(job))
             }
             // A batch is split at once, and an interrupted job returns at once.
@@ -92,7 +91,7 @@ impl<'a> Checker<'a> {
         // A circuit breaker times its own trials, and each copy of a job has its own schedule.
         let may_be_trial = self.scenario.has_circuit_breaker() && previous.has_failed();
         let waited = next.began.millis.saturating_sub(previous.ended_millis_or(next.began.millis));
-        if waited >= least || may_be_trial || self.history.copies_of(job) > 1 {
+        if waited >= least || may_be_trial || self.keeps_place(previous) || self.history.copies_of(job) > 1 {
             return;
         }
         // An instance that has lost the job can go on retrying it, in turns with its successor.
@@ -105,6 +104,13 @@ impl<'a> Checker<'a> {
         self.report_unless_excused(Rule::Schedule, subject, next.began, touches, &description);
     }
 
+    /// Returns whether a rate limit has left the call's jobs in their place in the queue. They then
+    /// wait only for the hold of that instance, which [`Self::check_rate_limits`] checks.
+    fn keeps_place(&self, call: &Call) -> bool {
+        matches!(call.outcome(), Some(Outcome::RateLimited(_)))
+            && call.jobs.iter().any(|job| self.blocks_listener(*job))
+    }
+
     fn check_attempt_is_left(&mut self, job: u64, used: usize, at: Moment) {
         if used >= self.scenario.policy.attempts() * self.history.copies_of(job) {
             self.report(Rule::MaxAttempts, at, &format!("job {job} ran again after {used} failures"));
@@ -112,7 +118,7 @@ impl<'a> Checker<'a> {
     }
 
     fn check_dead_letter(&mut self, job: u64, mut used: usize) {
-        let Some(&at) = self.history.dead_letters.get(&job) else { return };
+        let Some(at) = self.history.dead_lettered_at(job) else { return };
         if self.scenario.survives_outage {
             let is_in_outage =
                 |call: &&Call| call.has_failed_alone() && call.outcome() == Some(Outcome::FailedInOutage);
@@ -140,12 +146,15 @@ impl<'a> Checker<'a> {
         let calls = &self.history.calls;
         let racing_calls = 3 * (self.scenario.workers() - 1);
         for limited in calls {
-            let Some((ended, Outcome::RateLimited)) = limited.ended else { continue };
-            let until = ended.millis + POSTPONEMENT_MILLIS * MIN_DELAY_PERCENT / 100;
+            let Some(hold) = self.history.rate_limit_of(limited) else { continue };
+            let (ended, _) = limited.ended.unwrap();
+            let until = hold.start + hold.end.saturating_sub(hold.start) * MIN_DELAY_PERCENT / 100;
             let is_early = |call: &&Call| {
                 call.instance == limited.instance && ended.line < call.began.line && call.began.millis < until
             };
-            if let Some(call) = calls.iter().filter(is_early).nth(racing_calls) {
+            let mut early = calls.iter().filter(is_early);
+            let late = early.clone().find(|call| call.began.millis > hold.start + SETTLING_MILLIS);
+            if let Some(call) = early.nth(racing_calls).or(late) {
                 let description =
                     format!("jobs {:?} began despite the rate limit in line {}", call.jobs, ended.line);
                 self.report(Rule::Schedule, call.began, &description);

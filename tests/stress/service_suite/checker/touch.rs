@@ -5,7 +5,7 @@ use serde::Deserialize;
 use crate::service_suite::history::{Call, Event, History, Incident, Moment};
 
 /// The time that an outcome may need to reach the broker, and an instance to notice that it has lost a message.
-const SETTLING_MILLIS: u64 = 10_000;
+pub(super) const SETTLING_MILLIS: u64 = 10_000;
 /// The time after an event in which leases lapse, connections return, and its last consequences show.
 pub(super) const RECOVERY_MILLIS: u64 = 60_000;
 

@@ -6,10 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use corriere::listener_container::HoldReason;
+
 use super::touch::RECOVERY_MILLIS;
 use super::{Checker, Rule};
-use crate::service_suite::history::{Call, Event, Incident, Moment, Outcome};
-use crate::service_suite::scenario::{Handler, POSTPONEMENT_MILLIS};
+use crate::service_suite::history::{Call, Event, Incident, Moment};
+use crate::service_suite::promises::Keeper;
+use crate::service_suite::scenario::Handler;
 
 /// How long a job may wait while the service has room for it.
 const MAX_WAIT_MILLIS: u64 = 30_000;
@@ -18,6 +21,8 @@ const TURN_MILLIS: u64 = 200;
 const SAMPLE_MILLIS: u64 = 100;
 /// No scenario's circuit breaker stays open for longer.
 const OPEN_CIRCUIT_MILLIS: u64 = 1_000;
+/// A longer rate limit releases the other messages of its listener, where the broker allows that.
+const SHORT_HOLD_MILLIS: u64 = 5_000;
 /// The small batches that a slow network may cause in a row.
 const SPARE_SMALL_BATCHES: usize = 10;
 
@@ -54,7 +59,12 @@ impl Checker<'_> {
             let limit =
                 MAX_WAIT_MILLIS + self.scenario.linger_millis() + self.time_for_turns(occupations.len());
             occupations.extend(self.holds_of_others(wait.job, &millis, waits));
-            if self.has_room_for_longer_than(limit, &millis, &occupations) {
+            let is_needless = |time| {
+                self.has_room_at(time, &occupations)
+                    && !self.may_wait_for_a_rate_limit(time)
+                    && !self.long_calls_have_all_permits(time)
+            };
+            if holds_for_longer_than(limit, &millis, is_needless) {
                 let description =
                     format!("job {} was due for {} ms while workers were free", wait.job, millis.end - due);
                 self.report(Rule::Progress, wait.until, &description);
@@ -73,7 +83,9 @@ impl Checker<'_> {
         for (since, until) in
             history.started_at.values().min().copied().into_iter().chain(ends).zip(beginnings)
         {
-            if self.has_room_for_longer_than(MAX_WAIT_MILLIS, &(since..until.millis), &[]) {
+            if holds_for_longer_than(MAX_WAIT_MILLIS, &(since..until.millis), |time| {
+                self.has_room_at(time, &[])
+            }) {
                 let description = format!("the recurring job did not run for {} ms", until.millis - since);
                 self.report(Rule::Progress, until, &description);
             }
@@ -81,7 +93,7 @@ impl Checker<'_> {
     }
 
     /// Returns for each job when the earlier ones of its group were done.
-    fn times_at_which_groups_are_free(&self) -> BTreeMap<u64, u64> {
+    pub(super) fn times_at_which_groups_are_free(&self) -> BTreeMap<u64, u64> {
         let mut groups = BTreeMap::<u64, u64>::new();
         let mut times = BTreeMap::new();
         for &job in self.history.jobs.keys() {
@@ -121,8 +133,8 @@ impl Checker<'_> {
         for call in &self.history.calls {
             let other = call.jobs[0];
             let ended = call.ended_millis_or(wait.end);
-            let until = if call.outcome() == Some(Outcome::RateLimited) {
-                ended + POSTPONEMENT_MILLIS
+            let until = if let Some(hold) = self.history.rate_limit_of(call) {
+                hold.end
             } else if call.has_failed() && other != job && self.blocks_listener(other) {
                 let retry = waits.iter().find(|it| it.job == other && it.since == ended);
                 retry.map_or(ended, |it| it.until.millis)
@@ -139,10 +151,37 @@ impl Checker<'_> {
         holds
     }
 
-    fn has_room_for_longer_than(&self, limit: u64, wait: &Range<u64>, occupations: &[Occupation]) -> bool {
-        let samples = wait.clone().step_by(SAMPLE_MILLIS as usize);
-        let mut with_room = samples.filter(|millis| self.has_room_at(*millis, occupations));
-        with_room.nth((limit / SAMPLE_MILLIS) as usize).is_some()
+    /// The instances take turns under a shared limit, so these calls may be those of later jobs.
+    fn long_calls_have_all_permits(&self, millis: u64) -> bool {
+        let Some(limit) = self.scenario.shared_concurrency else { return false };
+        let is_running = |call: &&Call| (call.began.millis..call.ended_millis_or(u64::MAX)).contains(&millis);
+        self.history.calls.iter().filter(is_running).count() >= limit && self.is_at_rest(millis)
+    }
+
+    /// Returns whether an instance may keep jobs from the others during a long rate limit.
+    fn may_wait_for_a_rate_limit(&self, millis: u64) -> bool {
+        let history = self.history;
+        let is_held = |call: &Call| {
+            let Some(hold) = history.rate_limit_of(call) else { return false };
+            hold.contains(&millis)
+                && hold.end - hold.start > SHORT_HOLD_MILLIS
+                && !self.has_left(call.instance, millis)
+        };
+        history.calls.iter().any(is_held) && self.may_keep(Keeper::HeldInstance, millis)
+    }
+
+    /// Returns whether this broker may leave jobs with `keeper`, although other workers are free.
+    pub(super) fn may_keep(&self, keeper: Keeper, millis: u64) -> bool {
+        let history = self.history;
+        let rest = history.latest_activity(millis)..=millis;
+        let jobs_in_a_row = history.sent_at.values().filter(|sent| rest.contains(sent)).count();
+        self.hidden_waits.iter().any(|wait| wait.explains(keeper, jobs_in_a_row))
+    }
+
+    pub(super) fn has_left(&self, instance: u32, millis: u64) -> bool {
+        let mut ends =
+            [Event::Stop, Event::Kill].into_iter().flat_map(|it| self.history.events_on(instance, it));
+        ends.any(|end| end.began.millis <= millis)
     }
 
     /// Returns whether an instance can work, and has half of its workers free. The others may be busy settling.
@@ -189,6 +228,9 @@ impl Checker<'_> {
                 small_batches = small_batches.saturating_sub(1);
                 continue;
             }
+            if self.may_miss_jobs_of_a_limited_instance(call) {
+                continue;
+            }
             small_batches += 1;
             if small_batches > limit {
                 let description = format!(
@@ -197,6 +239,15 @@ impl Checker<'_> {
                 self.report(Rule::BatchSize, call.began, &description);
             }
         }
+    }
+
+    fn may_miss_jobs_of_a_limited_instance(&self, call: &Call) -> bool {
+        use HoldReason::{RateLimitReached, RateLimited, SharedConcurrency};
+
+        let others = self.history.reports.keys().filter(|instance| **instance != call.instance);
+        let mut holds = others.filter_map(|instance| self.hold_at(*instance, call.began));
+        holds.any(|hold| matches!(hold, RateLimited | RateLimitReached | SharedConcurrency))
+            && self.may_keep(Keeper::HeldInstance, call.began.millis)
     }
 
     /// Counts the jobs that were due when the call began, or would have been if it had lingered.
@@ -230,6 +281,11 @@ impl Checker<'_> {
         earlier.filter(|call| call.has_failed_alone()).count() + 1 >= self.scenario.policy.attempts()
             || self.touches(wait.job, wait.until, &[]).iter().any(|touch| touch.event.is_fault())
     }
+}
+
+fn holds_for_longer_than(limit: u64, wait: &Range<u64>, condition: impl Fn(u64) -> bool) -> bool {
+    let samples = wait.clone().step_by(SAMPLE_MILLIS as usize);
+    samples.filter(|millis| condition(*millis)).nth((limit / SAMPLE_MILLIS) as usize).is_some()
 }
 
 fn overlap(first: &Range<u64>, second: &Range<u64>) -> bool {

@@ -219,3 +219,47 @@ fn repeated_call_repeats_its_output_unless_its_commit_is_atomic() {
     script.passes_on(&[RabbitMq, Nats, Kafka]);
     script.breaks_on(&[Corriere, Postgres, ActiveMq], Rule::OneOutput);
 }
+
+#[test]
+fn kill_repeats_a_dead_letter_once_and_only_where_the_process_sends_it() {
+    let kill_and_repeat = |pause, repeats| {
+        let mut script = Script::plain();
+        script.send([1]).fail(1, &[SECOND; 7]).dead_letter([1]).wait(pause).event(Kill);
+        script.dead_letter(vec![1; repeats]);
+        script
+    };
+    kill_and_repeat(0, 1).passes_on(&[RabbitMq, Kafka]);
+    kill_and_repeat(0, 1).breaks_on(&[Corriere, Postgres], Rule::OneDeadLetter);
+    kill_and_repeat(0, 2).breaks(Rule::OneDeadLetter);
+    kill_and_repeat(HOUR, 1).breaks(Rule::OneDeadLetter);
+}
+
+#[test]
+fn group_that_goes_back_repeats_its_later_jobs_too() {
+    let after = |event| {
+        let mut script = Script::plain();
+        script.send_group(1..=3).succeed([1, 2]).event(event).on(2);
+        script
+    };
+    for event in [Kill, Freeze, Silence] {
+        after(event).succeed([2, 3]).passes();
+        after(event).succeed([1, 2, 3]).passes();
+        after(event).call(&[1, 2, 3], Succeeded).passes();
+        after(event).succeed([3, 2]).breaks(Rule::NoStaleRepeat);
+        after(event).succeed([1, 3]).breaks(Rule::NoStaleRepeat);
+        after(event).succeed([2, 1, 3]).breaks(Rule::NoStaleRepeat);
+        after(event).call(&[2, 1, 3], Succeeded).breaks(Rule::NoStaleRepeat);
+    }
+}
+
+#[test]
+fn only_a_process_that_wakes_up_may_start_a_stale_job() {
+    let stale_after = |event| {
+        let mut script = Script::plain();
+        script.send_group([1, 2]).event(event).on(2).succeed([1, 2]).on(1).succeed([1]);
+        script
+    };
+    stale_after(Freeze).passes();
+    stale_after(Silence).breaks(Rule::NoStaleRepeat);
+    stale_after(Reset).breaks(Rule::NoStaleRepeat);
+}

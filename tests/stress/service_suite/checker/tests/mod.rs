@@ -2,13 +2,17 @@
 //! differs only in the fault, which it must accept.
 
 mod events;
+mod health;
+mod pauses;
 mod rules;
 mod timing;
 
 use std::collections::BTreeSet;
 
+use corriere::listener_container::HoldReason;
+
 use super::{Rule, check};
-use crate::service_suite::history::{Event, Health, History, Outcome, Record};
+use crate::service_suite::history::{Event, Health, History, Outcome, Record, Status};
 use crate::service_suite::scenario::{Broker, Handler, Policy, Scenario};
 
 const BROKERS: [Broker; 6] =
@@ -16,7 +20,7 @@ const BROKERS: [Broker; 6] =
 const SECOND: u64 = 1_000;
 const HOUR: u64 = 3_600 * SECOND;
 
-/// Writes a history by hand. Time passes only in [`Self::wait`].
+/// Writes a history by hand. Time passes only in [`Self::wait`] and [`Self::report`].
 struct Script {
     scenario: Scenario,
     history: History,
@@ -111,6 +115,17 @@ impl Script {
             _ => Some(self.instance),
         };
         self.record(Record::Event { event, instance })
+    }
+
+    fn resume(&mut self) -> &mut Self {
+        self.record(Record::EventEnded { event: Event::Pause, instance: Some(self.instance) })
+    }
+
+    /// Makes the same report once a second.
+    fn report(&mut self, seconds: u64, status: Status, hold: Option<HoldReason>) -> &mut Self {
+        let health = Health { readiness: status, listener: status, hold };
+        let record = Record::Health { instance: self.instance, health };
+        self.each(0..seconds, |script, _| script.record(record.clone()).wait(SECOND))
     }
 
     fn broken_on(&self, broker: Broker) -> BTreeSet<Rule> {

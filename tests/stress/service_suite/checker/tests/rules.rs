@@ -2,7 +2,7 @@
 
 use super::{Rule, SECOND, Script};
 use crate::service_suite::history::Outcome::{Failed, FailedInOutage, Postponed, Succeeded};
-use crate::service_suite::history::{Event, Health, Record};
+use crate::service_suite::history::{Event, Health, Record, Status};
 use crate::service_suite::scenario::{Handler, Policy, Scenario};
 
 #[test]
@@ -80,14 +80,17 @@ fn job_may_run_again_only_as_often_as_it_was_sent_again() {
 
 #[test]
 fn idle_listener_must_not_be_up() {
-    let stall = |is_listener_up| {
+    let stall = |listener| {
         let mut script = Script::plain();
-        script.record(Record::Health { instance: 1, health: Health { is_ready: true, is_listener_up } });
+        script.record(Record::Health {
+            instance: 1,
+            health: Health { readiness: listener, listener, hold: None },
+        });
         script.record(Record::Stalled { awaited: String::new(), idle: vec![1] });
         Vec::from_iter(script.broken_on(super::BROKERS[0]))
     };
-    assert_eq!(stall(false), [Rule::Progress]);
-    assert_eq!(stall(true), [Rule::Progress, Rule::Health]);
+    assert_eq!(stall(Status::Degraded), [Rule::Progress]);
+    assert_eq!(stall(Status::Up), [Rule::Progress, Rule::Health]);
 }
 
 #[test]
@@ -120,4 +123,35 @@ fn recurring_job_runs_alone_once_for_each_occurrence_and_keeps_running() {
     service().each([1], run).wait(100 * SECOND).each([101], run).breaks(Rule::Progress);
     service().each([1], begin).event(Event::Freeze).on(2).each([2], run).passes();
     service().each([1], begin).event(Event::Silence).on(2).each([2], run).breaks(Rule::OneRun);
+}
+
+#[test]
+fn dead_letter_arrives_once_for_each_send() {
+    let letters = |resends, count| {
+        let mut script = Script::plain();
+        script.send([1]).each(0..resends, |script, _| script.record(Record::Resending(1)));
+        script.fail(1, &[SECOND; 7]).dead_letter(vec![1; count]);
+        script
+    };
+    letters(0, 1).passes();
+    letters(1, 2).passes();
+    letters(0, 5).breaks(Rule::OneDeadLetter);
+    letters(0, 2).breaks(Rule::OneDeadLetter);
+    letters(1, 3).breaks(Rule::OneDeadLetter);
+    letters(0, 1).dead_letter([2]).breaks(Rule::OneDeadLetter);
+}
+
+#[test]
+fn job_either_succeeds_or_is_dead_lettered() {
+    // The trials of a circuit breaker are free, so the number of attempts proves nothing here.
+    let failed = || {
+        let mut script = Script::plain();
+        script.scenario.settings.push("circuit_breaker = {}".to_owned());
+        script.send([1]).fail(1, &[SECOND; 7]);
+        script
+    };
+    failed().succeed([1]).passes();
+    failed().dead_letter([1]).passes();
+    failed().succeed([1]).dead_letter([1]).breaks(Rule::NoRepeat);
+    failed().dead_letter([1]).succeed([1]).breaks(Rule::NoRepeat);
 }

@@ -1,9 +1,11 @@
 //! The delays of retries, the waits of healthy jobs, and the sizes of batches.
 
+use corriere::listener_container::HoldReason;
+
 use super::{Rule, SECOND, Script};
-use crate::service_suite::history::Event;
 use crate::service_suite::history::Outcome::{FailedInOutage, Postponed, RateLimited, Succeeded};
-use crate::service_suite::scenario::{Batch, Handler, POSTPONEMENT_MILLIS, Policy, Scenario};
+use crate::service_suite::history::{Event, Status};
+use crate::service_suite::scenario::{Batch, Broker, Handler, POSTPONEMENT_MILLIS, Policy, Scenario};
 
 fn retried(policy: Policy, delays: &[u64]) -> Script {
     let mut script = Script::of(Handler::Plain, policy);
@@ -60,13 +62,29 @@ fn postponement_lasts_as_long_as_the_handler_has_said() {
 fn rate_limit_holds_back_only_its_own_instance() {
     let next_call = |millis, instance| {
         let mut script = Script::new(Scenario::default());
-        script.send([1, 2]).call(&[1], RateLimited).wait(millis).on(instance).succeed([2]);
+        script
+            .send([1, 2])
+            .call(&[1], RateLimited(POSTPONEMENT_MILLIS))
+            .wait(millis)
+            .on(instance)
+            .succeed([2]);
         script.wait(POSTPONEMENT_MILLIS).succeed([1]);
         script
     };
     next_call(POSTPONEMENT_MILLIS, 1).passes();
     next_call(0, 2).passes();
     next_call(0, 1).breaks(Rule::Schedule);
+}
+
+#[test]
+fn rate_limited_job_may_move_to_another_instance_early_only_if_it_keeps_its_place() {
+    let retry_on = |mut script: Script, instance| {
+        script.send([1]).call(&[1], RateLimited(10 * SECOND)).wait(SECOND).on(instance).succeed([1]);
+        script
+    };
+    retry_on(Script::new(Scenario::default()), 2).passes();
+    retry_on(Script::new(Scenario::default()), 1).breaks(Rule::Schedule);
+    retry_on(Script::plain(), 2).breaks(Rule::Schedule);
 }
 
 #[test]
@@ -168,4 +186,29 @@ fn small_batches_are_right_if_few_jobs_are_waiting() {
     batch_listener(500)
         .each(1..=50, |script, job| script.send([job]).wait(8 * SECOND).succeed([job]).wait(1))
         .passes();
+}
+
+#[test]
+fn batches_lack_only_the_jobs_that_a_limited_instance_cannot_return() {
+    let beside = |hold| {
+        let mut script = batch_listener(10);
+        script.scenario.policy = Policy::Patient;
+        script.send(1..=40).on(2).report(1, Status::Up, hold).on(1).succeed(1..=40);
+        script
+    };
+    beside(Some(HoldReason::SharedConcurrency)).passes_on(&[Broker::Nats]);
+    beside(Some(HoldReason::SharedConcurrency)).breaks_on(&[Broker::Postgres], Rule::BatchSize);
+    beside(None).breaks(Rule::BatchSize);
+}
+
+#[test]
+fn job_waits_for_a_later_one_only_if_that_has_the_last_permit() {
+    let with_permits = |permits| {
+        let mut script = Script::plain();
+        script.scenario.shared_concurrency = Some(permits);
+        script.send([1]).wait(100).send([2]).begin(&[2]).wait(60 * SECOND).end(2, Succeeded).succeed([1]);
+        script
+    };
+    with_permits(1).passes();
+    with_permits(2).breaks(Rule::Progress);
 }
