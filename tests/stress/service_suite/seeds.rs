@@ -24,7 +24,7 @@ pub(super) fn draw(seed: u64, broker: Broker, server_faults: usize) -> Scenario 
     for _ in 0..EPISODES {
         steps.extend(draw_work(&mut random, &scenario));
         steps.extend(draw_event(&mut random, &scenario));
-        steps.extend([Step::Drain, Step::Probe]);
+        steps.extend(recovery(&scenario));
     }
     for _ in 0..server_faults {
         let work = Work { count: 16, millis: 400, ..Work::default() };
@@ -34,6 +34,17 @@ pub(super) fn draw(seed: u64, broker: Broker, server_faults: usize) -> Scenario 
         steps.push(Step::AwaitRun);
     }
     Scenario { steps, ..scenario }
+}
+
+/// Returns the steps that wait until the service has recovered from an event.
+fn recovery(scenario: &Scenario) -> Vec<Step> {
+    let mut steps = vec![Step::Drain, Step::Probe];
+    if scenario.has_recurring_job {
+        // An instance watches the lease of a crashed run for a minute before it takes over. A
+        // deployment in that minute would start the wait again.
+        steps.push(Step::AwaitRun);
+    }
+    steps
 }
 
 /// Draws a single worker, which must keep its queue's order through rate limits and restarts.
@@ -141,7 +152,7 @@ fn draw_work(random: &mut Random, scenario: &Scenario) -> Vec<Step> {
         1 => vec![mixed(8, Act::Sleep(2_500))],
         2 => vec![mixed(8, Act::Postpone(2))],
         3 => vec![Step::BeginOutage, mixed(1, Act::Succeed), Step::Sleep(2_000), Step::EndOutage],
-        4 => vec![mixed(13, Act::Crash(1)), Step::Drain, Step::Probe, mixed(1, Act::Succeed)],
+        4 => [vec![mixed(13, Act::Crash(1))], recovery(scenario), vec![mixed(1, Act::Succeed)]].concat(),
         5 if gives_up => vec![mixed(10, Act::Fail(u64::MAX))],
         6 => {
             // Every tenant postpones, apart from one whose jobs come last.
