@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::display;
 
-/// The longest wait for a limit during which a worker keeps its messages from other instances.
-pub(crate) const SHORT_HOLD: Duration = Duration::from_secs(5);
+/// A worker that must wait longer for a limit releases its messages, where that costs nothing.
+pub(crate) const MAX_SHORT_HOLD: Duration = Duration::from_secs(5);
 
 /// What keeps a listener from starting more messages, and until when.
 ///

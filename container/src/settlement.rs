@@ -74,7 +74,7 @@ pub enum Disposition {
 #[ext(DispositionInternals)]
 #[doc(hidden)]
 pub impl Disposition {
-    /// Returns the delay if the message is postponed, which it also is if its handler was rate limited.
+    /// Returns the delay of a postponement or a rate limit.
     fn postponement(self) -> Option<Duration> {
         match self {
             Self::Postpone { delay } | Self::RateLimited { delay } => Some(delay),

@@ -110,10 +110,10 @@ impl ListenerError {
 
     /// Says that *every* message must wait for `delay`, as when another service answers "429 Too Many Requests".
     ///
-    /// This instance's listener starts no message for `delay`, but for at most five minutes. Running
-    /// handlers continue, and other instances find out by themselves. The holds of several calls do
-    /// not add up, and resuming the listener ends them. Three holds without a success degrade its
-    /// health.
+    /// This instance's listener starts no message for `delay`, but for at most five minutes.
+    /// Running handlers continue, and other instances find out by themselves. The holds of several
+    /// calls do not add up, and resuming the listener ends them. Three holds without a success
+    /// degrade its health.
     ///
     /// If the listener keeps its queue's order, a message without a group keeps its place, and runs
     /// when the hold ends. Any other message is [postponed](Self::postpone) by `delay`.

@@ -160,8 +160,8 @@ impl ListenerContainer {
         &self.settings().destination
     }
 
-    /// Waits until the minimum number of workers have subscribed, or the container is paused or stopped.
-    /// Cancel safe.
+    /// Waits until the minimum number of workers have subscribed or are held back, or until the
+    /// container is paused or stopped. Cancel safe.
     pub async fn ready(&self) {
         let shared = self.shared();
         let mut state = shared.lifecycle.subscribe();
@@ -255,13 +255,13 @@ impl ListenerContainer {
         holds::status(self.shared())
     }
 
-    /// Returns whether a worker receives nothing until a failed message returns.
-    pub(crate) fn has_blocking_retry(&self) -> bool {
+    /// Returns whether a blocking retry or back pressure holds the listener back.
+    pub(crate) fn has_awaited_retry(&self) -> bool {
         self.shared().awaited_retries.oldest().is_some()
     }
 
     /// Records that the messages of the blocking retries that first failed before the time `before` will not be redelivered.
-    pub(crate) fn forget_blocking_retries(&self, before: Instant) {
+    pub(crate) fn forget_awaited_retries(&self, before: Instant) {
         self.shared().awaited_retries.forget(|retry| retry.since < before);
     }
 
@@ -402,7 +402,7 @@ where
     }
 
     /// Returns whether the container is running and no middleware has paused it.
-    fn is_receiving(&self) -> bool {
+    fn is_unpaused(&self) -> bool {
         let shared = self.shared();
         shared.lifecycle.state() == ContainerState::Running
             && shared.chain().pause(&shared.settings.clock).is_none()

@@ -75,7 +75,8 @@ pub struct Pause {
     pub until: Timestamp,
     /// A description of the fault that caused the pause, or `None` for normal throttling. A fault
     /// degrades the listener's health. A queue listener then also releases its prefetched messages, so that
-    /// other consumers can receive them.
+    /// other consumers can receive them. A pause without a fault releases them if it lasts over
+    /// five seconds, and if that costs no order, attempt or exclusive role.
     pub fault: Option<&'static str>,
     pub(crate) reason: HoldReason,
 }

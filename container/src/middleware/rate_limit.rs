@@ -7,7 +7,7 @@ use corriere_core::{Clock, Timestamp};
 use parking_lot::Mutex;
 
 use super::layer::{Middleware, Next, Pause};
-use crate::hold::{HoldReason, SHORT_HOLD};
+use crate::hold::{HoldReason, MAX_SHORT_HOLD};
 use crate::internal::ListenerErrorInternals;
 use crate::listener::{Invocation, ListenerError, Outcome};
 
@@ -30,14 +30,14 @@ impl RateLimit {
     }
 
     /// Reserves one time slot per message. Returns how long the caller must wait until the first reserved
-    /// slot begins, or `None` if that would take longer than [`SHORT_HOLD`].
+    /// slot begins, or `None` if that would take longer than [`MAX_SHORT_HOLD`].
     fn reserve(&self, messages: usize) -> Option<Duration> {
         let now = self.clock.steady();
         let elapsed = now.since(Timestamp(0));
         let mut next_slot = self.next_slot.lock();
         let slot = if elapsed.saturating_sub(*next_slot) > TIMER_TOLERANCE { elapsed } else { *next_slot };
         let wait = Timestamp(0).saturating_add(slot).since(now);
-        if wait > SHORT_HOLD {
+        if wait > MAX_SHORT_HOLD {
             return None;
         }
 

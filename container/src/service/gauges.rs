@@ -81,31 +81,30 @@ impl Gauges {
         *has_failed = error.is_some();
         *self.latest.lock() = values;
     }
+}
 
-    /// Writes the gauges into the application's own recorder, if it has one and no endpoint asks for them.
-    pub(super) async fn publish(health: Health) {
-        sleep(FIRST_DELAY).await;
-        let mut previous = Vec::<GaugeValue>::new();
-        loop {
-            // The no-op recorder of `metrics` has a size of zero. Nothing else tells it from an installed recorder.
-            let has_recorder = metrics::with_recorder(|recorder| size_of_val(recorder) > 0);
-            if has_recorder && !health.is_scraped() {
-                let latest = health.read_gauges().await;
-                let mut ended: HashMap<_, _> =
-                    previous.iter().map(|it| ((it.name, &it.labels), it)).collect();
-                for gauge in &latest {
-                    ended.remove(&(gauge.name, &gauge.labels));
-                    gauge.record();
-                }
-                // A recorder cannot be told to remove a series. An ended series is set to NaN once, and then left to the
-                // recorder's idle timeout.
-                for gauge in ended.into_values() {
-                    GaugeValue { value: f64::NAN, ..gauge.clone() }.record();
-                }
-                previous = latest;
+/// Writes the gauges into the application's own recorder, if it has one and no endpoint asks for them.
+pub(super) async fn publish(health: Health) {
+    sleep(FIRST_DELAY).await;
+    let mut previous = Vec::<GaugeValue>::new();
+    loop {
+        // The no-op recorder of `metrics` has a size of zero. Nothing else tells it from an installed recorder.
+        let has_recorder = metrics::with_recorder(|recorder| size_of_val(recorder) > 0);
+        if has_recorder && !health.is_scraped() {
+            let latest = health.read_gauges().await;
+            let mut ended: HashMap<_, _> = previous.iter().map(|it| ((it.name, &it.labels), it)).collect();
+            for gauge in &latest {
+                ended.remove(&(gauge.name, &gauge.labels));
+                gauge.record();
             }
-            sleep(INTERVAL).await;
+            // A recorder cannot be told to remove a series. An ended series is set to NaN once, and then left to the
+            // recorder's idle timeout.
+            for gauge in ended.into_values() {
+                GaugeValue { value: f64::NAN, ..gauge.clone() }.record();
+            }
+            previous = latest;
         }
+        sleep(INTERVAL).await;
     }
 }
 

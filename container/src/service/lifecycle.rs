@@ -165,7 +165,7 @@ impl RunningService {
     pub(crate) fn publish_gauges(&self, health: &crate::observability::Health, has_endpoint: bool) {
         let gauges = super::gauges::Gauges::new(Arc::downgrade(&self.components));
         health.add_indicator(Arc::new(gauges));
-        self.components.spawn(super::gauges::Gauges::publish(health.clone()));
+        self.components.spawn(super::gauges::publish(health.clone()));
         if has_endpoint {
             self.components.spawn(super::gauges::publish_dead_letters(Arc::clone(&self.components)));
         }

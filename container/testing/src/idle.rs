@@ -144,7 +144,7 @@ impl RunningTestApp {
             let waiting =
                 harness::awaited_requests(container).iter().filter(|queue| self.is_unanswered(queue)).count();
             // The messages that a waiting worker has prefetched cannot be processed either.
-            let is_receiving = container.is_receiving() && waiting == 0;
+            let is_receiving = container.is_unpaused() && waiting == 0;
             let has_work =
                 is_receiving && (counts.in_flight > 0 || status.subscribed < status.workers.max(1));
             // Wait for pending writes, which a crash would otherwise lose.
@@ -172,7 +172,7 @@ impl RunningTestApp {
 
     /// Claims the due occurrence of a job. Returns whether it has yet to reach the broker.
     async fn fire_job(&self, container: &ListenerContainer) -> bool {
-        if !container.is_receiving() || !harness::awaited_requests(container).is_empty() {
+        if !container.is_unpaused() || !harness::awaited_requests(container).is_empty() {
             return false;
         }
         // The job's status must be read after its run has ended.
@@ -194,7 +194,7 @@ impl RunningTestApp {
     fn is_unanswered(&self, queue: &Destination) -> bool {
         let DestinationStats { pending, in_flight, .. } = self.broker().counts(queue).unwrap_or_default();
         let consumes = |container: &ListenerContainer| {
-            container.is_receiving() && container.settings().destination.includes(queue)
+            container.is_unpaused() && container.settings().destination.includes(queue)
         };
         let has_responder = self.application().listener_registry().all().iter().any(consumes);
         let is_unattended = !has_responder && in_flight == 0;

@@ -212,7 +212,7 @@ async fn wait_for_remote_listener(
         if let Some(error) = status.connection_error {
             return Err(error);
         }
-        if !container.is_receiving() || status.subscribed + status.busy >= status.workers.max(1) {
+        if !container.is_unpaused() || status.subscribed + status.busy >= status.workers.max(1) {
             return Ok(());
         }
         if Instant::now() > deadline {

@@ -1,7 +1,7 @@
 //! A client that asks for metadata and offsets, and can neither send nor fetch.
 //!
 //! When a leader changes, a query for offsets frees metadata that librdkafka reads without a lock
-//! while it handles the answer to a send or a fetch. A client that did both could crash the process.
+//! while it handles the answer to a send or a fetch. Doing both could crash the process.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -22,7 +22,7 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) struct Observer(Detached<Arc<BaseConsumer<Events>>>);
 
 impl Observer {
-    /// Creates a client. It logs its warnings only after the channel for its errors has been dropped.
+    /// Creates a client, which logs its warnings only after its error channel is dropped.
     pub(crate) async fn create(
         properties: ClientConfig,
         tokens: Option<Arc<Tokens>>,

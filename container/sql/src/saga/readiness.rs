@@ -36,7 +36,7 @@ fn sample_inputs(store: &SagaStore, containers: &[ListenerContainer]) {
             _ => hold.is_fault,
         });
         if status.state == ContainerState::Running && !is_held && is_connected {
-            catch_up.sample(status.busy == 0 && input.is_receiving());
+            catch_up.sample(status.busy == 0 && input.is_unpaused());
         } else if status.busy == 0 {
             // A busy worker may only have closed its consumer to hand its prefetch to the others.
             catch_up.fall_behind(input.settings().clock.steady());
@@ -48,7 +48,7 @@ fn sample_inputs(store: &SagaStore, containers: &[ListenerContainer]) {
 pub(crate) fn assume_caught_up(store: &SagaStore, registry: &ListenerRegistry) {
     for input in registry.all().iter().filter(|container| can_be_overtaken(container)) {
         let catch_up = store.catch_up(input.listener().id);
-        if input.is_receiving() {
+        if input.is_unpaused() {
             catch_up.reach(Timestamp(u64::MAX));
         } else {
             catch_up.fall_behind(input.settings().clock.steady());

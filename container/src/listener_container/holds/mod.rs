@@ -115,6 +115,7 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
             Hold::new(HoldReason::RetryWindowFull, with_failing_group(FULL_OF_RETRIES, shared)).into_fault(),
         );
     }
+    // Unlike `status.stalled`, this count omits the replaced workers.
     let stalled = windows.iter().filter(|window| is_stalled(window, shared)).count();
     if stalled >= shared.workers.pool().concurrency().upper() {
         holds.push(

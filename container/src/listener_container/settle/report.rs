@@ -1,4 +1,4 @@
-//! Reports the outcomes of messages to their spans, the log, the counters, the observer and the pool.
+//! Reports the outcomes of messages to their spans, the log, the counters and the observer.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -37,7 +37,7 @@ use crate::settlement::{
 /// Where a worker's messages come from.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Source {
-    /// A retried dead letter or a stored retry. If it fails, its owner keeps it for the next attempt.
+    /// A retried dead letter or a stored retry. Its owner keeps it if it fails.
     PendingRetry,
     Consumer,
 }
@@ -50,7 +50,7 @@ pub(crate) struct Settler<'a> {
     source: Source,
     clock: Clock,
     /// Whether the pool may take the worker to be waiting for a redelivery.
-    is_blocked: AtomicBool,
+    awaits_redelivery: AtomicBool,
     /// Whether a call has failed, or its messages have gone back to the broker without an outcome.
     has_failed: AtomicBool,
 }
@@ -72,7 +72,7 @@ impl<'a> Settler<'a> {
             window,
             source,
             clock: session.connection().clock().clone(),
-            is_blocked: AtomicBool::new(false),
+            awaits_redelivery: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
         }
     }
@@ -135,7 +135,9 @@ impl<'a> Settler<'a> {
     pub(crate) fn on_received(&self, deliveries: &[Delivery]) {
         self.shared.awaited_retries.on_started(self.worker, deliveries);
         // Loading first spares almost every message a locked instruction.
-        if self.is_blocked.load(Ordering::Relaxed) && self.is_blocked.swap(false, Ordering::Relaxed) {
+        if self.awaits_redelivery.load(Ordering::Relaxed)
+            && self.awaits_redelivery.swap(false, Ordering::Relaxed)
+        {
             self.shared.workers.pool().set_awaits_redelivery(self.worker, false);
         }
     }
@@ -209,7 +211,7 @@ impl<'a> Settler<'a> {
         next.blocks_worker &= self.source == Source::Consumer;
         self.shared.awaited_retries.on_released(self.worker, job.deliveries(), next, &failure.text);
         if next.blocks_worker {
-            self.is_blocked.store(true, Ordering::Relaxed);
+            self.awaits_redelivery.store(true, Ordering::Relaxed);
             self.shared.workers.pool().set_awaits_redelivery(self.worker, true);
         }
         // During the delay, this worker may be unable to see a backlog or to hand it over.
@@ -383,7 +385,7 @@ impl<'a> Settler<'a> {
             && deliveries.iter().any(|delivery| delivery.group_id().is_none())
     }
 
-    /// Returns the length of the rate limit's hold, if the oldest message waits in its place for that.
+    /// Returns the length of the hold during which the oldest message keeps its place.
     fn awaited_hold(&self) -> Option<Duration> {
         self.with_oldest(|job| job.call.as_ref()?.awaited_hold).flatten()
     }

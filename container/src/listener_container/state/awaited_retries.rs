@@ -15,8 +15,10 @@ use tokio::time::Instant;
 use super::recorder::{DUE_RETRY_LIFETIME, shorten};
 use crate::listener_container::retries::attempt::NextAttempt;
 
-/// Call [`Self::on_started`] before each handler call. When the call has an outcome, call
-/// [`Self::on_released`], [`Self::on_requeued`] or [`Self::on_finished`].
+/// The retries that hold a listener back.
+///
+/// Call [`Self::on_started`] when a worker takes messages from its consumer. When a handler call
+/// has an outcome, call [`Self::on_released`], [`Self::on_requeued`] or [`Self::on_finished`].
 #[derive(Debug)]
 pub(crate) struct AwaitedRetries {
     clock: Clock,

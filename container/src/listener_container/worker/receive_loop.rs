@@ -18,7 +18,7 @@ use super::batcher::Batcher;
 use super::scaling::Backlog;
 use super::{ActiveConsumer, BACKLOG_THRESHOLD, Next, Worker, close_consumer, dispatch, retry};
 use crate::controls::{Admission, Controls, SLOW_ADMISSION};
-use crate::hold::SHORT_HOLD;
+use crate::hold::MAX_SHORT_HOLD;
 use crate::listener::Shutdown;
 use crate::listener_container::ContainerState;
 use crate::listener_container::settle::report;
@@ -223,7 +223,7 @@ impl<'a> ReceiveLoop<'a> {
         match &self.consumer {
             // A paused topic listener still subscribes, so that it misses no messages.
             None if is_paused && !shared.settings.can_release_prefetch() => State::Subscribing,
-            // Only a consumer proves that the listener is ready, so a limit must not delay the first one.
+            // Only a consumer proves readiness, so a limit must not delay the first consumer.
             None if !self.is_container_paused && !shared.connector.is_established() => State::Subscribing,
             // Under slow limits, subscribing now would take the oldest message away from the worker that is admitted next.
             None if !is_paused => self.slow_limits().map_or(State::Subscribing, State::AwaitingAdmission),
@@ -290,7 +290,7 @@ impl<'a> ReceiveLoop<'a> {
             return self.worker.would_reorder(self.window);
         }
 
-        let is_short = pause.until.since(shared.settings.clock.steady()) <= SHORT_HOLD;
+        let is_short = pause.until.since(shared.settings.clock.steady()) <= MAX_SHORT_HOLD;
         // A new consumer might not wait for the retry that this one is waiting for.
         let guards_order =
             shared.settings.keeps_queue_order() && shared.workers.pool().awaits_redelivery(*id);

@@ -23,7 +23,7 @@ pub(in crate::service) async fn forget_deleted(queues: Arc<QueueFinder>) {
         tokio::time::sleep(INTERVAL).await;
         let mut blocked = Vec::new();
         for container in queues.member.listeners.all() {
-            if container.has_blocking_retry() && queues.add_catalog(&container.settings().factory).is_some() {
+            if container.has_awaited_retry() && queues.add_catalog(&container.settings().factory).is_some() {
                 blocked.push(container.listener().id);
             }
         }
@@ -32,7 +32,7 @@ pub(in crate::service) async fn forget_deleted(queues: Arc<QueueFinder>) {
             if has_empty_queue(&queues, listener).await.unwrap_or(false)
                 && let Ok(container) = queues.member.listeners.get(listener)
             {
-                container.forget_blocking_retries(checked_at);
+                container.forget_awaited_retries(checked_at);
             }
         }
     }

@@ -388,7 +388,7 @@ impl KafkaReceiver {
         self.member.as_deref().map_or(Ok(()), Member::complete_rebalance)
     }
 
-    /// Stops delivering from the partitions `ids`, and hands them over once their running handlers have ended.
+    /// Stops delivering from the partitions `ids`, and hands them over once no handler runs.
     async fn revoke(&mut self, ids: &[i32], window: &mut Window<Tag>) -> Result<(), ProviderError> {
         let patience = self.cluster.settings.rebalance_timeout();
         let deadline = *self.handover_deadline.get_or_insert_with(|| Instant::now() + patience);

@@ -408,8 +408,9 @@ impl<T> Window<T> {
     }
 
     /// [Withdraws](Self::withdraw) the matching messages, including those that are prefetched and
-    /// that the application has not received. A listener that is held back would keep its prefetched
-    /// messages until the hold ends. A consumer no longer waits for the retry of a withdrawn message.
+    /// that the application has not received. A listener that is held back would otherwise keep
+    /// its prefetched messages until the hold ends. A consumer no longer waits for the retry of a
+    /// withdrawn message.
     pub fn withdraw_unstarted(
         &mut self,
         context: &Context,

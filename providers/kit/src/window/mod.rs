@@ -43,9 +43,9 @@ pub struct Incoming<T> {
     pub is_redelivered: bool,
     /// Whether the message has used up its one free conversion failure. Default: `false`.
     pub has_failed_conversion: bool,
-    /// Whether a process has died while it had the message, which has not failed otherwise since. If it has a counted
-    /// failure, its last attempt runs alone, so that no other message can make that attempt fail.
-    /// Default: `false`.
+    /// Whether a process has died while it had the message, which has not failed otherwise
+    /// since. If it has a counted failure, its last attempt runs alone, so that no other message
+    /// can make that attempt fail. Default: `false`.
     pub was_in_crash: bool,
     /// The end of the message's redelivery delay. A receiver that can should pass it on to the message's next consumer.
     /// Default: none.

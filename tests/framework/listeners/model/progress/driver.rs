@@ -171,6 +171,7 @@ impl Driver {
 async fn move_manual_clock(simulation: Arc<Simulation>) {
     loop {
         sleep(TICK).await;
+        // Locking the model advances the manual clock.
         drop(simulation.model());
     }
 }
