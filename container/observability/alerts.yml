@@ -59,12 +59,12 @@ groups:
       - alert: NoInstanceReceives
         expr: |
           max by (job, listener) (corriere_listener_instances) == 0
-          unless on (job, listener) last_over_time(
-            corriere_listener_held_instances{reason="paused"}[5m])
+          unless on (job, listener) max_over_time(
+            corriere_listener_held_instances{reason="paused"}[5m]) > 0
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "No instance runs the listener {{ $labels.listener }}."
+          summary: "No instance receives messages for {{ $labels.listener }}."
           runbook_url: docs/guide/service-runbook.md#noinstancereceives
 
       - alert: ListenerIsPaused
@@ -82,12 +82,12 @@ groups:
           summary: "A handler of {{ $labels.listener }} has exceeded its stall_threshold."
           runbook_url: docs/guide/service-runbook.md#handlerisstalled
 
-      # A backlog behind a pause or a limit is deliberate.
+      # A wait behind a pause or a limit is deliberate.
       - alert: MessagesWaitTooLong
         expr: |
           max by (job, destination, subscription) (corriere_queue_due_seconds) > 600
-          unless on (job, destination, subscription) last_over_time(
-            corriere_listener_held_instances{reason=~"paused|rate_limit_reached|shared_concurrency"}[5m])
+          unless on (job, destination, subscription) max_over_time(
+            corriere_listener_held_instances{reason=~"paused|rate_limit_reached|shared_concurrency"}[5m]) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -97,8 +97,8 @@ groups:
       - alert: BacklogIsLarge
         expr: |
           max by (job, destination, subscription) (corriere_queue_due_messages) > 10000
-          unless on (job, destination, subscription) last_over_time(
-            corriere_listener_held_instances{reason=~"paused|rate_limit_reached|shared_concurrency"}[5m])
+          unless on (job, destination, subscription) max_over_time(
+            corriere_listener_held_instances{reason="paused"}[5m]) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -108,8 +108,8 @@ groups:
       - alert: MessagesKeepFailing
         expr: |
           max by (job, destination, subscription) (corriere_queue_oldest_seconds{state="retrying"}) > 3600
-          unless on (job, destination, subscription) last_over_time(
-            corriere_listener_held_instances{reason="paused"}[5m])
+          unless on (job, destination, subscription) max_over_time(
+            corriere_listener_held_instances{reason="paused"}[5m]) > 0
         for: 15m
         labels: { severity: warning }
         annotations:

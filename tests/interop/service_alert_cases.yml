@@ -24,7 +24,7 @@ tests:
       # This target does not run Corriere.
       - { series: 'up{job="worker", instance="other"}', values: 0x30 }
       # A newsletter waits for a rate limit, which not every scrape sees.
-      - { series: 'corriere_queue_due_messages{job="web", destination="queue://news"}', values: 50000x30 }
+      - { series: 'corriere_queue_due_messages{job="web", destination="queue://news"}', values: 5000x30 }
       - { series: 'corriere_queue_due_seconds{job="web", destination="queue://news"}', values: 0+60x30 }
       - series: 'corriere_listener_held_instances{job="web", destination="queue://news", reason="rate_limit_reached"}'
         values: 1x12 stale _x6 1x10
@@ -52,13 +52,20 @@ tests:
         values: 1x70
       - series: 'corriere_listener_held_instances{job="web", listener="mail", destination="queue://mail", reason="circuit_breaker"}'
         values: 1x20
+      # In the application's own recorder, a pause that has ended stays as NaN.
+      - series: 'corriere_listener_held_instances{job="web", listener="mail", destination="queue://mail", reason="paused"}'
+        values: NaN+0x20
+      # A limit excuses a long wait, but not a large backlog.
+      - { series: 'corriere_queue_due_messages{job="web", destination="queue://texts"}', values: 20000x20 }
+      - series: 'corriere_listener_held_instances{job="web", destination="queue://texts", reason="rate_limit_reached"}'
+        values: 1x20
       - { series: 'corriere_queue_unconsumed_messages{job="web", destination="queue://order"}', values: 5x20 }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="MessagesWaitTooLong"}', value: 1 }
-          - { labels: '{alertname="BacklogIsLarge"}', value: 1 }
+          - { labels: '{alertname="BacklogIsLarge"}', value: 2 }
           - { labels: '{alertname="MessagesKeepFailing"}', value: 1 }
           - { labels: '{alertname="DeadLetters"}', value: 2 }
           - { labels: '{alertname="QueueHasNoConsumer"}', value: 1 }
