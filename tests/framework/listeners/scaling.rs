@@ -287,3 +287,18 @@ async fn retried_dead_letter_and_new_message_do_not_wait_for_each_other() {
         retry.await.unwrap().unwrap();
     }
 }
+
+#[jms_listener(queue = "work", concurrency = "1-4", batch(size = 20, linger = "1h"))]
+async fn busy_in_bulk(batch: Batch<String>, log: Bean<Log>) {
+    log.add(&batch[0]);
+    log.pass_gate().await;
+}
+
+#[tokio::test]
+async fn worker_is_added_if_a_batch_fills_the_prefetch() {
+    let app = TestApp::new().listeners([busy_in_bulk::DEF]).bean(Log::default()).start().await;
+    let log: Bean<Log> = app.bean_by_type();
+    app.template().to("work").convert_and_send_batch(&["text"; 40]).await.unwrap();
+    log.wait_for(2).await;
+    log.gate.add_permits(2);
+}

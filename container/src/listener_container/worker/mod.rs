@@ -140,10 +140,6 @@ impl Worker {
         window: &Window,
         keeps_consumer: bool,
     ) -> F::Output {
-        if consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog) {
-            self.shared.grow();
-        }
-
         let released = pin!(self.release_prefetch_if_due(consumer, window, keeps_consumer));
         match select(call, released).await {
             Either::Left((output, _)) => output,
@@ -350,14 +346,6 @@ struct ActiveConsumer {
     // Field order is drop order: the consumer closes before the worker is marked as unsubscribed.
     consumer: Consumer,
     _guard: SubscribedGuard,
-}
-
-impl ActiveConsumer {
-    /// Returns `true` if the prefetch size is 0 or 1, which is too small for the prefetch buffer to reveal a
-    /// backlog. In that case, the container adds a worker whenever all workers are busy.
-    fn cannot_detect_backlog(&self) -> bool {
-        self.consumer.prefetch() <= 1
-    }
 }
 
 struct SubscribedGuard {

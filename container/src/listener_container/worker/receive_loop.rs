@@ -460,6 +460,9 @@ impl<'a> ReceiveLoop<'a> {
             return self.give_admission_back(State::Receiving);
         };
         let admission = self.admission.take();
+        if self.cannot_detect_backlog(0) {
+            shared.grow();
+        }
         let shutdown = self.shutdown.clone();
         let handled = pin!(retry::handle(shared, self.chain, &shutdown, *id, pending_retry, admission));
         if let Err(error) = self.worker.run_call(handled, &mut self.consumer, self.window, false).await {
@@ -476,6 +479,13 @@ impl<'a> ReceiveLoop<'a> {
             Some(delivery) => self.take(delivery),
             None => State::Deciding,
         }
+    }
+
+    /// Returns whether the prefetch has no room beside this many `running` messages. A backlog then
+    /// stays invisible, so the pool grows whenever all workers are busy.
+    #[inline]
+    fn cannot_detect_backlog(&self, running: usize) -> bool {
+        self.consumer.as_ref().is_some_and(|open| open.consumer.prefetch() as usize <= running)
     }
 
     fn retire_if_idle(&self) -> State<'a> {
@@ -529,7 +539,9 @@ impl<'a> ReceiveLoop<'a> {
         };
         self.settler.on_received(deliveries_of(&delivery, &batch));
         let has_buffered = self.consumer.as_ref().is_some_and(|open| open.consumer.has_buffered());
-        if self.backlog.is_sustained(has_buffered, admitted.started_at) {
+        if self.backlog.is_sustained(has_buffered, admitted.started_at)
+            || self.cannot_detect_backlog(admitted.count)
+        {
             shared.grow();
         }
         // If a retry failed again after its consumer had closed, it would get no delay.
