@@ -189,7 +189,7 @@ impl<'a> Settler<'a> {
     fn note_requeue(&self, job: &Job, failure: Option<&Failure>) {
         self.has_failed.store(true, Ordering::Relaxed);
         match failure {
-            Some(failure) if failure.kind == CauseKind::Resource => {
+            Some(failure) if !failure.is_interrupted => {
                 let next = NextAttempt::non_blocking(failure.kind, Duration::ZERO);
                 self.shared.awaited_retries.on_released(self.worker, job.deliveries(), next, &failure.text);
             }
