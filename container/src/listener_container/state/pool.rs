@@ -68,6 +68,8 @@ pub(crate) struct Summary {
     pub(crate) available: usize,
     /// The available workers that are [idle](Occupancy::Idle).
     pub(crate) idle: usize,
+    /// The available workers that are [held](Occupancy::Held).
+    held: usize,
     pub(crate) subscribed: usize,
     /// The workers that are subscribed, or need no consumer until their handler or their hold ends.
     pub(crate) ready: usize,
@@ -83,6 +85,7 @@ impl Summary {
             (&mut self.replaced, worker.is_replaced),
             (&mut self.available, worker.is_available()),
             (&mut self.idle, worker.is_available() && worker.occupancy == Occupancy::Idle),
+            (&mut self.held, worker.is_available() && worker.occupancy == Occupancy::Held),
             (&mut self.subscribed, worker.subscribed),
             (&mut self.ready, worker.subscribed || needs_no_consumer),
         ] {
@@ -108,9 +111,9 @@ impl Pool {
         self.summary
     }
 
-    /// Returns whether a worker is idle, or another one could be started.
+    /// Returns whether a worker is idle or held, or another one could be started.
     pub(crate) fn has_spare_capacity(&self) -> bool {
-        self.summary.idle > 0 || self.size() < self.concurrency.upper()
+        self.summary.idle + self.summary.held > 0 || self.size() < self.concurrency.upper()
     }
 
     /// Applies `change` to the worker `id`, and keeps the summary up to date.

@@ -16,6 +16,8 @@ const TOLERANCE: Duration = Duration::from_secs(1);
 /// How long after its due time a retry is still reported, if another instance has taken it.
 const OVERDUE_RETRY: Duration = Duration::from_secs(10);
 
+/// The longest hold during which an instance keeps its messages.
+const SHORT_HOLD: Duration = Duration::from_secs(5);
 /// No delay, hold or job in a scenario lasts this long.
 const LONGEST_WAIT: Duration = Duration::from_mins(6);
 
@@ -95,7 +97,7 @@ fn must_follow(model: &Model, later: usize, earlier: usize) -> bool {
 /// Returns how long a gathered batch can wait for the `rate_limit`, as a part of its call.
 fn wait_within_call(model: &Model) -> Duration {
     match (model.settings.batch_size, model.settings.rate_interval) {
-        (Some(_), Some(_)) => Duration::from_secs(5),
+        (Some(_), Some(_)) => SHORT_HOLD,
         _ => Duration::ZERO,
     }
 }
@@ -178,6 +180,12 @@ fn has_documented_wait(model: &Model, instance: usize, id: usize) -> bool {
         return is_any_busy || others().any(is_held);
     }
     if settings.keeps_queue_order() && retries().any(|it| it.instance != instance && is_held(it.instance)) {
+        return true;
+    }
+    // So does an instance whose hold is about to end.
+    let mut hold_ends =
+        others().map(|it| &model.instances[it]).map(|it| it.rate_limited_until.max(it.next_slot));
+    if hold_ends.any(|end| end <= model.now + SHORT_HOLD && model.now < end + REACTION_TIME) {
         return true;
     }
     // An instance without a free worker keeps what it has prefetched.
