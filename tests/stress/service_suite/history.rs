@@ -76,7 +76,7 @@ pub(super) enum Outcome {
     Failed,
     FailedInOutage,
     Postponed,
-    /// The call has postponed its job by these milliseconds, and asked its listener to wait too.
+    /// The call has asked its listener to wait for these milliseconds.
     RateLimited(u64),
     /// The call was cancelled, or has lost its process or its database connection.
     Interrupted,

@@ -43,11 +43,11 @@ impl Checker<'_> {
             listener == Status::Down && hold.is_some_and(|hold| hold != HoldReason::Disconnected)
         });
         self.check_remote(Rule::NoFalseAlarm, "has no such fault", |checker, report| {
-            report.health.readiness.max(report.health.listener) > checker.worst_status(report)
+            report.health.readiness.max(report.health.listener) > checker.expected_status(report)
         });
 
         self.check_local(Rule::Health, "has a fault", |checker, report| {
-            report.health.readiness.min(report.health.listener) < checker.best_status(report)
+            report.health.readiness.min(report.health.listener) < checker.expected_status(report)
         });
     }
 
@@ -172,8 +172,8 @@ impl Checker<'_> {
         }
     }
 
-    /// Returns the best status that the guide allows.
-    fn best_status(&self, report: &Report) -> Status {
+    /// Returns the status that the guide gives.
+    fn expected_status(&self, report: &Report) -> Status {
         let is_degraded = match report.health.hold {
             Some(HoldReason::Disconnected) => return Status::Down,
             Some(HoldReason::CircuitBreaker | HoldReason::RetryWindowFull | HoldReason::Stalled) => true,
@@ -193,15 +193,6 @@ impl Checker<'_> {
             _ => false,
         };
         if is_degraded || self.stalled_calls(report) > 0 { Status::Degraded } else { Status::Up }
-    }
-
-    /// Returns the worst status that the guide allows.
-    fn worst_status(&self, report: &Report) -> Status {
-        match report.health.hold {
-            // The history does not show how long the broker has left a send unanswered.
-            Some(HoldReason::BackPressure) => Status::Degraded,
-            _ => self.best_status(report),
-        }
     }
 
     pub(super) fn is_at_rest(&self, millis: u64) -> bool {

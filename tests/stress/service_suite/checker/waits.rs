@@ -64,7 +64,7 @@ impl Checker<'_> {
                     && !self.may_wait_for_a_rate_limit(time)
                     && !self.long_calls_have_all_permits(time)
             };
-            if holds_for_longer_than(limit, &millis, is_needless) {
+            if is_true_for_longer_than(limit, &millis, is_needless) {
                 let description =
                     format!("job {} was due for {} ms while workers were free", wait.job, millis.end - due);
                 self.report(Rule::Progress, wait.until, &description);
@@ -83,7 +83,7 @@ impl Checker<'_> {
         for (since, until) in
             history.started_at.values().min().copied().into_iter().chain(ends).zip(beginnings)
         {
-            if holds_for_longer_than(MAX_WAIT_MILLIS, &(since..until.millis), |time| {
+            if is_true_for_longer_than(MAX_WAIT_MILLIS, &(since..until.millis), |time| {
                 self.has_room_at(time, &[])
             }) {
                 let description = format!("the recurring job did not run for {} ms", until.millis - since);
@@ -283,7 +283,7 @@ impl Checker<'_> {
     }
 }
 
-fn holds_for_longer_than(limit: u64, wait: &Range<u64>, condition: impl Fn(u64) -> bool) -> bool {
+fn is_true_for_longer_than(limit: u64, wait: &Range<u64>, condition: impl Fn(u64) -> bool) -> bool {
     let samples = wait.clone().step_by(SAMPLE_MILLIS as usize);
     samples.filter(|millis| condition(*millis)).nth((limit / SAMPLE_MILLIS) as usize).is_some()
 }
