@@ -345,10 +345,16 @@ impl<T> Window<T> {
                         self.backlog.reject(entry, consumer.policy.attribute(cause));
                         continue;
                     };
-                    let due = now + delay.unwrap_or(default_delay).min(longest_delay(&entry));
                     let has_key = entry.incoming.key.is_some();
                     // Such a delay belongs to this process, and another one may take the message at once.
                     let is_throttle = matches!(cause.kind, CauseKind::Resource | CauseKind::Overtaken);
+                    let blocks = consumer.policy.blocks_consumer(cause.kind, has_key);
+                    let due = if is_throttle && blocks && !consumer.is_open {
+                        // The next consumer would not wait, so later messages would pass this one.
+                        now
+                    } else {
+                        now + delay.unwrap_or(default_delay).min(longest_delay(&entry))
+                    };
                     entry.incoming.retry_at = (!is_throttle).then_some(due);
                     if cause.kind != CauseKind::Overtaken {
                         entry.incoming.last_error = Some(Arc::clone(&cause.text));
@@ -360,7 +366,6 @@ impl<T> Window<T> {
                     } else {
                         !has_key && matches!(outcome, FailureOutcome::Counted(_))
                     };
-                    let blocks = consumer.policy.blocks_consumer(cause.kind, has_key);
                     entry.takes_turns = cause.kind == CauseKind::Postponed && !blocks;
                     entry.is_blocking = blocks;
                     if blocks {

@@ -158,6 +158,17 @@ fn delay_for_a_full_destination_ends_with_its_consumer() {
 }
 
 #[test]
+fn back_pressure_after_the_consumer_has_closed_keeps_the_order() {
+    let mut window = window(true);
+    push(&mut window, &["a", "b"]);
+    let close = Command::CloseSubscription { subscription: SubscriptionId(1), last_delivered: 1 };
+    window.apply(close, Instant::now());
+    let cause = Cause::failure("full").with_kind(CauseKind::Resource);
+    settle(&mut window, 1, 1, AckKind::Redelivered { delay: Some(HOUR), cause });
+    assert_eq!(dispatched(&mut window), ["1:a", "1:b", "2:a", "2:b"]);
+}
+
+#[test]
 fn only_the_oldest_often_requeued_message_is_dead_lettered_and_the_others_run_alone() {
     let mut window = window(false);
     for (text, requeues) in [("crasher", 27), ("a", 27), ("b", 27), ("new", 0)] {
