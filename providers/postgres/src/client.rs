@@ -17,6 +17,9 @@ pub(crate) struct Client {
     pub(crate) claims: Arc<Claims>,
     /// Whether the client has had a consumer that waits for messages, as a listener does.
     is_listening: AtomicBool,
+    /// Whether the client's next consumer starts with the retries that are due. A listener with a
+    /// slow limit opens a consumer for each message, so the turns must outlast a consumer.
+    pub(crate) is_retry_turn: AtomicBool,
     last_request: AtomicI64,
 }
 
@@ -25,7 +28,7 @@ impl Client {
         let claims = Default::default();
         let is_listening = Default::default();
         let last_request = Default::default();
-        Self { id, context, claims, is_listening, last_request }
+        Self { id, context, claims, is_listening, is_retry_turn: AtomicBool::new(false), last_request }
     }
 
     /// Returns a number from 1 on, by which the database recognises a statement that is repeated.

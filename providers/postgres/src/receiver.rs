@@ -10,12 +10,14 @@ use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::mem::{replace, take};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use corriere_core::provider::{Cause, ProviderError};
-use corriere_core::{DiscardReason, Message};
+use corriere_core::internal::RedeliveryOverridesInternals;
+use corriere_core::provider::{Cause, CauseKind, ProviderError};
+use corriere_core::{DiscardReason, Message, RedeliveryPolicy};
 use corriere_provider_kit::plain::row::Stored;
 use corriere_provider_kit::{Incoming, Receiver, Subscription, Window};
 use sqlx::Row;
@@ -55,6 +57,7 @@ pub(crate) struct PostgresReceiver {
     /// The number of recoveries. The database refuses an exchange from before the latest recovery.
     epoch: i64,
     is_exclusive: bool,
+    policy: RedeliveryPolicy,
     pending: Pending,
     /// The groups of which the last exchange has not wanted all messages.
     busy_groups: HashSet<i64>,
@@ -73,6 +76,8 @@ pub(crate) struct PostgresReceiver {
     rotation: i64,
     /// Whether the next claim starts with the retries that are due. They take turns with the other messages.
     is_retry_turn: bool,
+    /// Whether a claim has left due retries behind, and no retry has been handled since.
+    has_passed_retries: bool,
     /// Whether a claim may find a message.
     has_more: bool,
     /// The end of the queue's next delay.
@@ -87,6 +92,8 @@ struct Pending {
     changes: HashMap<i64, Change>,
     /// The groups that may have parked messages which can continue now.
     freed_groups: HashSet<i64>,
+    /// Whether `changes` returns messages that another receiver can claim at once.
+    has_returns: bool,
 }
 
 impl Pending {
@@ -135,6 +142,7 @@ impl PostgresReceiver {
     ) -> Self {
         let watch = Arc::new(Watch::new(subscription, queue, consumer));
         instance.add_watch(&watch);
+        let is_retry_turn = client.is_retry_turn.load(Ordering::Relaxed);
         Self {
             instance,
             client,
@@ -142,6 +150,7 @@ impl PostgresReceiver {
             consumer,
             epoch: 0,
             is_exclusive: subscription.is_exclusive,
+            policy: subscription.redelivery.apply_to(&RedeliveryPolicy::default()),
             pending: Pending::default(),
             busy_groups: HashSet::new(),
             floor_id: 0,
@@ -150,7 +159,8 @@ impl PostgresReceiver {
             lookahead: 0,
             is_rotation_due: false,
             rotation: i64::MIN,
-            is_retry_turn: false,
+            is_retry_turn,
+            has_passed_retries: false,
             has_more: true,
             next_due: None,
             exchanged_at: Instant::now(),
@@ -174,11 +184,32 @@ impl PostgresReceiver {
         self.pending.changes.insert(message.tag.claim.id, change);
     }
 
-    fn release_all(&mut self, messages: Vec<Incoming<Tag>>) {
-        for message in messages {
-            self.change(&message, "ready", false);
+    fn release_all(&mut self, messages: Vec<Incoming<Tag>>, is_closing: bool) {
+        for mut message in messages {
+            if is_closing && self.takes_turns(&message) {
+                // As a ready message with an old id, this retry would come before all others.
+                message.retry_at = Some(Instant::now());
+                self.change(&message, "retrying", false);
+            } else {
+                self.change(&message, "ready", false);
+            }
             self.pending.freed_groups.extend(message.tag.group);
+            self.pending.has_returns = true;
         }
+    }
+
+    /// Returns whether `message` is a due retry that other messages may pass.
+    fn takes_turns(&self, message: &Incoming<Tag>) -> bool {
+        let cause = if message.failures == 0 { CauseKind::Postponed } else { CauseKind::Failure };
+        message.tag.is_retry
+            && message.retry_at.is_none()
+            && !self.policy.blocks_consumer(cause, message.key.is_some())
+    }
+
+    /// Records that the message of `tag` has had its turn.
+    fn on_handled(&mut self, tag: &Tag) {
+        self.has_passed_retries &= !tag.is_retry;
+        self.client.is_retry_turn.store(self.has_passed_retries, Ordering::Relaxed);
     }
 
     fn should_claim(&self, window: &Window<Tag>) -> bool {
@@ -203,7 +234,7 @@ impl PostgresReceiver {
     }
 
     fn has_pending(&self) -> bool {
-        let Pending { consumed, changes, freed_groups } = &self.pending;
+        let Pending { consumed, changes, freed_groups, .. } = &self.pending;
         !consumed.is_empty() || !changes.is_empty() || !freed_groups.is_empty()
     }
 
@@ -235,6 +266,7 @@ impl PostgresReceiver {
         if !row.try_get::<bool, _>("has_due_retries")? {
             return Ok(());
         }
+        self.has_passed_retries = true;
         let claimed: Vec<i64> = row.try_get::<Option<_>, _>("ids")?.unwrap_or_default();
         let claimed: HashSet<i64> = claimed.into_iter().collect();
         let retried: HashSet<i64> =
@@ -477,6 +509,7 @@ impl Receiver for PostgresReceiver {
 
     async fn acknowledge(&mut self, tags: Vec<Tag>, _window: &mut Window<Tag>) -> Result<(), ProviderError> {
         for tag in tags {
+            self.on_handled(&tag);
             self.pending.changes.remove(&tag.claim.id);
             self.pending.freed_groups.extend(tag.group);
             if !tag.claim.is_deleted() {
@@ -499,9 +532,9 @@ impl Receiver for PostgresReceiver {
     async fn release(
         &mut self,
         messages: Vec<Incoming<Tag>>,
-        _window: &mut Window<Tag>,
+        window: &mut Window<Tag>,
     ) -> Result<(), ProviderError> {
-        self.release_all(messages);
+        self.release_all(messages, window.prefetch() == 0);
         Ok(())
     }
 
@@ -510,6 +543,7 @@ impl Receiver for PostgresReceiver {
     }
 
     fn postpone(&mut self, message: Incoming<Tag>) {
+        self.on_handled(&message.tag);
         self.change(&message, "retrying", false);
         // The row is gone if a commit that seemed to fail has succeeded.
         self.pending.freed_groups.extend(message.tag.group);
@@ -528,7 +562,7 @@ impl Receiver for PostgresReceiver {
         if !self.has_pending() && !self.watch.needs_recovery() && !self.should_claim(window) {
             return Ok(());
         }
-        let has_returns = self.pending.changes.values().any(|change| change.state == "ready");
+        let has_returns = self.pending.has_returns;
         self.exchange_for(window).await?;
         if has_returns {
             self.instance.announce_returns();
@@ -545,7 +579,7 @@ impl Receiver for PostgresReceiver {
     }
 
     async fn close(&mut self, unsettled: Vec<Incoming<Tag>>) -> Result<(), ProviderError> {
-        self.release_all(unsettled);
+        self.release_all(unsettled, true);
         self.end().await.map_err(|failure| self.client.error(failure))
     }
 }

@@ -142,6 +142,31 @@ async fn only_an_ordered_listener_begins_with_the_rate_limited_message_after_the
 }
 
 #[tokio::test]
+async fn postponed_and_untried_messages_take_turns_under_a_slow_rate_limit() {
+    for (prefetch, postponed) in [(1, 1), (2, 1), (3, 2), (10, 2)] {
+        let app = TestApp::new().config(&format!(
+            "[listeners.calls_service]
+            prefetch = {prefetch}
+            rate_limit = {{ messages = 1, per = '1m' }}"
+        ));
+        let app = app.listeners([calls_service::DEF]).bean(Log::default()).start().await;
+        let container = app.application().listener_registry().get("calls_service").unwrap();
+        let log: Bean<Log> = app.bean_by_type();
+        for text in std::iter::repeat_n("later", postponed).chain(["healthy"; 20]) {
+            app.send("in", text).await;
+        }
+
+        for calls in 1..=12 {
+            log.wait_for(calls).await;
+            wait_until("the consumer is closed", || container.status().subscribed == 0).await;
+            app.advance(secs(60));
+        }
+        let postponements = log.all().iter().filter(|it| *it == "later").count();
+        assert!((5..=8).contains(&postponements), "prefetch {prefetch}: {:?}", log.all());
+    }
+}
+
+#[tokio::test]
 async fn repeated_holds_degrade_the_health_until_a_call_succeeds() {
     let fixture = Fixture::new().await;
     let container = fixture.start_with(calls_service::DEF, without_order).await;

@@ -1,6 +1,8 @@
 //! Which messages a claim takes, and what it costs.
 
-use corriere_core::Priority;
+use corriere_core::provider::{Cause, CauseKind};
+use corriere_core::redelivery::RetryScope;
+use corriere_core::{ConsumerOptions, Priority, RedeliveryOverrides, Release};
 use sqlx::{Connection, Executor, PgConnection};
 
 use super::*;
@@ -260,4 +262,35 @@ async fn claims_read_as_few_pages_behind_100_000_messages_as_behind_1_000() {
         assert!(large.claiming < 1.75 * small.claiming, "{obstacle:?}: {small:?} and {large:?}");
         assert!(large.parking < 1.75 * small.parking, "{obstacle:?}: {small:?} and {large:?}");
     }
+}
+
+/// A listener closes its consumer like this while it waits for a slow limit.
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn postponed_and_untried_messages_take_turns_if_each_gets_a_new_consumer() {
+    let schema = Schema("turns_of_new_consumers");
+    let peer = schema.process("");
+    send(&peer, ["x polls", "y polls"]).await;
+    send(&peer, &Vec::from_iter((0..40).map(|number| format!("{number} untried")))).await;
+
+    let session = peer.session(AcknowledgeMode::Individual).await;
+    let mut redelivery = RedeliveryOverrides::default();
+    redelivery.scope = RetryScope::GroupOrConsumer;
+    let options = ConsumerOptions::default().with_prefetch(2).with_redelivery(redelivery);
+    let mut polls = 0;
+    for _ in 0..20 {
+        let consumer = session.create_consumer_with(&jobs(), &options).await.unwrap();
+        let delivery = next(&consumer).await;
+        if text(delivery.message()).ends_with("polls") {
+            polls += 1;
+            let cause = Cause::failure("not ready").with_kind(CauseKind::Postponed);
+            let delay = Some(Duration::from_millis(100));
+            delivery.release(Release::Redeliver { delay, cause }).await.unwrap();
+        } else {
+            delivery.acknowledge().await.unwrap();
+        }
+        consumer.close().await.unwrap();
+        schema.wait_for("SELECT count(*) FROM queue_messages WHERE due_at > now()", "0").await;
+    }
+    assert!((7..=13).contains(&polls), "{polls} of 20 turns went to the postponed messages");
 }

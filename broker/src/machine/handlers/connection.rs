@@ -59,6 +59,11 @@ impl Machine {
         self.release_reserved(key);
         let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
         self.destinations.unbind_consumer(key, consumer.destination());
+        if let Some((_, first)) = consumer.next_prefetched(0)
+            && let Some(queue) = self.destinations.queue_mut(first.queue)
+        {
+            queue.rewind_turns(key, first.position);
+        }
         let mut closed = None;
         for queue_key in consumer.queues() {
             if let Some(queue) = self.destinations.suspend(queue_key) {

@@ -560,6 +560,13 @@ impl Queue {
         Some(outgoing)
     }
 
+    /// Gives the turn back to the message at `position`, which the closing `consumer` has only
+    /// prefetched. A listener with a slow limit opens a consumer for each message.
+    pub(crate) fn rewind_turns(&mut self, consumer: ConsumerKey, position: Position) {
+        let is_postponed = self.backlog.get(position).is_some_and(Entry::takes_turns);
+        self.dispatcher.set_postponed_next(consumer, is_postponed);
+    }
+
     /// Continues the turns from the message at `position`, which `consumer` has released. Its prefetched messages have been
     /// recalled, so their turns do not count. `had_turn` says that the message was a postponed one.
     pub(crate) fn resume_turns(&mut self, consumer: ConsumerKey, position: Position, had_turn: bool) {
