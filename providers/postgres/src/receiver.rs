@@ -76,6 +76,8 @@ pub(crate) struct PostgresReceiver {
     rotation: i64,
     /// Whether the next claim starts with the retries that are due. They take turns with the other messages.
     is_retry_turn: bool,
+    /// Whether the next claim is the first, and has inherited the retries' turn.
+    has_inherited_turn: bool,
     /// Whether a claim has left due retries behind, and no retry has been handled since.
     has_passed_retries: bool,
     /// Whether a claim may find a message.
@@ -160,6 +162,7 @@ impl PostgresReceiver {
             is_rotation_due: false,
             rotation: i64::MIN,
             is_retry_turn,
+            has_inherited_turn: is_retry_turn,
             has_passed_retries: false,
             has_more: true,
             next_due: None,
@@ -239,9 +242,13 @@ impl PostgresReceiver {
     }
 
     async fn exchange_for(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
-        let demand = Demand::of(window);
+        let mut demand = Demand::of(window);
         let per_group = demand.per_group;
         let wants_messages = demand.messages > 0;
+        if wants_messages && take(&mut self.has_inherited_turn) {
+            // Only one message may get to run. Of several retries, that would always be the oldest.
+            demand.messages = 1;
+        }
         self.exchanged_at = Instant::now();
         let row = self.exchange(demand).await.map_err(|failure| self.client.error(failure))?;
         let groups = self.push_claimed(&row, window).map_err(|error| self.client.error(error))?;

@@ -277,12 +277,12 @@ async fn postponed_and_untried_messages_take_turns_if_each_gets_a_new_consumer()
     let mut redelivery = RedeliveryOverrides::default();
     redelivery.scope = RetryScope::GroupOrConsumer;
     let options = ConsumerOptions::default().with_prefetch(2).with_redelivery(redelivery);
-    let mut polls = 0;
-    for _ in 0..20 {
+    let mut polls = Vec::new();
+    for _ in 0..40 {
         let consumer = session.create_consumer_with(&jobs(), &options).await.unwrap();
         let delivery = next(&consumer).await;
         if text(delivery.message()).ends_with("polls") {
-            polls += 1;
+            polls.push(text(delivery.message()).to_owned());
             let cause = Cause::failure("not ready").with_kind(CauseKind::Postponed);
             let delay = Some(Duration::from_millis(100));
             delivery.release(Release::Redeliver { delay, cause }).await.unwrap();
@@ -292,5 +292,6 @@ async fn postponed_and_untried_messages_take_turns_if_each_gets_a_new_consumer()
         consumer.close().await.unwrap();
         schema.wait_for("SELECT count(*) FROM queue_messages WHERE due_at > now()", "0").await;
     }
-    assert!((7..=13).contains(&polls), "{polls} of 20 turns went to the postponed messages");
+    assert!((14..=26).contains(&polls.len()), "of 40 turns, the postponed messages had {polls:?}");
+    assert!(polls[2..].windows(2).any(|pair| pair[0] != pair[1]), "one message had all turns: {polls:?}");
 }
