@@ -157,8 +157,9 @@ fn has_documented_wait(model: &Model, instance: usize, id: usize) -> bool {
 
     // The broker makes a new consumer wait for the retry that an earlier consumer has left.
     let retries = || model.messages.iter().filter(|it| !it.is_finished).flat_map(|it| &it.blocking_retries);
+    let is_inherited = |from| from != instance || settings.max_workers > 1;
     let is_blocking = settings.keeps_queue_order() || settings.non_blocking == Some(false);
-    if is_blocking && retries().any(|it| it.instance != instance && model.now < it.due_at + REACTION_TIME) {
+    if is_blocking && retries().any(|it| is_inherited(it.instance) && model.now < it.due_at + REACTION_TIME) {
         return true;
     }
     // The rest of a failed batch stays with its worker, which sees it only by prefetching.
