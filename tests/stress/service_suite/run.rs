@@ -183,7 +183,7 @@ impl Run {
                 self.wait_for("the hold", |run| run.choose_victim(names_it)).await?;
             }
             Step::AwaitReadiness(status) => {
-                self.wait_for_health("readiness", |it| it.readiness == status).await?
+                self.wait_for_health("readiness", |it| it.readiness == status).await?;
             }
             Step::AwaitEmptyQueue => self.wait_for("the jobs to begin", |run| run.is_queue_empty()).await?,
             Step::Drain => self.drain().await?,

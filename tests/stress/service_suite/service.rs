@@ -220,7 +220,7 @@ async fn report_health(checks: observability::Health, container: ListenerContain
     let convert = |status| match status {
         HealthStatus::Up => Status::Up,
         HealthStatus::Degraded => Status::Degraded,
-        _ => Status::Down,
+        HealthStatus::Down => Status::Down,
     };
 
     let mut previous = None;

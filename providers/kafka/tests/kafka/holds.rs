@@ -34,7 +34,7 @@ async fn assert_partition_moves_during(
         }
     });
     for (key, value) in settings {
-        listener = listener.set(*key, *value);
+        listener = listener.set(key, *value);
     }
     let directory = tempfile::tempdir().unwrap();
     let builder = Application::without_config()
