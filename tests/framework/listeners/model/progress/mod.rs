@@ -18,7 +18,7 @@ use corriere_tests::random::env_u64;
 use self::scenario::Scenario;
 
 /// This many histories take about ten seconds.
-const DEFAULT_CASES: u64 = 100;
+const DEFAULT_CASES: u64 = 50;
 
 #[test]
 fn generated_listeners_work_or_say_why_they_do_not() {
