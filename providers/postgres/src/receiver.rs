@@ -188,11 +188,12 @@ impl PostgresReceiver {
     }
 
     fn release_all(&mut self, messages: Vec<Incoming<Tag>>, is_closing: bool) {
-        for mut message in messages {
+        for message in messages {
             if is_closing && self.takes_turns(&message) {
                 // As a ready message with an old id, this retry would come before all others.
-                message.retry_at = Some(Instant::now());
                 self.change(&message, "retrying", false);
+                // Its delay has ended before the cursor.
+                self.floor_id = 0;
             } else {
                 self.change(&message, "ready", false);
             }

@@ -79,7 +79,11 @@ BEGIN
             last_error = coalesce(corriere.queue_error_text(v_change.error), last_error),
             delayed_as = CASE WHEN v_change.delay_ms IS NOT NULL OR v_change.failures > 0 THEN 'retrying' ELSE delayed_as END,
             consumer = CASE WHEN v_change.state = 'claimed' THEN p_consumer END,
-            due_at = clock_timestamp() + v_change.delay_ms * interval '1 millisecond'
+            due_at = CASE
+                -- A retry that returns untried keeps its place among the retries.
+                WHEN v_change.state = 'retrying' AND v_change.delay_ms IS NULL THEN coalesce(due_at, clock_timestamp())
+                ELSE clock_timestamp() + v_change.delay_ms * interval '1 millisecond'
+            END
         WHERE id = v_change.id AND consumer = p_consumer;
         IF v_change.state = 'ready' THEN
             v_lowest := least(v_lowest, v_change.id);
