@@ -126,6 +126,7 @@ async fn single_worker_waits_for_an_ungrouped_message_and_reports_it(peer: &Peer
         start(peer, &queue, "jms.redeliveryPolicy.initialRedeliveryDelay=1500", |settings| {
             settings.options.stall_threshold = Duration::from_millis(50);
         });
+    or_timeout(container.ready()).await;
     wait_until("the status reports the wait", || container.status().problem().is_some()).await;
     let problem = container.status().problem().unwrap();
     assert!(problem.contains("`concurrency`") && problem.contains("non_blocking"), "{problem}");
