@@ -151,11 +151,15 @@ async fn copied_ids_identify_a_message_only_on_the_subject_that_it_was_sent_to()
     // A saga recognises the retry of a dead letter as the message that has failed.
     session.recover().await.unwrap();
     let letters = consume(&session, "DLQ.shop.*").await.unwrap();
-    for expected in identities {
+    let mut of_letters = Vec::new();
+    for _ in &identities {
         let letter = next(&letters).await;
         let source = letter.original_destination().unwrap().to_string();
-        assert_eq!(identity::at(&letter, &source).unwrap(), expected);
+        of_letters.push(identity::at(&letter, &source).unwrap());
     }
+    // The two dead-letter queues have no mutual order.
+    of_letters.sort_by_key(|identity| identity.starts_with("queue://shop.lines"));
+    assert_eq!(of_letters, identities);
 
     // Neither do the ids of a dead letter count in the copies that are made of it.
     let letter = jetstream.get_stream("corriere-queue-DLQ~shop~=2A").await.unwrap().get_raw_message(1).await;
