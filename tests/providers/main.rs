@@ -11,6 +11,7 @@ mod scenario;
 
 mod acknowledgement;
 mod activemq;
+mod activemq_returns;
 mod advisories;
 mod async_sends;
 mod bodies;

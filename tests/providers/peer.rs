@@ -14,6 +14,7 @@ use corriere_core::{
 };
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_store::{MemoryStore, MessageStore};
+use corriere_tests::artemis::Artemis;
 use corriere_tests::broker_helpers::assert_conserved;
 use corriere_tests::databases::Database;
 use corriere_tests::java::ActiveMq;
@@ -104,6 +105,10 @@ impl Peer {
         static SHARED: OnceLock<ActiveMq> = OnceLock::new();
         let broker = SHARED.get_or_init(ActiveMq::start);
         Self::new(Kind::ActiveMq, broker.url().to_owned(), next_test_id())
+    }
+
+    pub(crate) fn on_artemis(server: &Artemis) -> Self {
+        Self::new(Kind::ActiveMq, server.url().to_owned(), next_test_id())
     }
 
     /// Returns the RabbitMQ node shared by all tests.

@@ -52,7 +52,7 @@ impl State {
                 self.send_acks(id, &ranges, &AckTemplate::new(AckType::Expired), wants_response)
             }
             AckKind::Poison { cause } => {
-                let ranges = self.subscription(id)?.poison(first, last);
+                let ranges = self.subscription(id)?.poison(first, last, &cause);
                 self.dead_letter(id, &ranges, &cause, wants_response)
             }
             AckKind::Undeliverable { reason } => {

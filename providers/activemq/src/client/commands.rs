@@ -347,6 +347,7 @@ impl State {
         if subscription.is_removed {
             return None;
         }
+        self.returned.remember(&subscription);
         self.prepare_handover(&subscription);
         let last_delivered = subscription.last_delivered();
         let consumer = subscription.consumer;

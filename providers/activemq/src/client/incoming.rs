@@ -106,6 +106,7 @@ impl State {
         match converted {
             Ok(converted) if !subscription.is_browser() && subscription.is_exhausted(failures) => {
                 let reason = format!("redelivery limit exceeded after {failures} failed deliveries");
+                subscription.log_dead_letter(&converted, &reason);
                 if subscription.sends_letter_of(&converted) {
                     subscription.push_rejected(
                         message.message_id.clone().unwrap_or_default(),
@@ -120,7 +121,8 @@ impl State {
             Ok(converted) => {
                 self.has_seen_groups |= subscription.is_listener() && converted.group_id().is_some();
                 let message_id = message.message_id.clone().unwrap_or_default();
-                subscription.push(message_id, converted, failures, message.droppable);
+                let attempts = self.returned.take_attempts(subscription, &converted, failures);
+                subscription.push(message_id, converted, failures, attempts, message.droppable);
             }
             Err(error) => {
                 tracing::error!(

@@ -26,7 +26,7 @@
 //! A Corriere broker handles redelivery itself (see [`extensions`](crate::extensions)). With ActiveMQ, the
 //! client redelivers failed messages locally and in order (see [`subscription`]). It sends a POISON ack when
 //! a message exceeds the redelivery limit. Local delivery counts are lost if the client crashes. When the
-//! consumer closes, ActiveMQ increments the delivery count only once.
+//! consumer closes, ActiveMQ increments the delivery count at most once.
 //!
 //! ActiveMQ deviates from the provider SPI in a few ways:
 //! - A browser returns at most 400 messages by default.

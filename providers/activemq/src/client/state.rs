@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::error::RequestContext;
 use super::outgoing::Outgoing;
-use super::subscription::Subscription;
+use super::subscription::{ReturnedMessages, Subscription};
 use crate::codec::structures::{
     BrokerSubscriptionInfo, ConnectionId, ConsumerId, ProducerId as WireProducerId,
     SessionId as WireSessionId,
@@ -109,6 +109,7 @@ pub(super) struct State {
     pub(super) listed_subscriptions: Option<Vec<ListedSubscription>>,
     /// Whether a listener has received a message with a group.
     pub(super) has_seen_groups: bool,
+    pub(super) returned: ReturnedMessages,
     pub(super) effects: Effects,
     /// The error that terminated the connection, if any.
     terminal_error: Option<ProviderError>,
@@ -210,6 +211,7 @@ impl State {
             has_unconfirmed_send: false,
             listed_subscriptions: None,
             has_seen_groups: false,
+            returned: ReturnedMessages::default(),
             effects: Effects::default(),
             terminal_error: None,
             is_closing: false,

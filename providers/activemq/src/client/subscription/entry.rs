@@ -33,16 +33,21 @@ pub(super) struct UnackedMessage {
     /// The delivery number that was assigned when the message was last delivered.
     pub(super) number: u64,
     pub(super) was_delivered: bool,
-    /// Whether closing the consumer need not report the message as delivered. ActiveMQ counts an attempt for that, which
-    /// is also its only way to flag a message. One that is flagged already and has not failed here gains nothing by it.
+    /// Whether a listener's closing consumer must not report the message as delivered, because
+    /// ActiveMQ would count an attempt that the message has not used.
     pub(super) is_spared: bool,
     /// The failures that the broker had counted when the message arrived.
     earlier_failures: u32,
 }
 
 impl UnackedMessage {
-    pub(super) fn new(id: MessageId, message: Message, failures: u32, is_last_attempt: bool) -> Self {
-        let attempts = Attempts::new(failures);
+    pub(super) fn new(
+        id: MessageId,
+        message: Message,
+        failures: u32,
+        attempts: Attempts,
+        is_last_attempt: bool,
+    ) -> Self {
         Self {
             id,
             // Once the message is shared, the consumer would have to copy it to mark it.
@@ -80,7 +85,13 @@ impl UnackedMessage {
         };
         let is_throttle = matches!(cause.kind, CauseKind::Resource | CauseKind::Overtaken);
         self.last_error = (!is_throttle).then(|| Arc::clone(&cause.text));
-        self.is_spared = self.earlier_failures > 0 && self.attempts.failures() == self.earlier_failures;
+
+        // ActiveMQ can flag an interrupted message only by counting an attempt. That is worth the
+        // first attempt, unless the message has no other.
+        let needs_flag =
+            cause.kind == CauseKind::Overtaken && self.earlier_failures == 0 && !policy.is_exhausted(1);
+        self.is_spared = !needs_flag && self.attempts.failures() == self.earlier_failures;
+
         self.blocks_consumer = policy.blocks_consumer(cause.kind, is_grouped);
         let takes_turns = cause.kind == CauseKind::Postponed && !self.blocks_consumer;
         self.postponed_until = takes_turns.then_some(self.not_before.unwrap_or(now));

@@ -13,12 +13,13 @@
 
 mod entry;
 mod retries;
+mod returned;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::attempts::FailureOutcome;
+use corriere_core::attempts::{Attempts, FailureOutcome};
 use corriere_core::dead_letter::Subscriber;
 use corriere_core::id::{SessionId, SubscriptionId};
 use corriere_core::provider::{Cause, Confirmer, Dispatch, RetryChange, RetryRequest, WaitingRetry};
@@ -28,6 +29,7 @@ use tokio::time::Instant;
 
 use self::entry::UnackedMessage;
 use self::retries::Retries;
+pub(super) use self::returned::ReturnedMessages;
 use super::pull::Pull;
 use crate::codec::structures::{ConsumerId, Destination, MessageId};
 use crate::number_map::NumberMap;
@@ -198,11 +200,19 @@ impl Subscription {
         matches!(&self.redelivery, Redelivery::Client(policy) if policy.is_exhausted(failures))
     }
 
-    /// Buffers a message received from the broker. `failures` is the number of its earlier failed deliveries.
+    /// Buffers a message received from the broker. `failures` is the broker's count, and
+    /// `attempts` also has the failures that only this connection knows.
     /// `is_last_attempt` is ignored unless the broker applies the redelivery policy.
-    pub(super) fn push(&mut self, id: MessageId, message: Message, failures: u32, is_last_attempt: bool) {
+    pub(super) fn push(
+        &mut self,
+        id: MessageId,
+        message: Message,
+        failures: u32,
+        attempts: Attempts,
+        is_last_attempt: bool,
+    ) {
         self.arrivals += 1;
-        let entry = UnackedMessage::new(id, message, failures, is_last_attempt);
+        let entry = UnackedMessage::new(id, message, failures, attempts, is_last_attempt);
         self.unacked.insert(self.arrivals, entry);
         self.ready.insert(self.arrivals);
     }
@@ -395,24 +405,41 @@ impl Subscription {
     }
 
     /// Gives up on the deliveries `first..=last`. Returns the ranges for the broker to dead-letter.
-    pub(super) fn poison(&mut self, first: u64, last: u64) -> Vec<AckRange> {
+    pub(super) fn poison(&mut self, first: u64, last: u64, cause: &Cause) -> Vec<AckRange> {
         let arrivals = self.take_numbers(first, last);
         for arrival in &arrivals {
             if let Some(entry) = self.unacked.get_mut(*arrival) {
                 entry.attempts.count_failure();
             }
         }
-        self.give_up(arrivals)
+        self.give_up(arrivals, cause)
     }
 
     /// Returns the ranges for the broker to dead-letter. The other messages wait for [`Self::take_rejected`].
-    fn give_up(&mut self, arrivals: Vec<u64>) -> Vec<AckRange> {
+    fn give_up(&mut self, arrivals: Vec<u64>, cause: &Cause) -> Vec<AckRange> {
+        // A Corriere broker logs its dead letters itself.
+        if !cause.is_logged && !self.broker_redelivers() {
+            for entry in arrivals.iter().filter_map(|arrival| self.unacked.get(*arrival)) {
+                self.log_dead_letter(&entry.message, &cause.text);
+            }
+        }
+
         let is_own =
             |arrival: &u64| self.unacked.get(*arrival).is_some_and(|it| self.sends_letter_of(&it.message));
         let (own, others): (Vec<_>, Vec<_>) = arrivals.into_iter().partition(is_own);
         self.in_progress += own.len();
         self.rejected.extend(own);
         self.untrack(&others)
+    }
+
+    pub(super) fn log_dead_letter(&self, message: &Message, cause: &str) {
+        tracing::warn!(
+            listener = self.listener(),
+            destination = &*self.destination.physical_name,
+            message_id = message.headers().jms_message_id(),
+            cause,
+            "dead-lettering a message"
+        );
     }
 
     /// Returns whether the client would send the dead letter of `message` itself, to the consumer's own queue.
@@ -423,7 +450,7 @@ impl Subscription {
 
     /// Tracks a message that has arrived without attempts left, for [`Self::take_rejected`].
     pub(super) fn push_rejected(&mut self, id: MessageId, message: Message, failures: u32) {
-        self.push(id, message, failures, false);
+        self.push(id, message, failures, Attempts::new(failures), false);
         self.ready.remove(&self.arrivals);
         self.in_progress += 1;
         self.rejected.push(self.arrivals);
@@ -537,7 +564,7 @@ impl Subscription {
             self.ready.remove(arrival);
         }
         released.retained = self.ranges(&retained);
-        released.exhausted = self.give_up(exhausted);
+        released.exhausted = self.give_up(exhausted, cause);
         released
     }
 
@@ -589,7 +616,7 @@ impl Subscription {
         let ranges = match change {
             RetryChange::RunNow => Vec::new(),
             RetryChange::Delete => self.untrack(&arrivals),
-            RetryChange::DeadLetter(_) => self.give_up(arrivals),
+            RetryChange::DeadLetter(cause) => self.give_up(arrivals, cause),
         };
         (retries, ranges)
     }
@@ -625,13 +652,9 @@ impl Subscription {
     /// acknowledged. Returns -1 if there is no such message.
     pub(super) fn last_delivered(&self) -> i64 {
         let last = if self.is_listener() {
-            // ActiveMQ counts an attempt for every message up to this one, also for those that wait behind a retry of
-            // their group and have never run.
-            self.unacked
-                .iter()
-                .take_while(|(_, entry)| entry.was_delivered)
-                .filter(|(_, entry)| !entry.is_spared)
-                .last()
+            // ActiveMQ counts an attempt for every message up to this one. So the report ends
+            // before the first message that has used none, even if a later message has failed.
+            self.unacked.iter().take_while(|(_, entry)| entry.was_delivered && !entry.is_spared).last()
         } else {
             self.unacked.iter().rfind(|(_, entry)| entry.was_delivered)
         };

@@ -39,7 +39,7 @@ fn windowed(prefetch: u32, extension: Option<u32>) -> Subscription {
 
 fn arrive(subscription: &mut Subscription, numbers: std::ops::RangeInclusive<i64>) {
     for number in numbers {
-        subscription.push(id(number), Message::from_text(number.to_string()), 0, false);
+        subscription.push(id(number), Message::from_text(number.to_string()), 0, Attempts::new(0), false);
     }
 }
 
@@ -224,7 +224,7 @@ fn followers_keep_out_of_the_window_until_their_postponed_message_is_settled() {
     let arrive_in_group = |subscription: &mut Subscription, number: i64| {
         let mut message = Message::from_text(number.to_string());
         message.set_property("JMSXGroupID", "tenant").unwrap();
-        subscription.push(id(number), message, 0, false);
+        subscription.push(id(number), message, 0, Attempts::new(0), false);
     };
     let texts =
         |subscription: &mut Subscription| Vec::from_iter(delivered(subscription).into_iter().map(|it| it.1));

@@ -1,0 +1,181 @@
+//! What it costs a message when a listener returns it to ActiveMQ or Artemis.
+//!
+//! A closing consumer can name only one message, and these brokers count an attempt for all
+//! messages up to that one.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use corriere::listener::{ListenerDef, ListenerError, Shutdown};
+use corriere::listener_container::ListenerContainer;
+use corriere_container::internal::ListenerContainerInternals;
+use corriere_container::listener::AckMode::{Auto, Client, DupsOk, Individual, Manual, Transacted};
+use corriere_container::listener_container::{ContainerSettings, Suspend};
+use corriere_core::internal::ConsumerInternals;
+use corriere_core::{AcknowledgeMode, Delivery, Destination};
+use corriere_templates::JsonConverter;
+use corriere_tests::artemis::Artemis;
+use corriere_tests::log_capture::LogCapture;
+
+use crate::peer::*;
+
+const HOUR: Duration = Duration::from_hours(1);
+const ONE_ATTEMPT: &str = "jms.redeliveryPolicy.maximumRedeliveries=0";
+
+/// A listener that does what each message's text says.
+struct Service {
+    container: ListenerContainer,
+    calls: Arc<AtomicUsize>,
+}
+
+impl Service {
+    fn start(settings: ContainerSettings) -> Self {
+        let calls = Arc::new(AtomicUsize::new(0));
+        let recorded = Arc::clone(&calls);
+        let listener = ListenerDef::new("jobs", move |delivery: Delivery, shutdown: Shutdown| {
+            recorded.fetch_add(1, Ordering::Relaxed);
+            async move {
+                match text(&delivery) {
+                    "postpone" => Err(ListenerError::postpone(HOUR, "not ready")),
+                    "limit" => Err(ListenerError::rate_limited(HOUR, "too many requests")),
+                    "fail" => Err(ListenerError::redeliver("broken")),
+                    _ => {
+                        shutdown.requested().await;
+                        shutdown.check().map_err(ListenerError::from)
+                    }
+                }
+            }
+        });
+        Self { container: ListenerContainer::start(listener, settings).unwrap(), calls }
+    }
+
+    async fn wait_for_calls(&self, count: usize) {
+        wait_until("the handler is called", || self.calls.load(Ordering::Relaxed) >= count).await;
+    }
+
+    async fn stop_after(self, calls: usize) {
+        self.wait_for_calls(calls).await;
+        or_timeout(self.container.stop()).await;
+    }
+}
+
+fn settings(peer: &Peer, queue: &Destination, options: &str) -> ContainerSettings {
+    let mut settings =
+        ContainerSettings::new(peer.factory(options), queue.clone(), Arc::new(JsonConverter::new()));
+    settings.options.redelivery.initial_delay = Some(HOUR);
+    settings.options.redelivery.delay = Some(HOUR);
+    settings
+}
+
+async fn queue_with(peer: &Peer, name: &str, texts: &[&str]) -> Destination {
+    let queue = peer.queue(name);
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    for text in texts {
+        send_text(&session, &queue, text).await;
+    }
+    queue
+}
+
+async fn stop_costs_a_waiting_message_no_attempt(peer: &Peer) {
+    // The messages, how many of them run, and their delivery counts after the stop.
+    let cases = [
+        (["postpone", "postpone"], 2, [1, 1]),
+        (["postpone", "fail"], 2, [1, 1]),
+        (["postpone", "work"], 2, [1, 1]),
+        (["limit", "work"], 1, [1, 1]),
+        (["fail", "work"], 1, [2, 1]),
+    ];
+    for acknowledge in [Auto, Client, DupsOk, Individual, Transacted, Manual] {
+        for (texts, calls, expected) in cases {
+            let queue = queue_with(peer, &format!("{acknowledge:?}.{}", texts.join(".")), &texts).await;
+            let settings = ContainerSettings { acknowledge, ..settings(peer, &queue, "") };
+            Service::start(settings).stop_after(calls).await;
+
+            let counts = Vec::from_iter(peer.drain(&queue, 2).await.iter().map(|it| it.count));
+            assert_eq!(counts, expected, "{queue}");
+        }
+    }
+}
+
+async fn stop_never_uses_up_the_only_attempt(peer: &Peer) {
+    let queue = queue_with(peer, "once", &["work"]).await;
+    Service::start(settings(peer, &queue, ONE_ATTEMPT)).stop_after(1).await;
+
+    assert_eq!(peer.drain(&queue, 1).await, [first("work")]);
+}
+
+/// Each pause closes the consumer, which cannot report the failure behind the postponed message.
+async fn failures_behind_a_postponed_message_add_up_through_pauses(peer: &Peer) {
+    let queue = queue_with(peer, "paused", &["postpone", "fail"]).await;
+    let service = Service::start(settings(peer, &queue, "jms.redeliveryPolicy.maximumRedeliveries=2"));
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    for calls in [2, 4] {
+        service.wait_for_calls(calls).await;
+        service.container.pause().unwrap();
+
+        // This consumer only waits for the returned messages, and receives none of them.
+        let observer = session.create_consumer(&queue).await.unwrap();
+        wait_until("the messages have returned", || observer.buffered() == 2).await;
+        observer.close().await.unwrap();
+        service.container.resume().unwrap();
+    }
+    service.stop_after(6).await;
+
+    assert_eq!(peer.drain(&queue, 1).await, [first("postpone")]);
+}
+
+async fn dead_letters_that_no_handler_reports_are_logged(peer: &Peer) {
+    let (log, _guard) = LogCapture::capture();
+    let is_logged = |queue: &Destination| {
+        log.text()
+            .lines()
+            .any(|line| line.contains("dead-lettering a message") && line.contains(queue.name()))
+    };
+
+    // These messages arrive without an attempt left, as after crashes.
+    for (name, dead_letter_queue) in [("shared", None), ("own", Some(peer.queue("letters")))] {
+        let queue = queue_with(peer, name, &["fail"]).await;
+        Service::start(settings(peer, &queue, "")).stop_after(1).await;
+
+        let mut settings = settings(peer, &queue, ONE_ATTEMPT);
+        settings.dead_letter_queue = dead_letter_queue;
+        let service = Service::start(settings);
+        wait_until("the dead letter is logged", || is_logged(&queue)).await;
+        service.stop_after(0).await;
+    }
+
+    let queue = queue_with(peer, "recovered", &["fail"]).await;
+    let connection = peer.connect(ONE_ATTEMPT).await;
+    let session = connection.create_session(AcknowledgeMode::Client).await.unwrap();
+    let consumer = session.create_consumer(&queue).await.unwrap();
+    next(&consumer).await;
+    session.recover().await.unwrap();
+    assert!(is_logged(&queue), "{}", log.text());
+}
+
+macro_rules! on_both_brokers {
+    ($($name:ident,)*) => {
+        mod activemq {
+            $(#[tokio::test]
+            #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+            async fn $name() {
+                super::$name(&super::Peer::activemq()).await;
+            })*
+        }
+
+        #[tokio::test]
+        #[ignore = "needs Java and Artemis; run `cargo xtask release-check versions`"]
+        async fn artemis_behaves_like_activemq() {
+            let server = Artemis::start();
+            $($name(&Peer::on_artemis(&server)).await;)*
+        }
+    };
+}
+
+on_both_brokers! {
+    stop_costs_a_waiting_message_no_attempt,
+    stop_never_uses_up_the_only_attempt,
+    failures_behind_a_postponed_message_add_up_through_pauses,
+    dead_letters_that_no_handler_reports_are_logged,
+}
