@@ -3,8 +3,9 @@
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use corriere::observability::HealthStatus;
 use corriere::prelude::*;
 use corriere::service::ServiceError;
 use corriere::sql::Inbox;
@@ -12,6 +13,7 @@ use corriere_core::{AcknowledgeMode, DiscardReason, NativeRecord, identity};
 use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::application_helpers::application_builder;
 use corriere_tests::log_capture::LogCapture;
+use futures_util::future::join_all;
 use lapin::BasicProperties;
 use lapin::options::{
     BasicGetOptions, BasicPublishOptions, ExchangeDeleteOptions, QueueDeclareOptions, QueueDeleteOptions,
@@ -408,4 +410,119 @@ async fn request_with_an_unusable_reply_address_runs_once() {
         or_timeout(app.stop()).await;
         peer.drain(&q, 0).await;
     }
+}
+
+/// Waits until the readiness check gives `component` this `status`, and returns the detail.
+async fn wait_for_health(app: &Application, component: &str, status: HealthStatus) -> String {
+    or_timeout(async {
+        loop {
+            let health = app.health().readiness().await.components.remove(component).unwrap();
+            if health.status == status {
+                break health.detail.unwrap_or_default();
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await
+}
+
+async fn delete_queue(peer: &Peer, queue: &str) {
+    raw_channel(peer).await.queue_delete(queue.into(), QueueDeleteOptions::default()).await.unwrap();
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Sender {
+    SendTo,
+    Template,
+    BatchWithTemplate,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn full_queue_does_not_make_a_listener_flood_the_other_queues_of_its_exchange() {
+    let peer = Peer::rabbitmq();
+    let cases = [
+        (Sender::SendTo, "ack", "auto"),
+        (Sender::SendTo, "ack", "client"),
+        (Sender::SendTo, "ack", "dups_ok"),
+        (Sender::SendTo, "ack", "individual"),
+        (Sender::SendTo, "ack", "transacted"),
+        (Sender::SendTo, "concurrency", "1-4"),
+        (Sender::SendTo, "redelivery.non_blocking", "true"),
+        (Sender::Template, "ack", "auto"),
+        (Sender::Template, "ack", "manual"),
+        (Sender::Template, "ack", "transacted"),
+        (Sender::BatchWithTemplate, "ack", "auto"),
+        (Sender::BatchWithTemplate, "ack", "transacted"),
+    ];
+    join_all(cases.map(|(sender, key, value)| check_backoff_of_partial_sends(&peer, sender, key, value)))
+        .await;
+}
+
+async fn check_backoff_of_partial_sends(peer: &Peer, sender: Sender, key: &'static str, value: &str) {
+    const INPUTS: u64 = 4;
+    /// More than the first delay, so only a delay that has grown is this long.
+    const GROWN_DELAY: Duration = Duration::from_millis(1_500);
+
+    let name = format!("flood.{sender:?}.{key}.{value}");
+    let topic = format!("topic://{name}/key");
+    let calls = Arc::new(Mutex::new(Vec::new()));
+    let recorded = Arc::clone(&calls);
+    let record_call = move || recorded.lock().unwrap().push(Instant::now());
+    let listener = match sender {
+        Sender::SendTo => ListenerDef::new("jobs", async move || {
+            record_call();
+            1
+        })
+        .set("send_to", &topic),
+        Sender::Template => {
+            ListenerDef::new("jobs", async move |delivery: Delivery, template: Bean<JmsTemplate>| {
+                record_call();
+                template.convert_and_send(&1).await?;
+                if !delivery.session().is_transacted() {
+                    delivery.acknowledge().await?;
+                }
+                Ok::<_, ListenerError>(())
+            })
+        }
+        Sender::BatchWithTemplate => {
+            ListenerDef::new("jobs", async move |_: Batch<u32>, template: Bean<JmsTemplate>| {
+                record_call();
+                template.convert_and_send(&1).await?;
+                Ok::<_, ListenerError>(())
+            })
+        }
+    };
+    let listener = listener.queue(&name).set(key, value);
+    let listener = listener.set("redelivery.initial_delay", "10ms").set("stall_threshold", "1h");
+
+    let queues = format!(
+        "exchanges.'{name}'.type = 'fanout'\n\
+         queues.'{name}'.type = 'classic'\n\
+         queues.'{name}.other' = {{ type = 'classic', bindings = ['{name}'] }}\n\
+         queues.'{name}.full' = {{ type = 'classic', bindings = ['{name}'], \
+             arguments = {{ x-max-length = 0, x-overflow = 'reject-publish' }} }}"
+    );
+    let owner = start(peer.url(), &queues, []).await;
+    for input in 0..INPUTS {
+        or_timeout(owner.template().unwrap().to(name.as_str()).convert_and_send(&input)).await.unwrap();
+    }
+    or_timeout(owner.stop()).await;
+
+    let config = format!("[templates.default]\ndefault_destination = '{topic}'");
+    let app = start(peer.url(), &config, [listener]).await;
+    wait_until("the delay has grown", || {
+        let calls = calls.lock().unwrap();
+        assert!(calls.len() as u64 <= 8 * INPUTS, "{name} floods the other queue");
+        calls.last().is_some_and(|last| last.elapsed() >= GROWN_DELAY)
+    })
+    .await;
+    let detail = wait_for_health(&app, "listeners.jobs", HealthStatus::Degraded).await;
+    assert!(detail.contains(&topic), "{detail}");
+
+    delete_queue(peer, &format!("{name}.full")).await;
+    let status = || app.listener_registry().all()[0].status();
+    wait_until("all inputs are handled", || status().handled == INPUTS).await;
+    assert_eq!(status().hold.map(|hold| hold.to_string()), None, "{name}");
+    or_timeout(app.stop()).await;
 }

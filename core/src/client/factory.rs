@@ -275,10 +275,6 @@ impl ConnectionFactory {
         self.url.options.producer_window.unwrap_or(DEFAULT_PRODUCER_WINDOW_BYTES)
     }
 
-    pub(super) fn send_timeout(&self) -> Option<Duration> {
-        self.url.options.send_timeout
-    }
-
     pub(super) fn unstarted_warning(&self) -> Duration {
         self.url.options.unstarted_warning.unwrap_or(DEFAULT_UNSTARTED_WARNING_DELAY)
     }
@@ -299,6 +295,11 @@ where
     /// Returns the runtime for the tasks that live as long as a connection. Must be called in a runtime.
     fn runtime(&self) -> Handle {
         self.runtime.clone().unwrap_or_else(Handle::current)
+    }
+
+    /// Returns `jms.sendTimeout`, if it is set.
+    fn send_timeout(&self) -> Option<Duration> {
+        self.url.options.send_timeout
     }
 
     /// Returns a factory whose connections have no client id. Use it to open additional connections, because

@@ -135,6 +135,12 @@ pub impl Cause {
         let kind = if is_full { CauseKind::Overtaken } else { CauseKind::Failure };
         Self { kind, ..Self::failure(text) }
     }
+
+    /// Returns whether the cause is back pressure on a send that some subscribers may have got.
+    fn is_partial_send(&self) -> bool {
+        matches!(self.kind, CauseKind::Resource | CauseKind::Overtaken)
+            && self.text.contains(super::ProviderError::PARTIAL_SEND)
+    }
 }
 
 /// The category of a failure. Determines whether the failure counts towards the redelivery limit.

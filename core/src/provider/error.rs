@@ -282,6 +282,11 @@ impl ProviderError {
     #[doc(hidden)]
     pub const QUOTA_PREFIX: &'static str = "quota exceeded: ";
 
+    /// The words in a [`Self::ResourceExhausted`] by which a listener recognises a partial send.
+    /// Unlike a field, they survive in the reason of a rollback and in the cause of a redelivery.
+    #[doc(hidden)]
+    pub const PARTIAL_SEND: &'static str = "other subscribers may have received the message";
+
     /// Returns `true` if the error means that the connection and all its resources are closed.
     #[must_use]
     pub fn ends_connection(&self) -> bool {

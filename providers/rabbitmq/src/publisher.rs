@@ -327,7 +327,7 @@ impl Task {
             self.channel = None;
             let reason =
                 "RabbitMQ did not confirm the message within the send timeout, but may still deliver it";
-            return Err(exhausted(&destination, id.as_ref(), reason));
+            return Err(unconfirmed(&destination, id.as_ref(), reason));
         };
         let confirm = match confirm {
             Ok(confirm) => confirm,
@@ -340,7 +340,7 @@ impl Task {
         if !is_accepted {
             // A channel that first used a queue during an election keeps rejecting that queue's messages.
             self.channel = None;
-            return Err(exhausted(&destination, id.as_ref(), "the RabbitMQ queue is full or unavailable"));
+            return Err(unconfirmed(&destination, id.as_ref(), "the RabbitMQ queue is full or unavailable"));
         }
         let is_this = |(key, other): &(ShortString, _)| *other == id && *key == routing_key(&destination);
         let Some(index) = self.returned.iter().position(is_this) else { return Ok(()) };
@@ -427,6 +427,15 @@ async fn publish(channel: Arc<Channel>, message: Outgoing, deadline: Instant) ->
     let confirm =
         async { channel.basic_publish(exchange.into(), key, options, &body, properties).await?.await };
     timeout_at(deadline, confirm).await.ok()
+}
+
+/// Returns the error for a message that RabbitMQ has routed, but that a queue has not accepted.
+fn unconfirmed(destination: &Destination, id: Option<&ShortString>, reason: &str) -> ProviderError {
+    if destination.is_topic() {
+        exhausted(destination, id, &format!("{reason}; {}", ProviderError::PARTIAL_SEND))
+    } else {
+        exhausted(destination, id, reason)
+    }
 }
 
 fn exhausted(destination: &Destination, id: Option<&ShortString>, reason: &str) -> ProviderError {

@@ -109,6 +109,8 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
     if let Some(pause) = chain.pause(&settings.clock) {
         holds.push(hold_of_pause(pause, &settings.options).ending_at(pause.until, &settings.clock));
     }
+    let running = windows.iter().flat_map(|window| window.activities()).map(|it| it.delivery);
+    holds.extend(shared.partial_sends.hold(&Vec::from_iter(running)));
     holds.extend(shared.awaited_retries.oldest().map(|retry| hold_of_retry(&retry, shared)));
     if windows.iter().any(|window| window.is_full_of_retries()) {
         holds.push(

@@ -12,7 +12,9 @@ use std::task::Context;
 use std::time::Duration;
 
 use corriere_core::client::{Output, OwnedSession, Rejected, Rejection, run_handler};
-use corriere_core::internal::{ClockInternals, ConnectionFactoryInternals, DeliveryInternals};
+use corriere_core::internal::{
+    CauseInternals, ClockInternals, ConnectionFactoryInternals, DeliveryInternals,
+};
 use corriere_core::panic::catch_panic;
 use corriere_core::provider::{AckKind, Capability, Cause, CauseKind};
 use corriere_core::{Clock, Delivery, JmsError, Session};
@@ -179,7 +181,10 @@ impl<'a> Settler<'a> {
     #[inline]
     fn report(&self, job: Job, report: &Report) {
         match report {
-            Report::Handled(_) => self.shared.awaited_retries.on_finished(job.deliveries()),
+            Report::Handled(_) => {
+                self.shared.awaited_retries.on_finished(job.deliveries());
+                self.shared.partial_sends.forget(job.deliveries());
+            }
             Report::Requeued(failure) => self.note_requeue(&job, failure.as_deref()),
             Report::Failed(failure) => self.note_failure(&job, failure),
         }
@@ -321,6 +326,8 @@ impl<'a> Settler<'a> {
 
     async fn commit_session(&self) {
         let Some((mut call, scope)) = self.borrow_call() else { return };
+        self.session().set_partial_send_delay(self.shared.partial_sends.next_delay(&scope.deliveries));
+
         let mut rejections = Vec::new();
         match self.session().session().commit().await {
             Ok(()) if call.invocation.has_success_actions() => {
@@ -390,6 +397,19 @@ impl<'a> Settler<'a> {
         self.with_oldest(|job| job.call.as_ref()?.awaited_hold).flatten()
     }
 
+    /// Adds a growing delay to `ack` if the oldest message has failed with a partial send. A delay
+    /// that the application has chosen stays.
+    fn delay_partial_send(&self, ack: &mut AckKind) {
+        let partial_sends = &self.shared.partial_sends;
+        self.with_oldest(|job| match ack {
+            AckKind::Redelivered { delay, cause } if cause.is_partial_send() => {
+                let delay = delay.get_or_insert_with(|| partial_sends.next_delay(job.deliveries()));
+                partial_sends.record(job.deliveries(), *delay, &cause.text);
+            }
+            _ => partial_sends.forget(job.deliveries()),
+        });
+    }
+
     /// Records what happens next to the oldest message, which is about to be released with `ack`.
     fn note_release(&self, ack: &AckKind) {
         let custody = |job: &Job| job.call.as_ref().map_or(Custody::Broker, |call| call.custody);
@@ -449,6 +469,7 @@ impl<'a> Settler<'a> {
             (job.delivery.clone(), job.span.clone(), refusal)
         };
         let Some((delivery, span, refusal)) = self.with_oldest(parts) else { return };
+        self.delay_partial_send(&mut kind);
         self.note_release(&kind);
         if let AckKind::Redelivered { cause, .. } | AckKind::Poison { cause } = &mut kind {
             cause.is_logged = true;

@@ -10,6 +10,7 @@ mod lifecycle;
 mod loss_record;
 #[cfg(feature = "metrics")]
 mod metrics;
+mod partial_sends;
 pub(super) mod pool;
 pub(super) mod recorder;
 pub(super) mod statistics;
@@ -26,6 +27,7 @@ use tokio::runtime::Handle;
 use self::awaited_retries::AwaitedRetries;
 use self::chain::Chain;
 use self::lifecycle::Lifecycle;
+use self::partial_sends::PartialSends;
 use self::statistics::Statistics;
 use self::workers::Workers;
 use super::connection::connector::Connector;
@@ -45,6 +47,7 @@ pub(super) struct Shared {
     pub(super) connector: Connector,
     pub(super) pending_retries: PendingRetries,
     pub(super) awaited_retries: AwaitedRetries,
+    pub(super) partial_sends: PartialSends,
     pub(super) statistics: Statistics,
     runtime: Handle,
     /// The beans and middleware. They are released at shutdown, so that a container handle that outlives the
@@ -67,6 +70,10 @@ impl Shared {
             connector: Connector::new(listener.id, &settings),
             pending_retries: PendingRetries::default(),
             awaited_retries: AwaitedRetries::new(settings.clock.clone()),
+            partial_sends: PartialSends::new(
+                settings.clock.clone(),
+                settings.redelivery_policy().initial_delay,
+            ),
             statistics: Statistics::new(listener.id, settings.clock.clone()),
             runtime,
             chain: Mutex::new(Arc::new(chain)),

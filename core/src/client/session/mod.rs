@@ -115,6 +115,8 @@ struct SessionState {
     transaction: Option<TransactionId>,
     /// Why the transaction was marked rollback-only, or `None` if it can still commit.
     rollback_only: Option<RollbackReason>,
+    /// The redelivery delay after a commit that has failed with a partial send.
+    partial_send_delay: Option<Duration>,
     /// The deliveries that belong to each incomplete XA branch. `None` unless this is an [`XaSession`].
     xa_branches: Option<LookupMap<Xid, Vec<transaction::Range>>>,
     /// Per-consumer state. A closed consumer's entry remains until its deliveries are settled.

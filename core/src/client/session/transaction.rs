@@ -92,7 +92,8 @@ impl SessionInner {
                 if let Some(tracker) = state.subscriptions.get_mut(&subscription) {
                     self.recall(subscription, tracker, last);
                 }
-                let kind = AckKind::Redelivered { delay: None, cause };
+                let delay = if cause.is_partial_send() { state.partial_send_delay } else { None };
+                let kind = AckKind::Redelivered { delay, cause };
                 drop(self.acknowledge(subscription, first, last, kind, None));
             }
             remove_if_settled(&mut state, subscription);

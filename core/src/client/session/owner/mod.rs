@@ -19,7 +19,7 @@ use super::{Access, Delivery, HandlerGuard, SendOptions, Session, SessionInner};
 use crate::destination::Destination;
 use crate::error::JmsError;
 use crate::id::{MessageId, SubscriptionId, TransactionId};
-use crate::internal::{CauseInternals, DeliveryInternals};
+use crate::internal::{CauseInternals, ConnectionFactoryInternals, DeliveryInternals};
 use crate::message::Message;
 use crate::provider::{AckKind, Cause, Command, ConsumerProblem, Dispatch, ProviderError, Receipt};
 
@@ -153,6 +153,12 @@ impl OwnedSession {
     #[must_use]
     pub fn send_timeout(&self) -> Option<Duration> {
         self.inner().connection.factory().send_timeout()
+    }
+
+    /// Sets the redelivery delay in case the session's own commit fails with a partial send. Such
+    /// a commit releases its messages before the owner sees the error.
+    pub fn set_partial_send_delay(&self, delay: Duration) {
+        self.inner().state.lock().partial_send_delay = Some(delay);
     }
 
     /// Returns whether the provider reports that messages which wait for a retry have filled a consumer's window.
