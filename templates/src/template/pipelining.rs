@@ -118,12 +118,13 @@ impl<D> SendBuilder<'_, D> {
 
     async fn batch(mut self, messages: Vec<Message>) -> Result<Vec<MessageId>, TemplateError> {
         let (destination, options) = self.resolve()?;
-        let options = options.with_synchronous(true);
+        let mut options = options.with_synchronous(true);
         let messages: Vec<_> = messages
             .into_iter()
             .map(|message| self.prepare(&destination, message.into()))
             .collect::<Result<_, _>>()?;
-        let lease = self.template.sessions.lease(Purpose::Send, self.template.propagation).await?;
+        let purpose = Purpose::Send(&destination, &mut options);
+        let lease = self.template.sessions.lease(purpose, self.template.propagation).await?;
         // The first poll of each send must submit it, so no send may have to wait for a listener's earlier messages.
         if !messages.is_empty() {
             lease.session().take_turn().await?;

@@ -120,7 +120,7 @@ impl<D> SendBuilder<'_, D> {
         }
         let (destination, options) = self.resolve()?;
         // A rejected request must fail the call instead of leaving it to wait for the reply timeout.
-        let options = options.with_synchronous(true);
+        let mut options = options.with_synchronous(true);
         let mut request = self.prepare(&destination, request)?;
         let JmsTemplate { sessions, settings, replies, .. } = self.template;
         let timeout = settings.reply_timeout;
@@ -149,7 +149,8 @@ impl<D> SendBuilder<'_, D> {
         let _awaited = AwaitGuard::register(&destination, &request.message);
         let mut was_accepted = false;
         let exchange = async {
-            let lease = sessions.lease(Purpose::Send, Propagation::Detached).await?;
+            let lease =
+                sessions.lease(Purpose::Send(&destination, &mut options), Propagation::Detached).await?;
             let outcome = transmit(lease.session(), &destination, request, &options).await;
             let message_id = lease.settle(outcome.map_err(Into::into)).await?;
             was_accepted = true;

@@ -93,7 +93,8 @@ impl<'a, D> SendBuilder<'a, D> {
         self
     }
 
-    /// Sets how long the send may block while the broker is at its memory limit.
+    /// Sets how long the send may block while the broker is at its memory limit. A wait for one
+    /// of the template's sessions counts too.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.options.timeout = Some(timeout);
         self
@@ -133,9 +134,10 @@ impl<'a, D> SendBuilder<'a, D> {
     }
 
     pub(super) async fn send_owned(&mut self, message: Arc<Message>) -> Result<MessageId, TemplateError> {
-        let (destination, options) = self.resolve()?;
+        let (destination, mut options) = self.resolve()?;
         let message = self.prepare(&destination, message)?;
-        let lease = self.template.sessions.lease(Purpose::Send, self.template.propagation).await?;
+        let purpose = Purpose::Send(&destination, &mut options);
+        let lease = self.template.sessions.lease(purpose, self.template.propagation).await?;
         let outcome = transmit(lease.session(), &destination, message, &options).await;
         lease.settle(outcome.map_err(Into::into)).await
     }

@@ -1,12 +1,16 @@
 //! Manages a template's shared connection and its pool of sessions.
 
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use corriere_core::internal::{ConnectionFactoryInternals, SessionCaptureInternals};
-use corriere_core::{AcknowledgeMode, Connection, ConnectionFactory, JmsError, Session};
+use corriere_core::provider::ProviderError;
+use corriere_core::{
+    AcknowledgeMode, Connection, ConnectionFactory, Destination, JmsError, SendOptions, Session,
+};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
@@ -16,6 +20,12 @@ use super::error::TemplateError;
 /// The maximum number of sends that may await the broker's confirmation. The limit applies separately to each
 /// batch and to a template's asynchronous sends as a whole.
 pub(super) const MAX_UNCONFIRMED_SENDS: usize = 1_000;
+/// The wait for a session after which a send logs a warning.
+const LONG_WAIT: Duration = Duration::from_secs(5);
+/// The minimum time between two such warnings of one pool.
+const WARNING_INTERVAL: Duration = Duration::from_mins(1);
+/// The least that remains of a timeout after the wait. To a broker, zero can mean no timeout.
+const MIN_REMAINING_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// A pool of sessions that share one connection. The connection is opened lazily and reopened after a
 /// failure.
@@ -52,13 +62,16 @@ struct State {
     current: Option<PoolConnection>,
     /// Idle sessions of the current connection.
     idle: Vec<Session>,
+    /// The time of the latest warning about a long wait for a session.
+    warned_at: Option<Instant>,
 }
 
 /// The kind of operation for which a session is borrowed from the pool.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+#[derive(Debug)]
+pub(super) enum Purpose<'a> {
     /// A single send. Outside message handlers, the pool size limits the number of concurrent sends.
-    Send,
+    /// The pool subtracts the wait for a session from the timeout in the options.
+    Send(&'a Destination, &'a mut SendOptions),
     /// A receive. It is exempt from the pool size limit, because it may wait indefinitely.
     Receive,
     /// A user callback. It is exempt from the pool size limit, because it may make nested template calls.
@@ -115,25 +128,26 @@ impl SessionPool {
     /// Leases the caller's transacted session if the template can join it, or else a pooled session.
     pub(super) async fn lease(
         &self,
-        purpose: Purpose,
+        purpose: Purpose<'_>,
         propagation: Propagation,
     ) -> Result<Lease<'_>, TemplateError> {
         self.warn_if_outside_transaction(propagation);
+        let is_send = matches!(purpose, Purpose::Send(..));
         let needs_permit = match Session::current() {
             Some(session) => {
-                let joins = propagation != Propagation::Detached && self.can_join(&session, purpose);
-                if joins || (purpose == Purpose::Send && self.can_send_on(&session)) {
+                let joins = propagation != Propagation::Detached && self.can_join(&session, &purpose);
+                if joins || (is_send && self.can_send_on(&session)) {
                     return Ok(Lease { session, slot: None });
                 }
                 // A handler must not wait for sessions that blocked producers hold.
                 false
             }
-            None => purpose == Purpose::Send,
+            None => is_send,
         };
         match self.try_lease_idle(needs_permit) {
             Some(lease) => Ok(lease),
             // Boxing the slow path keeps the future of every send small.
-            None => Box::pin(self.lease_pooled(needs_permit)).await,
+            None => Box::pin(self.lease_pooled(purpose, needs_permit)).await,
         }
     }
 
@@ -199,9 +213,74 @@ impl SessionPool {
         }
     }
 
-    async fn lease_pooled(&self, needs_permit: bool) -> Result<Lease<'_>, TemplateError> {
-        // The semaphore is never closed, so acquiring it cannot fail.
-        let permit = if needs_permit { self.send_permits.acquire().await.ok() } else { None };
+    /// Waits until the pool size allows another send. The wait counts towards the send's timeout.
+    async fn acquire_permit(
+        &self,
+        destination: &Destination,
+        options: &mut SendOptions,
+    ) -> Result<SemaphorePermit<'_>, JmsError> {
+        if let Ok(permit) = self.send_permits.try_acquire() {
+            return Ok(permit);
+        }
+        let Some(timeout) = options.timeout.or(self.factory.send_timeout()) else {
+            return Ok(self.wait_for_permit(destination).await);
+        };
+
+        let start = tokio::time::Instant::now();
+        let Ok(permit) = tokio::time::timeout(timeout, self.wait_for_permit(destination)).await else {
+            return Err(JmsError::Provider(ProviderError::ResourceExhausted {
+                message_id: "a message".to_owned(),
+                destination: destination.to_string(),
+                reason: format!(
+                    "other sends have used all sessions of the template for {timeout:?} \
+                     (`session_pool_size` is {})",
+                    self.limit
+                ),
+            }));
+        };
+        options.timeout = Some(timeout.saturating_sub(start.elapsed()).max(MIN_REMAINING_TIMEOUT));
+        Ok(permit)
+    }
+
+    async fn wait_for_permit(&self, destination: &Destination) -> SemaphorePermit<'_> {
+        // The same future waits throughout, so that the send keeps its turn.
+        let mut permit = pin!(self.send_permits.acquire());
+        loop {
+            match tokio::time::timeout(LONG_WAIT, &mut permit).await {
+                Ok(permit) => return permit.expect("the semaphore is never closed"),
+                Err(_) => self.warn_of_long_wait(destination),
+            }
+        }
+    }
+
+    fn warn_of_long_wait(&self, destination: &Destination) {
+        let mut state = self.state.lock();
+        if state.warned_at.is_some_and(|time| time.elapsed() < WARNING_INTERVAL) {
+            return;
+        }
+        state.warned_at = Some(Instant::now());
+        drop(state);
+
+        tracing::warn!(
+            template = self.factory.url(),
+            %destination,
+            sessions = self.limit,
+            "a send has waited over {LONG_WAIT:?} because other sends use all sessions of its \
+             template; give a blocked destination its own template, or raise `session_pool_size`"
+        );
+    }
+
+    async fn lease_pooled(
+        &self,
+        purpose: Purpose<'_>,
+        needs_permit: bool,
+    ) -> Result<Lease<'_>, TemplateError> {
+        let permit = match purpose {
+            Purpose::Send(destination, options) if needs_permit => {
+                Some(self.acquire_permit(destination, options).await?)
+            }
+            _ => None,
+        };
         let (current, idle) = self.checkout().await?;
         let session = match idle {
             Some(session) => session,
@@ -230,9 +309,9 @@ impl SessionPool {
     ///
     /// The session must come from this pool's connection factory. It must also be transacted or, unless
     /// `purpose` is a receive, be collecting sends for a transactional outbox.
-    fn can_join(&self, session: &Session, purpose: Purpose) -> bool {
+    fn can_join(&self, session: &Session, purpose: &Purpose<'_>) -> bool {
         let has_transaction =
-            session.is_transacted() || (purpose != Purpose::Receive && session.is_capturing());
+            session.is_transacted() || (!matches!(purpose, Purpose::Receive) && session.is_capturing());
         if !has_transaction {
             return false;
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_broker::Broker;
 use corriere_broker::internal::BrokerInternals;
@@ -10,6 +11,7 @@ use corriere_core::{ConnectionFactory, JmsError};
 use corriere_simulation::FakeStore;
 use corriere_store::MemoryStore;
 use corriere_templates::{JmsTemplate, TemplateError};
+use corriere_tests::log_capture::LogCapture;
 
 use crate::templates::support::{Fixture, broker_config, or_timeout, wait_until};
 
@@ -54,6 +56,26 @@ async fn pool_size_limits_concurrent_sends() {
     }
     or_timeout(sends.join_all()).await;
     assert_eq!(fixture.stats("orders").enqueued, 10);
+}
+
+#[tokio::test]
+async fn long_waits_for_a_session_log_one_warning_and_end_with_their_timeout() {
+    let (log, _guard) = LogCapture::capture();
+    let store = FakeStore::stalled();
+    let fixture = Fixture::with_store(Arc::clone(&store) as Arc<_>);
+    let template = fixture.builder().session_pool_size(1).build().unwrap();
+    let sends = send_many(&template, 10);
+    wait_until("one send reaches the store", || store.held() == 1).await;
+
+    tokio::time::pause();
+    let send = template.to("other").timeout(Duration::from_secs(8)).convert_and_send(&1);
+    let error = or_timeout(send).await.unwrap_err();
+    tokio::time::resume();
+    assert!(matches!(&error, TemplateError::Client(error) if error.is_back_pressure()), "{error}");
+    assert_eq!(log.lines_containing(&["WARN", "`session_pool_size`"]).len(), 1);
+
+    store.resume_writes();
+    or_timeout(sends.join_all()).await;
 }
 
 #[tokio::test]

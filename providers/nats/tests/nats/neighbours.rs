@@ -6,8 +6,9 @@ use std::time::Duration;
 use async_nats::HeaderMap;
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::{Config, DiscardPolicy};
+use corriere::prelude::JmsTemplate;
 use corriere_core::internal::MessageInternals;
-use corriere_core::{JmsError, Message, Schedule, Value, identity};
+use corriere_core::{ConnectionFactory, JmsError, Message, Schedule, Value, identity};
 use futures_util::StreamExt;
 
 use crate::server::{Nats, free_port};
@@ -186,4 +187,21 @@ async fn leaf_node_reaches_the_jetstream_of_its_domain() {
     next(&consumer).await.acknowledge().await.unwrap();
     wait_until(async || stream.get_info().await.unwrap().state.first_sequence == 2).await;
     assert_eq!(native(&leaf).await.stream_names().count().await, 0);
+}
+
+#[tokio::test]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn send_timeout_ends_the_wait_for_a_session_that_a_silent_stream_holds() {
+    let nats = Nats::start(1, "");
+    native(&nats).await.create_stream(Config { no_ack: true, ..shop() }).await.unwrap();
+    let factory = ConnectionFactory::from_url(&format!("{}?jms.sendTimeout=100", nats.url())).unwrap();
+    let template = JmsTemplate::builder(factory).session_pool_size(1).build().unwrap();
+
+    let silent = template.to("shop.orders").timeout(Duration::from_mins(1)).convert_and_send(&1);
+    let waiting = template.to("healthy").convert_and_send(&2);
+    tokio::select! {
+        biased;
+        result = silent => panic!("the other send has waited for {result:?}"),
+        result = waiting => assert_fails(result, "`session_pool_size`"),
+    }
 }
