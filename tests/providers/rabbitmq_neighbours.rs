@@ -526,3 +526,30 @@ async fn check_backoff_of_partial_sends(peer: &Peer, sender: Sender, key: &'stat
     assert_eq!(status().hold.map(|hold| hold.to_string()), None, "{name}");
     or_timeout(app.stop()).await;
 }
+
+/// The test's runtime has one thread.
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn handler_that_blocks_the_runtime_beyond_the_heartbeat_runs_once() {
+    let peer = Peer::rabbitmq();
+    let jobs = peer.queue("jobs");
+    let calls = Arc::new(Mutex::new(Vec::new()));
+    let recorded = Arc::clone(&calls);
+    let listener = ListenerDef::new("jobs", async move |job: u32| {
+        let mut calls = recorded.lock().unwrap();
+        if calls.is_empty() {
+            std::thread::sleep(Duration::from_secs(7));
+        }
+        calls.push(job);
+    });
+    let app = start(&format!("{}?heartbeat=2", peer.url()), "", [listener.queue(jobs.name())]).await;
+
+    let sender = start(peer.url(), "", []).await;
+    for job in [1, 2] {
+        or_timeout(sender.template().unwrap().to(jobs.name()).convert_and_send(&job)).await.unwrap();
+        wait_until("the job has run", || calls.lock().unwrap().contains(&job)).await;
+    }
+
+    assert_eq!(*calls.lock().unwrap(), [1, 2]);
+    or_timeout(async { tokio::join!(app.stop(), sender.stop()) }).await;
+}

@@ -13,6 +13,8 @@ use lapin::types::is_sendable_short_string;
 use lapin::uri::{AMQPScheme, AMQPUri};
 use lapin::{AsyncTcpStream, Connection, ConnectionProperties};
 use percent_encoding::percent_decode_str;
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::OnceCell;
 
 use crate::declarations::{self, Declaration};
 use crate::error;
@@ -168,10 +170,14 @@ impl Endpoint {
             "Corriere {role} {}",
             options.client_id.as_deref().unwrap_or(options.connection.as_str())
         );
-        let tokio = tokio::runtime::Handle::current();
+        let tokio = io_runtime().await?;
+        let runtime = {
+            let _guard = tokio.enter();
+            lapin::runtime::default_runtime()?
+        };
         Connection::connector(
             uri,
-            lapin::runtime::default_runtime()?,
+            runtime,
             async move |uri, runtime| {
                 let open = async {
                     let address = runtime.to_socket_addrs((uri.authority.host.clone(), uri.authority.port));
@@ -196,6 +202,16 @@ impl Endpoint {
     fn unreachable(&self, reason: impl Display) -> ProviderError {
         ProviderError::Unreachable { url: self.url.clone(), reason: reason.to_string() }
     }
+}
+
+/// Returns the runtime for the sockets and heartbeats of all connections. On the application's
+/// runtime, a handler that blocks its thread would lose its connection, and then run again.
+async fn io_runtime() -> io::Result<&'static Runtime> {
+    static RUNTIME: OnceCell<Runtime> = OnceCell::const_new();
+    let start = || async {
+        Builder::new_multi_thread().worker_threads(1).thread_name("corriere-rabbitmq").enable_all().build()
+    };
+    RUNTIME.get_or_try_init(start).await
 }
 
 fn parse_uri(scheme: &str, address: &str) -> Option<AMQPUri> {
