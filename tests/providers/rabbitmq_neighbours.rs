@@ -12,6 +12,7 @@ use corriere::sql::Inbox;
 use corriere_core::{AcknowledgeMode, DiscardReason, NativeRecord, identity};
 use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::application_helpers::application_builder;
+use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::log_capture::LogCapture;
 use futures_util::future::join_all;
 use lapin::BasicProperties;
@@ -552,4 +553,32 @@ async fn handler_that_blocks_the_runtime_beyond_the_heartbeat_runs_once() {
 
     assert_eq!(*calls.lock().unwrap(), [1, 2]);
     or_timeout(async { tokio::join!(app.stop(), sender.stop()) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn refused_declaration_only_degrades_health_until_it_is_accepted() {
+    let peer = Peer::rabbitmq();
+    let proxy = FaultProxy::start(&peer.url().replace("rabbitmq", "tcp")).await;
+    let config = "queues.'refusal.changed' = { type = 'classic', bindings = ['amq.direct/refusal'] }\n\
+        queues.'refusal.later' = { type = 'classic', bindings = ['amq.direct/refusal'] }\n\
+        queues.'refusal.work'.type = 'classic'";
+    let listener = double().queue("refusal.work").set("send_to", "topic://amq.direct/refusal");
+    let app = start(&proxy.url().replace("tcp", "rabbitmq"), config, [listener]).await;
+
+    delete_queue(&peer, "refusal.later").await;
+    delete_queue(&peer, "refusal.changed").await;
+    declare_quorum_queue(&peer, &queue("refusal.changed"), FieldTable::default()).await;
+    proxy.cut();
+    let detail = wait_for_health(&app, "connection_factories.mq", HealthStatus::Degraded).await;
+    assert!(detail.contains("refusal.changed"), "{detail}");
+
+    or_timeout(app.template().unwrap().to("refusal.work").convert_and_send(&1)).await.unwrap();
+    wait_for_ready(&peer, "refusal.changed", 1).await;
+    wait_for_ready(&peer, "refusal.later", 1).await;
+
+    delete_queue(&peer, "refusal.changed").await;
+    wait_for_health(&app, "connection_factories.mq", HealthStatus::Up).await;
+    assert!(exists(&peer, "refusal.changed").await);
+    or_timeout(app.stop()).await;
 }

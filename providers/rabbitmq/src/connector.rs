@@ -1,5 +1,6 @@
 //! Opens AMQP connections, and reports their failures to the provider connection.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use corriere_core::provider::ProviderError;
@@ -11,15 +12,26 @@ use parking_lot::Mutex;
 use crate::endpoint::Endpoint;
 use crate::error;
 
-/// The URL of each blocked connection of this process, with the reason, which the connection owns. A health check cannot
-/// ask for itself, because RabbitMQ tells only the connections that publish.
+/// The URL and the description of each problem of a connection in this process. The connection owns
+/// the description. A health check cannot ask for itself, because RabbitMQ reports a resource alarm
+/// only to the connections that publish.
 static ALARMS: Mutex<Vec<(String, Weak<String>)>> = Mutex::new(Vec::new());
 
-/// Describes the resource alarm that blocks this process's sends to `endpoint`.
+/// Describes the problems of this process's connections to `endpoint`.
 pub(crate) fn alarm(endpoint: &Endpoint) -> Option<String> {
-    let reason =
-        ALARMS.lock().iter().filter(|(url, _)| *url == endpoint.url).find_map(|(_, it)| it.upgrade())?;
-    Some(format!("RabbitMQ is blocking sends because of a resource alarm: {reason}"))
+    let alarms = ALARMS.lock();
+    let raised = alarms.iter().filter(|(url, _)| *url == endpoint.url).filter_map(|(_, it)| it.upgrade());
+    let descriptions = BTreeSet::from_iter(raised.map(Arc::unwrap_or_clone));
+    (!descriptions.is_empty()).then(|| Vec::from_iter(descriptions).join("; "))
+}
+
+/// Degrades the health of the connection factories for `url` until the result is dropped.
+pub(crate) fn raise_alarm(url: &str, description: String) -> Arc<String> {
+    let alarm = Arc::new(description);
+    let mut alarms = ALARMS.lock();
+    alarms.retain(|(_, other)| other.strong_count() > 0);
+    alarms.push((url.to_owned(), Arc::downgrade(&alarm)));
+    alarm
 }
 
 pub(crate) struct Connector {
@@ -45,9 +57,9 @@ impl Connector {
                     }
                     lapin::Event::ConnectionBlocked(reason) => {
                         tracing::warn!(reason, "RabbitMQ is blocking sends");
-                        let mut alarms = ALARMS.lock();
-                        alarms.retain(|(_, reason)| reason.strong_count() > 0);
-                        alarms.push((url.clone(), Arc::downgrade(alarm.insert(Arc::new(reason)))));
+                        let description =
+                            format!("RabbitMQ is blocking sends because of a resource alarm: {reason}");
+                        alarm.replace(raise_alarm(&url, description));
                     }
                     lapin::Event::ConnectionUnblocked => alarm = None,
                     _ => {}

@@ -16,8 +16,9 @@ use lapin::{Channel, Connection, ExchangeKind, Result};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
-use crate::connector::Connector;
+use crate::connector::{Connector, raise_alarm};
 use crate::declarations::{Binding, Declaration};
+use crate::endpoint::Endpoint;
 use crate::error::{
     ACCESS_REFUSED, NOT_FOUND, PRECONDITION_FAILED, REPLY_SUCCESS, RESOURCE_LOCKED, rejected, reply,
 };
@@ -29,6 +30,10 @@ const SHARED_SUBSCRIPTION_EXPIRY_MILLIS: i32 = 60_000;
 /// How long to wait for another connection in this process to finish declaring the same queue. The wait is
 /// limited because a RabbitMQ resource alarm can block that connection.
 const DECLARATION_WAIT: Duration = Duration::from_secs(10);
+/// The first delay before refused declarations are repeated. It doubles, because RabbitMQ logs
+/// every refusal.
+const MIN_REDECLARATION_DELAY: Duration = Duration::from_secs(1);
+const MAX_REDECLARATION_DELAY: Duration = Duration::from_mins(1);
 /// How many times `delete_if_unused` checks a queue's consumer count before it gives up.
 const CONSUMER_CHECKS: u32 = 100;
 const CONSUMER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -54,36 +59,76 @@ impl Topology {
     }
 
     /// Declares what the configuration lists. Every connection does this, because RabbitMQ may have come back empty.
-    pub(crate) async fn declare_configured(&mut self, connector: &Connector) -> Outcome {
-        let endpoint = &connector.endpoint;
-        if let Err(error) = self.declare_all(&endpoint.exchanges, &endpoint.queues).await {
-            let Some((_, text)) = reply(&error) else { return Err(connector.report(&error)) };
-            return Err(rejected(format!(
-                "cannot declare the connection factory's `exchanges` and `queues`: {text}"
-            )));
+    ///
+    /// A refusal must not stop the work on other queues, so it only degrades health.
+    pub(crate) async fn declare_configured(&mut self, connector: &Arc<Connector>) -> Outcome {
+        match self.declare_all(&connector.endpoint).await {
+            Ok(None) => Ok(()),
+            Ok(Some(refusal)) => {
+                let description = describe_refusal(&refusal);
+                tracing::warn!(url = connector.endpoint.url, "{description}; retrying");
+                let alarm = raise_alarm(&connector.endpoint.url, description);
+                let topology = Self::new(Arc::clone(&self.connection));
+                connector.context.spawn(topology.declare_until_accepted(Arc::clone(connector), alarm));
+                Ok(())
+            }
+            Err(error) if reply(&error).is_some() => Err(rejected(describe_refusal(&error))),
+            Err(error) => Err(connector.report(&error)),
         }
-        Ok(())
     }
 
-    async fn declare_all(&mut self, exchanges: &[Declaration], queues: &[Declaration]) -> Result<()> {
+    /// Repeats the declarations, and keeps `alarm` up to date. A binding would otherwise stay
+    /// missing if another team declares its exchange later.
+    async fn declare_until_accepted(mut self, connector: Arc<Connector>, mut alarm: Arc<String>) {
+        let endpoint = &connector.endpoint;
+        let mut delay = MIN_REDECLARATION_DELAY;
+        loop {
+            tokio::time::sleep(delay).await;
+            delay = MAX_REDECLARATION_DELAY.min(2 * delay);
+
+            // The end of the connection aborts this task.
+            let (Ok(Some(error)) | Err(error)) = self.declare_all(endpoint).await else { return };
+            let description = describe_refusal(&error);
+            if description != *alarm {
+                alarm = raise_alarm(&endpoint.url, description);
+            }
+        }
+    }
+
+    /// Tries every declaration, and returns the first refusal. Fails if the connection ends.
+    async fn declare_all(&mut self, endpoint: &Endpoint) -> Result<Option<lapin::Error>> {
+        let Endpoint { exchanges, queues, .. } = endpoint;
+        let mut refusal = None;
+        let mut note_refusal = |result: Result<()>| match result {
+            Err(error) if error.is_amqp_soft_error() => {
+                refusal.get_or_insert(error);
+                Ok(())
+            }
+            result => result,
+        };
+
         for declared in exchanges {
             let kind = declared.kind.clone().map_or(ExchangeKind::Topic, ExchangeKind::Custom);
             let options = ExchangeDeclareOptions { durable: true, ..ExchangeDeclareOptions::default() };
             let name = declared.name.as_str().into();
-            self.channel().await?.exchange_declare(name, kind, options, declared.arguments()).await?;
+            note_refusal(
+                self.channel().await?.exchange_declare(name, kind, options, declared.arguments()).await,
+            )?;
         }
         for declared in exchanges {
             for Binding { exchange, key, arguments } in declared.bindings() {
                 let name = declared.name.as_str().into();
                 let options = ExchangeBindOptions::default();
-                self.channel().await?.exchange_bind(name, exchange, key, options, arguments).await?;
+                note_refusal(
+                    self.channel().await?.exchange_bind(name, exchange, key, options, arguments).await,
+                )?;
             }
         }
         for declared in queues {
             let _guard = lock_declaration(&declared.name.as_str().into()).await;
-            self.declare_queue(declared).await?;
+            note_refusal(self.declare_queue(declared).await)?;
         }
-        Ok(())
+        Ok(refusal)
     }
 
     /// Declares a configured queue. Adds no argument but the type, so that another client's declaration of the same queue agrees.
@@ -94,12 +139,18 @@ impl Topology {
             let kind = declared.kind.as_deref().unwrap_or("quorum");
             arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
         }
-        let channel = self.channel().await?;
-        channel.queue_declare(queue.clone(), QueueDeclareOptions::durable(), arguments).await?;
+        let options = QueueDeclareOptions::durable();
+        let mut result =
+            self.channel().await?.queue_declare(queue.clone(), options, arguments).await.map(drop);
+
+        // A queue that was recreated with other arguments needs its bindings too.
         for Binding { exchange, key, arguments } in declared.bindings() {
-            channel.queue_bind(queue.clone(), exchange, key, QueueBindOptions::default(), arguments).await?;
+            let options = QueueBindOptions::default();
+            let bound =
+                self.channel().await?.queue_bind(queue.clone(), exchange, key, options, arguments).await;
+            result = result.and(bound);
         }
-        Ok(())
+        result
     }
 
     /// Creates the queue if it is missing, and the configuration lists it or `may_create` agrees. An existing queue is only looked up.
@@ -299,6 +350,11 @@ impl Topology {
         };
         Ok(self.channel.insert(channel))
     }
+}
+
+fn describe_refusal(error: &lapin::Error) -> String {
+    let reason = reply(error).map_or_else(|| error.to_string(), |(_, text)| text.to_owned());
+    format!("cannot declare the connection factory's `exchanges` and `queues`: {reason}")
 }
 
 /// Returns the arguments that the options of `queue` ask for.
