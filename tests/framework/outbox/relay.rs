@@ -1,11 +1,16 @@
 //! Test scenarios for the outbox relay, which publishes messages that were sent in a database transaction.
 
+use std::sync::Mutex;
+
 use corriere::core::ConnectionFactory;
 use corriere::prelude::*;
 use corriere::sql::{Driver, Outbox};
 use corriere_core::identity::MESSAGE_KEY;
-use corriere_core::provider::{Command, ProviderConnection, ProviderError, ProviderScheme, Receipt};
+use corriere_core::provider::{
+    Command, Confirmer, ProviderConnection, ProviderError, ProviderScheme, Receipt,
+};
 use corriere_sql::internal::OutboxInternals;
+use corriere_tests::client_helpers::wait_until;
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 use futures_util::future::join_all;
 use sqlx::{Executor, Pool};
@@ -198,6 +203,56 @@ pub(crate) async fn message_that_the_broker_would_always_reject_is_refused(url: 
 
     let template = fixture.template.with_receive_timeout(secs(60));
     assert_eq!(template.receive_and_convert_from::<bool>("refused").await.unwrap(), Some(true));
+    fixture.wait_for_count("corriere_outbox", 0).await;
+    fixture.app.stop().await;
+}
+
+/// The sends that have reached the broker, and whose confirmations are withheld.
+static UNCONFIRMED: Mutex<Vec<(String, Confirmer, Receipt)>> = Mutex::new(Vec::new());
+
+/// Leaves it to the test to confirm each send.
+#[derive(Debug)]
+struct LateConfirms;
+
+inventory::submit! {
+    ProviderScheme { scheme: "withholding", open: |name| intercepted_provider(name, || LateConfirms) }
+}
+
+impl Interceptor for LateConfirms {
+    fn submit(&self, broker: &dyn ProviderConnection, command: Command) -> Receipt {
+        let Command::Send(send) = &command else { return broker.submit(command) };
+        let queue = send.message.headers().destination.as_ref().unwrap().name().to_owned();
+        let (confirmer, receipt) = Receipt::pending();
+        UNCONFIRMED.lock().unwrap().push((queue, confirmer, broker.submit(command)));
+        receipt
+    }
+}
+
+/// Waits for a send to `queue`, and confirms it after `meanwhile`.
+async fn confirm_after(queue: &str, meanwhile: impl Future) {
+    wait_until("the relay sends", || UNCONFIRMED.lock().unwrap().iter().any(|it| it.0 == queue)).await;
+    meanwhile.await;
+    let send = UNCONFIRMED.lock().unwrap().extract_if(.., |it| it.0 == queue).next();
+    let (_, confirmer, receipt) = send.unwrap();
+    confirmer.confirm(receipt.await);
+}
+
+pub(crate) async fn relay_spares_a_new_row_with_the_id_of_a_published_one(url: &str) {
+    let broker = broker();
+    let queue = broker.name().to_owned();
+    let factory = ConnectionFactory::from_url(&format!("withholding://{}", broker.name())).unwrap();
+    let builder = Application::without_config().listeners([]).connection_factory("broker", factory);
+    let builder = builder.set("data_sources.db.url", url).set("data_sources.db.lease", "1h");
+    let fixture = Fixture::new(builder.start().await.unwrap(), broker).await;
+    let mut transaction = fixture.pool.begin().await.unwrap();
+    fixture.template.to(&*queue).convert_and_send_in(&mut transaction, &1).await.unwrap();
+    transaction.commit().await.unwrap();
+
+    // A promoted replica has missed the row, and has given its id to another.
+    let failover = sqlx::query("UPDATE corriere_outbox SET created_at = created_at + 1");
+    confirm_after(&queue, async { failover.execute(&fixture.pool).await.unwrap() }).await;
+
+    confirm_after(&queue, async {}).await;
     fixture.wait_for_count("corriere_outbox", 0).await;
     fixture.app.stop().await;
 }

@@ -63,8 +63,15 @@ pub struct OutboxStatus {
     pub lag: Duration,
 }
 
-pub(super) struct OutboxRow {
+/// Identifies a row. The id alone does not, because a promoted replica can issue an id again.
+#[derive(Clone, Copy)]
+pub(super) struct RowKey {
     pub(super) id: i64,
+    created_at: i64,
+}
+
+pub(super) struct OutboxRow {
+    pub(super) key: RowKey,
     /// The key of the message group. It is empty for an ungrouped message.
     pub(super) group: Vec<u8>,
     pub(super) age: Duration,
@@ -76,11 +83,11 @@ pub(super) struct OutboxRow {
 /// The result of publishing a batch. A row that is in none of the lists was not attempted.
 #[derive(Default)]
 pub(super) struct BatchResult {
-    pub(super) published: Vec<i64>,
-    /// The id and the due time of each row that the broker cannot delay.
-    pub(super) delayed: Vec<(i64, Timestamp)>,
-    /// The id and the error text of each failed row.
-    pub(super) failed: Vec<(i64, String)>,
+    pub(super) published: Vec<RowKey>,
+    /// The key and the due time of each row that the broker cannot delay.
+    pub(super) delayed: Vec<(RowKey, Timestamp)>,
+    /// The key and the error text of each failed row.
+    pub(super) failed: Vec<(RowKey, String)>,
     /// The number of sends that the broker did not accept, per destination.
     pub(super) rejections: HashMap<String, usize>,
 }
@@ -150,8 +157,8 @@ impl Tables {
         // Each kind of row has its own limit, so that a backlog of one cannot starve the other.
         for kind in ["due_at > 0", "due_at = 0"] {
             let select = format!(
-                "SELECT id, message_group, {{now}} - created_at, due_at, headers, body {DUE_ROWS} AND {kind} {} \
-                 ORDER BY due_at, id LIMIT {limit}",
+                "SELECT id, message_group, {{now}} - created_at, due_at, headers, body, created_at \
+                 {DUE_ROWS} AND {kind} {} ORDER BY due_at, id LIMIT {limit}",
                 "AND destination <> ? ".repeat(skipped.len())
             );
             let select = self.database.statement(&select).bind(self.now());
@@ -176,21 +183,24 @@ impl Tables {
             let delete = self.database.statement(&self.delete_statement(&result.published)).persistent(false);
             self.database.execute(delete).await?;
         }
-        for (id, due) in &result.delayed {
-            let delay = self.database.statement("UPDATE corriere_outbox SET due_at = ? WHERE id = ?");
-            self.database.execute(delay.bind(column(*due)).bind(id)).await?;
+        for (key, due) in &result.delayed {
+            let delay = self
+                .database
+                .statement("UPDATE corriere_outbox SET due_at = ? WHERE id = ? AND created_at = ?");
+            self.database.execute(delay.bind(column(*due)).bind(key.id).bind(key.created_at)).await?;
         }
-        for (id, error) in &result.failed {
+        for (key, error) in &result.failed {
             // The delay grows from 1 s to about 1 min. The jitter separates a row that breaks the connection from
             // the rows that failed only because they were in the same batch.
             let postpone = "UPDATE corriere_outbox SET last_error = ?, \
                 retry_at = {now} + (1000 + id * (attempts + 1) * 131 % 500) \
                     * CASE WHEN attempts < 7 THEN 1 + attempts * attempts ELSE 40 END, \
-                attempts = attempts + 1 WHERE id = ?";
+                attempts = attempts + 1 WHERE id = ? AND created_at = ?";
             // Printable ASCII is valid in every database encoding.
             let printable = |c| if (' '..='~').contains(&c) { c } else { '?' };
             let error: String = error.chars().take(1_000).map(printable).collect();
-            self.database.execute(self.database.statement(postpone).bind(error).bind(id)).await?;
+            let postpone = self.database.statement(postpone).bind(error);
+            self.database.execute(postpone.bind(key.id).bind(key.created_at)).await?;
         }
         let release =
             self.database.statement("UPDATE corriere_outbox_lease SET expires_at = 0 WHERE holder = ?");
@@ -230,15 +240,23 @@ impl Tables {
         self.database.fetch_optional(select).await?.map(|row| row.try_get(0)).transpose()
     }
 
-    fn delete_statement(&self, ids: &[i64]) -> String {
-        let ids: Vec<_> = ids.iter().map(i64::to_string).collect();
+    fn delete_statement(&self, keys: &[RowKey]) -> String {
+        let ids: Vec<_> = keys.iter().map(|key| key.id.to_string()).collect();
+        let mut times: Vec<_> = keys.iter().map(|key| key.created_at.to_string()).collect();
+        times.dedup();
+        let is_from_batch = format!("created_at IN ({})", times.join(","));
+
         if self.database.dialect() != Dialect::MySql {
-            return format!("DELETE FROM corriere_outbox WHERE id IN ({})", ids.join(","));
+            return format!(
+                "DELETE FROM corriere_outbox WHERE id IN ({}) AND {is_from_batch}",
+                ids.join(",")
+            );
         }
         // MySQL can execute an `IN` list as a table scan, which would wait for every uncommitted outbox row.
         format!(
             "DELETE o FROM (SELECT {} AS id) published \
-             STRAIGHT_JOIN corriere_outbox o FORCE INDEX (PRIMARY) ON o.id = published.id",
+             STRAIGHT_JOIN corriere_outbox o FORCE INDEX (PRIMARY) ON o.id = published.id \
+             WHERE {is_from_batch}",
             ids.join(" AS id UNION ALL SELECT ")
         )
     }
@@ -310,7 +328,8 @@ fn read_row(row: &AnyRow) -> sqlx::Result<(OutboxRow, usize)> {
     let message = stored(row, 4)?;
     let size = message.size();
     let was_delayed = row.try_get::<i64, _>(3)? > 0;
-    Ok((OutboxRow { id: row.try_get(0)?, group, age: duration(row.try_get(2)?), was_delayed, message }, size))
+    let key = RowKey { id: row.try_get(0)?, created_at: row.try_get(6)? };
+    Ok((OutboxRow { key, group, age: duration(row.try_get(2)?), was_delayed, message }, size))
 }
 
 fn number_and_message(row: &AnyRow) -> sqlx::Result<(i64, Stored)> {

@@ -158,9 +158,9 @@ impl Relay {
         let result =
             publish(&session, rows, &self.route.holds, self.database.lease_length(), self.tables.clock.now())
                 .await;
-        if let Some((first_id, error)) = result.failed.first() {
+        if let Some((first, error)) = result.failed.first() {
             let rows = result.failed.len();
-            tracing::warn!(database = %self.database.source(), rows, first_id, error, "cannot publish outbox rows; they will be retried");
+            tracing::warn!(database = %self.database.source(), rows, first_id = first.id, error, "cannot publish outbox rows; they will be retried");
             // Closing the connection discards any sends that are still waiting in it.
             state.broker = None;
         }

@@ -71,11 +71,11 @@ struct Batch<'a> {
 impl Batch<'_> {
     async fn publish_group(&self, rows: Vec<OutboxRow>) {
         for row in rows {
-            let id = row.id;
+            let key = row.key;
             match self.publish_row(row).await {
-                Ok(Handled::Published) => self.result.lock().published.push(id),
-                Ok(Handled::DelayedUntil(due)) => self.result.lock().delayed.push((id, due)),
-                Err(error) => return self.result.lock().failed.push((id, error)),
+                Ok(Handled::Published) => self.result.lock().published.push(key),
+                Ok(Handled::DelayedUntil(due)) => self.result.lock().delayed.push((key, due)),
+                Err(error) => return self.result.lock().failed.push((key, error)),
             }
             if self.start.elapsed() > self.lease / 10 {
                 return;
