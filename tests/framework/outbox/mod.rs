@@ -14,6 +14,7 @@ mod postgres;
 mod recipes;
 mod relay;
 mod schemas;
+mod sender_keys;
 mod sql_sends;
 mod statements;
 mod subscriptions;
@@ -34,6 +35,7 @@ async fn run_scenarios<DB: Driver>(create: impl Fn(&str) -> String) {
     relay::only_committed_sends_are_published::<DB>(&create("commit")).await;
     relay::scheduled_message_is_cancelled_in_the_outbox_and_in_the_broker(&create("cancel")).await;
     relay::relay_continues_after_the_database_clock_is_set_back(&create("clock")).await;
+    relay::relay_spares_a_new_row_with_the_id_of_a_published_one(&create("reused")).await;
     relay::several_instances_publish_each_group_once_and_in_order(&create("instances")).await;
     relay::transaction_can_read_and_then_write_while_the_relay_runs(&create("read_write")).await;
     relay::undeliverable_row_blocks_only_its_group(&create("blocked")).await;

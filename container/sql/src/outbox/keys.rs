@@ -39,6 +39,6 @@ fn scoped(message: &Message, key: &str) -> String {
     bounded(format!("{} {key}", destination(message)))
 }
 
-fn property(message: &Message, name: &str) -> Option<String> {
+pub(super) fn property(message: &Message, name: &str) -> Option<String> {
     message.property::<String>(name).ok()?.filter(|value| !value.is_empty())
 }

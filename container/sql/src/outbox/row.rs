@@ -96,7 +96,7 @@ pub(super) fn take_marks(message: &mut Message, broker: Capabilities) {
     }
 }
 
-/// Validates a message whose headers are set, and gives it its deduplication key.
+/// Validates a message whose headers are set, and gives it a deduplication key unless it has one.
 pub(super) fn prepare(message: &mut Message) -> sqlx::Result<()> {
     // No broker would accept the row, so it would block its message group forever.
     if let Some(destination) = &message.headers().destination
@@ -112,6 +112,11 @@ pub(super) fn prepare(message: &mut Message) -> sqlx::Result<()> {
         // The relay sends the message under a new id, but the application cancels it with this one.
         // The properties are read-only if a handler forwards the message that it received.
         message.properties_mut_unchecked().set_unchecked(ORIGINAL_JOB_ID, key.as_str().into());
+    }
+
+    // A forwarded message has lost its previous sender's key by now, so this key is the sender's own.
+    if let Some(own_key) = keys::property(message, MESSAGE_KEY) {
+        return set_key(message, &own_key);
     }
     // All firings of a recurring schedule would share the key, so the inbox would process only the first.
     set_key(message, if schedule.is_some_and(|schedule| schedule.is_recurring()) { "" } else { key.as_str() })

@@ -18,7 +18,8 @@ use crate::database::{Driver, SqlConnection};
 ///
 /// The methods insert a row and do not contact the broker. If the queues are in the same PostgreSQL database, the row is the
 /// message. Otherwise the [`Outbox`](crate::Outbox) of that database publishes it after the commit, through its own
-/// connection factory. The returned id is the message's [key](crate::MESSAGE_KEY), which need not be its `JMSMessageID`.
+/// connection factory. The returned id need not be the message's `JMSMessageID`. It becomes the
+/// message's [key](crate::MESSAGE_KEY), unless the sender has set one.
 /// After the commit, [`cancel_scheduled`](corriere_templates::JmsTemplate::cancel_scheduled) accepts this id for a
 /// scheduled message.
 ///
