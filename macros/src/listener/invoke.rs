@@ -137,7 +137,9 @@ fn check_arguments(function: &Function) -> TokenStream {
             "`#[bean(\"…\")]` can only be applied to a bean argument; use `Bean<T>`",
             bean.span(),
         );
-        Some(quote_spanned!(bean.span()=> const _: () = ::core::assert!(#probe::BEANS.len() == 1, #message);))
+        Some(
+            quote_spanned!(bean.span()=> const _: () = ::core::assert!(!#probe::BEANS.is_empty(), #message);),
+        )
     });
     quote!(#(#either)* #(#one_payload)* #(#named)*)
 }

@@ -96,7 +96,7 @@ fn only_one_data_source_collects_dead_letters() {
     let check = |second: bool| {
         let config = format!(
             "broker.persistent = false
-            data_sources.a = {{ url = 'sqlite:unused', collect_dead_letters = true }}
+            data_sources.primary = {{ url = 'sqlite:unused', collect_dead_letters = true }}
             data_sources.b = {{ url = 'sqlite:other', collect_dead_letters = {second} }}"
         );
         application_builder(&config).check()

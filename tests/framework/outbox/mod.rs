@@ -4,6 +4,7 @@ mod brokers;
 mod connections;
 #[cfg(unix)]
 mod crashes;
+mod data_sources;
 mod delays;
 mod guest;
 mod inbox;

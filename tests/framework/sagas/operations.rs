@@ -177,10 +177,10 @@ fn saga_needs_one_data_source_a_unique_name_and_a_plain_inbox() {
         }
         builder.check().map_err(|error| error.to_string())
     };
-    check(&[Native::STARTED], &["first", "second"]).unwrap();
+    check(&[Native::STARTED], &["primary", "second"]).unwrap();
     for (result, expected) in [
         (check(&[Native::CHANGED], &["second"]), "a plain `Inbox`"),
-        (check(&[Tally::OPENED], &["first", "second"]), "`data_source = \"NAME\"`"),
+        (check(&[Tally::OPENED], &["primary", "second"]), "`data_source = \"NAME\"`"),
         (check(&[Tally::OPENED, NewTally::ADDED], &["first"]), "a unique `name`"),
     ] {
         let error = result.unwrap_err();

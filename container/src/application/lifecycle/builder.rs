@@ -24,7 +24,7 @@ use super::{Application, DropWarning, longest_shutdown_timeout};
 use crate::application::plan::beans::ProvidedBean;
 use crate::application::plan::factories::{NamedFactory, PlannedFactory, StandIn};
 use crate::application::plan::worker_beans::worker_beans;
-use crate::application::plan::{Plan, PlanInputs, check, defaults, factories};
+use crate::application::plan::{PRIMARY_DATA_SOURCE, Plan, PlanInputs, check, defaults, factories};
 use crate::application::{ConfigNotice, Error, ValidationReport};
 use crate::beans::{Bean, BeanInstance, Beans, Upcast, default_bean_name};
 use crate::config::{ConfigError, ConfigErrors, ConfigValue, Configuration, Document};
@@ -399,10 +399,10 @@ impl ApplicationBuilder {
                 return Err(Error::StartupHook(error));
             }
         }
-        // Every instance of the service must choose the same data source for the service's store.
+        // The plan has ensured that one of several data sources is the primary one.
         let store = beans
             .all_named::<dyn ServiceStore>()
-            .min_by_key(|(name, _)| *name)
+            .max_by_key(|(name, _)| *name == PRIMARY_DATA_SOURCE)
             .map(|(_, store)| store.into_arc());
         let containers = ContainerSet::default();
         let launcher = Arc::new(Launcher {

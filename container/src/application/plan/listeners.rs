@@ -19,7 +19,7 @@ use super::converter_stub::ConverterStub;
 use super::factories::NamedFactory;
 use super::jobs::default_queue;
 use super::subscriptions::{NamedSubscription, sharing_saga};
-use super::{ConfigNotice, Planner, in_definition};
+use super::{ConfigNotice, PRIMARY_DATA_SOURCE, Planner, in_definition};
 use crate::beans::{BeanOwner, Dependency, Dependent};
 use crate::config::{ConfigError, DEFAULT_CONTAINER, ListenerConfig, Setting, known_names};
 use crate::job::JobSettings;
@@ -164,7 +164,11 @@ impl Planner<'_> {
     }
 
     /// Returns the name of the data source that has the listener's stored retries, and whether it accepts new ones.
-    fn retry_data_source(&self, planned: &PlannedListener) -> Option<(String, bool)> {
+    fn retry_data_source(
+        &mut self,
+        planned: &PlannedListener,
+        table: &ListenerConfig,
+    ) -> Option<(String, bool)> {
         let PlannedListener { listener, settings, connection_factory, .. } = planned;
         // Only a message that is still unacknowledged can be rejected to an exchange.
         if listener.saga.is_some() || !settings.outlives_connection() || settings.uses_dead_letter_exchange()
@@ -175,6 +179,8 @@ impl Planner<'_> {
         if settings.destination.consumer_exclusive() {
             return None;
         }
+
+        let mut storing = Vec::new();
         let mut former = None;
         for (name, source) in self.configuration.data_sources.iter() {
             if source.connection_factory.as_ref().is_some_and(|named| named.value != *connection_factory) {
@@ -184,13 +190,26 @@ impl Planner<'_> {
             let may_store_in_production = self.inputs.url.is_some() && source.store_retries != Some(false);
             let has_table = needs_retry_store(&settings.factory);
             if may_store_in_production || (has_table && stores_retries(source)) {
-                return Some((name.to_owned(), true));
-            }
-            if has_table {
-                former.get_or_insert((name.to_owned(), false));
+                storing.push(name);
+            } else if has_table && (former.is_none() || name == PRIMARY_DATA_SOURCE) {
+                former = Some((name.to_owned(), false));
             }
         }
-        former
+
+        if storing.contains(&PRIMARY_DATA_SOURCE) {
+            return Some((PRIMARY_DATA_SOURCE.to_owned(), true));
+        }
+        // A test does not know which of its data sources store retries in production.
+        if storing.len() > 1 && self.inputs.url.is_none() {
+            let reason = format!(
+                "listener `{}` could store its retries in `{}`; set `store_retries = false` on all \
+                 of these data sources but the one that it has used so far",
+                listener.id,
+                storing.join("` or `")
+            );
+            self.problems.push(ConfigError::invalid(table.location.clone(), reason));
+        }
+        storing.first().map(|name| ((*name).to_owned(), true)).or(former)
     }
 
     /// Reports an error if the provider does not support the listener's destination, selector or `send_to`
@@ -237,7 +256,7 @@ impl Planner<'_> {
         }
         let mut planned = self.enabled_listener(listener, table, container, converter);
         if let Some(planned) = &mut planned {
-            if let Some((name, stores_retries)) = self.retry_data_source(planned) {
+            if let Some((name, stores_retries)) = self.retry_data_source(planned, table) {
                 planned.settings.retry_data_source = Some(name);
                 planned.settings.stores_retries = stores_retries;
             }

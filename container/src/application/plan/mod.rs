@@ -44,6 +44,9 @@ use crate::config::{
 };
 use crate::listener::ListenerDef;
 
+/// The name of the data source that keeps what the instances share, if there are several.
+pub(super) const PRIMARY_DATA_SOURCE: &str = "primary";
+
 /// The startup plan: an application's components, resolved from the configuration but not yet started.
 pub(super) struct Plan {
     pub(super) factories: Vec<NamedFactory>,
@@ -197,7 +200,23 @@ impl Planner<'_> {
         }
     }
 
+    /// Demands a choice among several data sources. Otherwise, adding one could end every pause.
+    fn check_primary_data_source(&mut self) {
+        let sources = &self.configuration.data_sources;
+        if let Some(second) = sources.values().nth(1)
+            && sources.get(PRIMARY_DATA_SOURCE).is_none()
+        {
+            let reason = format!(
+                "one of several data sources must be named `{PRIMARY_DATA_SOURCE}`, and keeps the \
+                 pauses, shared limits and stored retries; rename the one that the service has \
+                 used so far"
+            );
+            self.problems.push(ConfigError::invalid(second.location.clone(), reason));
+        }
+    }
+
     fn data_sources(&mut self) {
+        self.check_primary_data_source();
         for (name, table) in self.configuration.data_sources.iter() {
             let dependent = format!("data source `{name}`");
             let key = format!("data_sources.{name}.connection_factory");
