@@ -28,6 +28,10 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     // Further states of a service whose alerts CI tests.
     "backlog_behind_a_shared_rate_limit_is_silent",
     "lost_broker_fires_in_every_role",
+    // Waits for the timeouts of statements.
+    "timeouts_of_our_own_statements_add_no_sessions_during_a_long_lock",
+    // Waits for RabbitMQ's heartbeat timeout.
+    "handler_that_blocks_the_runtime_beyond_the_heartbeat_runs_once",
     // Stored retries at scale, and on further peers.
     "fifty_thousand_failures_stop_no_healthy_message",
     "retries_of_kafka_wait_in_postgres",

@@ -3,6 +3,7 @@
 //!
 //! The Cargo features `postgres`, `mysql` and `sqlite` each add a driver.
 
+mod activity;
 mod data_source;
 mod dialect;
 mod error;
@@ -15,6 +16,7 @@ mod rotation;
 mod schema;
 mod url_options;
 
+pub use activity::ServerActivity;
 pub use data_source::{DataSource, MYSQL_SETUP};
 pub use dialect::Dialect;
 pub use dialect::column;

@@ -15,12 +15,15 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::{sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::activity::ServerActivity;
+
 /// How long an unused connection stays open, unless it is the last one.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for pinging or closing a connection, neither of which waits for a lock.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a caller that cannot connect waits for a connection that is in use, because the server may only be full.
 const FULL_SERVER_WAIT: Duration = Duration::from_secs(2);
+const IN_USE: &str = "only the end of its use takes the connection";
 
 /// A pool of connections of the type `C`. A connection that is not [released](PooledConnection::release) is closed, so every
 /// use is cancel safe.
@@ -29,9 +32,11 @@ pub struct ConnectionPool<C> {
     runtime: Handle,
     /// The idle time after which a connection is pinged before use, because a firewall or the server may have closed it.
     max_untested_idle: Duration,
+    size: usize,
+    activity: Arc<ServerActivity>,
     permits: Semaphore,
     state: Arc<Mutex<State<C>>>,
-    returned: Notify,
+    returned: Arc<Notify>,
 }
 
 struct State<C> {
@@ -39,6 +44,8 @@ struct State<C> {
     idle: Vec<Idle<C>>,
     /// The number of connections that are in use, or being opened or tested.
     busy: usize,
+    /// The number of connections that were dropped in use, and whose statements may still run.
+    abandoned: usize,
     /// Whether the task that closes idle connections is running.
     is_trimming: bool,
 }
@@ -52,9 +59,23 @@ struct Idle<C> {
 impl<C: Connection + 'static> ConnectionPool<C> {
     /// Creates an empty pool of at most `size` connections.
     #[must_use]
-    pub fn new(size: usize, max_untested_idle: Duration, runtime: Handle) -> Self {
-        let state = Arc::new(Mutex::new(State { idle: Vec::new(), busy: 0, is_trimming: false }));
-        Self { runtime, max_untested_idle, permits: Semaphore::new(size), state, returned: Notify::new() }
+    pub fn new(
+        size: usize,
+        max_untested_idle: Duration,
+        activity: Arc<ServerActivity>,
+        runtime: Handle,
+    ) -> Self {
+        let state =
+            Arc::new(Mutex::new(State { idle: Vec::new(), busy: 0, abandoned: 0, is_trimming: false }));
+        Self {
+            runtime,
+            max_untested_idle,
+            size,
+            activity,
+            permits: Semaphore::new(size),
+            state,
+            returned: Arc::default(),
+        }
     }
 
     /// Returns the runtime that drives the connections.
@@ -84,6 +105,30 @@ impl<C: Connection + 'static> ConnectionPool<C> {
     pub async fn close_idle(&self) {
         let idle = std::mem::take(&mut self.state.lock().idle);
         close(idle).await;
+    }
+
+    /// Closes `connection` once its statement has ended. Until then, it keeps its place.
+    fn abandon(&self, mut connection: C, opened_at: Instant) {
+        if !self.activity.has_server() {
+            return;
+        }
+        self.state.lock().abandoned += 1;
+
+        let activity = Arc::clone(&self.activity);
+        let state = Arc::clone(&self.state);
+        let returned = Arc::clone(&self.returned);
+        self.runtime.spawn(async move {
+            _ = activity.wait_for(opened_at, connection.ping()).await;
+            drop(connection);
+            state.lock().abandoned -= 1;
+            returned.notify_waiters();
+        });
+    }
+}
+
+impl<C> Drop for ConnectionPool<C> {
+    fn drop(&mut self) {
+        self.activity.give_up_connections(Instant::now());
     }
 }
 
@@ -116,7 +161,12 @@ impl<'a, C: Connection + 'static> Reservation<'a, C> {
             };
             match answer {
                 Ok(Ok(())) => {
-                    return Ok(PooledConnection { connection, opened_at, silent_since, reservation: self });
+                    return Ok(PooledConnection {
+                        connection: Some(connection),
+                        opened_at,
+                        silent_since,
+                        reservation: self,
+                    });
                 }
                 Ok(Err(_)) => {}
                 Err(_) => silent_since = Some(asked_at),
@@ -132,23 +182,30 @@ impl<'a, C: Connection + 'static> Reservation<'a, C> {
                 (idle.connection, idle.opened_at)
             }
         };
-        Ok(PooledConnection { connection, opened_at, silent_since, reservation: self })
+        Ok(PooledConnection { connection: Some(connection), opened_at, silent_since, reservation: self })
     }
 
     /// Returns the most recent unused connection. Waits for up to `patience` while another one is busy.
+    /// Waits without a limit while abandoned connections leave no room for a new one.
     async fn take_idle(&mut self, patience: Duration) -> Option<Idle<C>> {
         let deadline = Instant::now() + patience;
         loop {
             let returned = self.pool.returned.notified();
+            let is_late = Instant::now() >= deadline;
             {
                 let mut state = self.pool.state.lock();
-                if !state.idle.is_empty() || state.busy == 0 || Instant::now() >= deadline {
+                let has_room = state.busy + state.abandoned < self.pool.size;
+                if !state.idle.is_empty() || (has_room && (state.busy == 0 || is_late)) {
                     state.busy += 1;
                     self.is_busy = true;
                     return state.idle.pop();
                 }
             }
-            _ = timeout_at(deadline.into(), returned).await;
+            if is_late {
+                returned.await;
+            } else {
+                _ = timeout_at(deadline.into(), returned).await;
+            }
         }
     }
 }
@@ -168,9 +225,10 @@ impl<C> Drop for Reservation<'_, C> {
     }
 }
 
-/// A connection in use. Dropping it closes it, which also ends its transaction.
-pub struct PooledConnection<'a, C> {
-    connection: C,
+/// A connection in use. Dropping it closes it after its statement, which also ends its transaction.
+pub struct PooledConnection<'a, C: Connection + 'static> {
+    /// The connection, until it is released or dropped.
+    connection: Option<C>,
     opened_at: Instant,
     silent_since: Option<Instant>,
     reservation: Reservation<'a, C>,
@@ -190,11 +248,11 @@ impl<C: Connection + 'static> PooledConnection<'_, C> {
     }
 
     /// Keeps the connection for the next user. It must have no statement or transaction in progress.
-    pub fn release(self) {
-        let Self { connection, opened_at, reservation, .. } = self;
-        let pool = reservation.pool;
+    pub fn release(mut self) {
+        let connection = self.connection.take().expect(IN_USE);
+        let pool = self.reservation.pool;
         let mut state = pool.state.lock();
-        state.idle.push(Idle { connection, opened_at, used_at: Instant::now() });
+        state.idle.push(Idle { connection, opened_at: self.opened_at, used_at: Instant::now() });
         let must_trim = state.idle.len() > 1 && !std::mem::replace(&mut state.is_trimming, true);
         drop(state);
         if must_trim {
@@ -227,17 +285,25 @@ async fn close<C: Connection>(connections: Vec<Idle<C>>) {
     }
 }
 
-impl<C> Deref for PooledConnection<'_, C> {
-    type Target = C;
-
-    fn deref(&self) -> &C {
-        &self.connection
+impl<C: Connection + 'static> Drop for PooledConnection<'_, C> {
+    fn drop(&mut self) {
+        if let Some(connection) = self.connection.take() {
+            self.reservation.pool.abandon(connection, self.opened_at);
+        }
     }
 }
 
-impl<C> DerefMut for PooledConnection<'_, C> {
+impl<C: Connection + 'static> Deref for PooledConnection<'_, C> {
+    type Target = C;
+
+    fn deref(&self) -> &C {
+        self.connection.as_ref().expect(IN_USE)
+    }
+}
+
+impl<C: Connection + 'static> DerefMut for PooledConnection<'_, C> {
     fn deref_mut(&mut self) -> &mut C {
-        &mut self.connection
+        self.connection.as_mut().expect(IN_USE)
     }
 }
 
@@ -253,7 +319,7 @@ impl<C> fmt::Debug for Reservation<'_, C> {
     }
 }
 
-impl<C> fmt::Debug for PooledConnection<'_, C> {
+impl<C: Connection + 'static> fmt::Debug for PooledConnection<'_, C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PooledConnection").field("opened_at", &self.opened_at).finish_non_exhaustive()
     }

@@ -1,10 +1,10 @@
 //! The provider's own few database connections.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use corriere_core::provider::ConnectOptions;
-use corriere_database::ConnectionPool;
+use corriere_database::{ConnectionPool, Dialect, ServerActivity};
 use parking_lot::Mutex;
 use sqlx::postgres::{PgArguments, PgConnectOptions, PgRow};
 use sqlx::{Arguments, Connection, Encode, PgConnection, Postgres, SqlStr, Type};
@@ -71,14 +71,24 @@ pub(crate) struct Database {
     /// The options of the application's pool, which replace the URL's options and `login`.
     replacement: Mutex<Option<PgConnectOptions>>,
     pool: ConnectionPool<PgConnection>,
+    activity: Arc<ServerActivity>,
     /// Signals that the connections in use may lead to a server that is gone.
     stale: Notify,
 }
 
 impl Database {
     pub(crate) fn new(settings: Arc<Settings>, login: ConnectOptions, runtime: Handle) -> Arc<Self> {
-        let pool = ConnectionPool::new(MAX_CONNECTIONS, MAX_UNTESTED_IDLE, runtime);
-        Arc::new(Self { settings, login, replacement: Mutex::default(), pool, stale: Notify::new() })
+        Arc::new_cyclic(|this: &Weak<Self>| {
+            let this = Weak::clone(this);
+            let connect = move || {
+                let this = this.upgrade();
+                async move { this?.connect().await.ok() }
+            };
+            let activity = Arc::new(ServerActivity::new::<Postgres, _>(Dialect::Postgres, connect));
+            let pool =
+                ConnectionPool::new(MAX_CONNECTIONS, MAX_UNTESTED_IDLE, Arc::clone(&activity), runtime);
+            Self { settings, login, replacement: Mutex::default(), pool, activity, stale: Notify::new() }
+        })
     }
 
     /// Returns the runtime of the connections and of the background tasks.
@@ -137,6 +147,7 @@ impl Database {
     /// Gives up on the existing connections, because a new one has answered where an old one has not.
     pub(crate) fn mark_stale(&self) {
         self.close_idle();
+        self.activity.give_up_connections(Instant::now());
         self.stale.notify_waiters();
     }
 

@@ -52,7 +52,7 @@ impl Gate {
 }
 
 /// Creates a database, and returns a proxy to it with its URL.
-async fn proxied(database: &Database, name: &str) -> (FaultProxy, String) {
+pub(super) async fn proxied(database: &Database, name: &str) -> (FaultProxy, String) {
     let address = format!("127.0.0.1:{}", database.port());
     let proxy = FaultProxy::start(&format!("tcp://{address}")).await;
     let url = database.create(name).replace(&address, proxy.url().trim_start_matches("tcp://"));

@@ -16,6 +16,7 @@ mod recipes;
 mod relay;
 mod schemas;
 mod sender_keys;
+mod sessions;
 mod sql_sends;
 mod statements;
 mod subscriptions;

@@ -8,11 +8,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corriere_database::{DataSource, Dialect, MYSQL_SETUP, is_read_only};
+use corriere_database::{DataSource, Dialect, MYSQL_SETUP, ServerActivity, is_read_only};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use sqlx::pool::{PoolConnection, PoolOptions};
-use sqlx::{Connection, Database, Executor, Pool};
+use sqlx::{Any, Connection, Database, Executor, Pool};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -31,8 +31,9 @@ const HANDLER_PING_VALIDITY: Duration = Duration::from_millis(250);
 pub(super) const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What the pools of one data source know about the server's ability to write.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Failover {
+    activity: Arc<ServerActivity>,
     state: Mutex<State>,
     /// The connections that were open at this time are dead. The time is set once a new connection works.
     lost_at: watch::Sender<Option<Instant>>,
@@ -51,6 +52,24 @@ enum State {
 }
 
 impl Failover {
+    pub(super) fn new(source: DataSource) -> Self {
+        let dialect = source.dialect();
+        let connect = move || {
+            let source = source.clone();
+            async move { source.connect().await.ok() }
+        };
+        Self {
+            activity: Arc::new(ServerActivity::new::<Any, _>(dialect, connect)),
+            state: Mutex::default(),
+            lost_at: watch::Sender::default(),
+            recoveries: Arc::default(),
+        }
+    }
+
+    pub(super) fn activity(&self) -> &Arc<ServerActivity> {
+        &self.activity
+    }
+
     /// Makes a pool report a read-only server, and close the connections that may lead to such a server or do not answer.
     /// The pool's sockets belong to the current runtime, because the runtime of a caller, such as a worker of actix-web,
     /// may end first.
@@ -68,6 +87,7 @@ impl Failover {
         }
         let on_connect = Arc::clone(self);
         let on_acquire = Arc::clone(self);
+        let on_release = Arc::clone(self);
         let source = source.clone();
         let runtime = Handle::current();
         let options = options.after_connect(move |connection, _| {
@@ -97,10 +117,27 @@ impl Failover {
                 async move { Ok(is_trusted && (metadata.idle_for < validity || answers(connection).await)) },
             )
         });
-        options.after_release(|connection, _| {
-            let is_timed = is_for_handler();
-            Box::pin(async move { Ok(is_timed || answers(connection).await) })
+        options.after_release(move |connection, metadata| {
+            let is_watched = is_for_handler();
+            let failover = Arc::clone(&on_release);
+            let opened_at = Instant::now().checked_sub(metadata.age).unwrap_or_else(Instant::now);
+            Box::pin(async move { Ok(is_watched || failover.drain(connection, opened_at).await) })
         })
+    }
+
+    /// Waits for the statement that a caller may have abandoned on `connection`, which was open at
+    /// `open_at`. Returns whether the connection can be used again.
+    pub(super) async fn drain(&self, connection: &mut impl Connection, open_at: Instant) -> bool {
+        let asked_at = Instant::now();
+        let answer = self.activity.wait_for(open_at, connection.ping()).await;
+        // The MySQL driver can mistake the late answer to an abandoned request for the ping's.
+        matches!(answer, Some(Ok(()))) && asked_at.elapsed() < PING_TIMEOUT
+    }
+
+    /// Runs the `release` of a handler's connection, unless the connection is dead. This replaces
+    /// the ping that [`Self::guard`] otherwise adds before the pool's own.
+    pub(super) async fn release_for_handler(&self, open_at: Instant, release: impl Future<Output = ()>) {
+        self.activity.wait_for(open_at, FOR_HANDLER.scope((), release)).await;
     }
 
     /// Checks whether a new connection leads to a read-only server, and records the suspicion of a failover if it does.
@@ -126,6 +163,7 @@ impl Failover {
         if !matches!(*state, State::Suspected) {
             *state = State::Recovered(Instant::now());
         }
+        self.activity.give_up_connections(lost_at);
         self.lost_at.send_replace(Some(lost_at));
     }
 
@@ -219,12 +257,6 @@ fn is_for_handler() -> bool {
 /// Acquires a connection for a handler. The connection is not pinged if it was used a moment ago.
 pub(super) async fn acquire_for_handler<DB: Database>(pool: &Pool<DB>) -> sqlx::Result<PoolConnection<DB>> {
     FOR_HANDLER.scope((), pool.acquire()).await
-}
-
-/// Runs the `release` of a handler's connection with a time limit. The limit replaces the ping that `Failover::guard`
-/// otherwise adds before the pool's own.
-pub(super) async fn release_for_handler(release: impl Future<Output = ()>) {
-    _ = timeout(PING_TIMEOUT, FOR_HANDLER.scope((), release)).await;
 }
 
 async fn answers(connection: &mut impl Connection) -> bool {

@@ -5,9 +5,11 @@ use std::collections::HashMap;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
+use std::time::Instant;
 
 use corriere_core::client::BlockedTime;
 use corriere_database::Dialect;
+use futures_util::future::Either;
 use parking_lot::Mutex;
 use sqlx::pool::PoolConnection;
 use sqlx::{AssertSqlSafe, Pool, SqlSafeStr};
@@ -16,10 +18,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::driver::Driver;
-use super::failover::{PING_TIMEOUT, acquire_for_handler, in_time, release_for_handler};
+use super::failover::{Failover, PING_TIMEOUT, acquire_for_handler, in_time};
 
 /// The pool's size divided by this number is the reserve of connections that handlers leave to the rest of the application.
 const RESERVE_DIVISOR: u32 = 5;
+const IN_USE: &str = "only dropping the transaction takes its connection";
 
 /// The connections that handlers may hold, for the pool of each driver.
 #[derive(Debug, Default)]
@@ -42,12 +45,15 @@ impl HandlerShares {
 /// A transaction like [`sqlx::Transaction`], except that dropping it frees its place in the pool even if the connection is
 /// dead. A pool that the application has built lacks the hooks that would otherwise free the place.
 pub(crate) struct HandlerTransaction<DB: Driver> {
-    connection: PoolConnection<DB>,
+    /// The connection, until the transaction is dropped.
+    connection: Option<PoolConnection<DB>>,
+    acquired_at: Instant,
+    failover: Arc<Failover>,
     stage: Stage,
     permit: Option<OwnedSemaphorePermit>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 enum Stage {
     Beginning,
     Open,
@@ -59,14 +65,21 @@ impl<DB: Driver> HandlerTransaction<DB> {
     /// connection is free again. Cancel safe.
     pub(crate) async fn begin(
         pool: &Pool<DB>,
+        failover: &Arc<Failover>,
         statement: Option<&str>,
         permit: Option<OwnedSemaphorePermit>,
     ) -> sqlx::Result<Self> {
         let connection = BlockedTime::exclude(acquire_for_handler(pool)).await?;
-        let mut this = Self { connection, stage: Stage::Beginning, permit };
+        let mut this = Self {
+            connection: Some(connection),
+            acquired_at: Instant::now(),
+            failover: Arc::clone(failover),
+            stage: Stage::Beginning,
+            permit,
+        };
         let statement = statement.map(|statement| AssertSqlSafe(statement).into_sql_str());
-        let is_sqlite = DB::dialect(&this.connection) == Dialect::Sqlite;
-        let begin = DB::TransactionManager::begin(&mut *this.connection, statement);
+        let is_sqlite = DB::dialect(&this) == Dialect::Sqlite;
+        let begin = DB::TransactionManager::begin(&mut *this, statement);
         if is_sqlite {
             // This is where a handler waits for the others, because SQLite has one writer at a time.
             BlockedTime::exclude(begin).await?;
@@ -78,7 +91,7 @@ impl<DB: Driver> HandlerTransaction<DB> {
     }
 
     pub(crate) async fn commit(mut self) -> sqlx::Result<()> {
-        in_time(DB::TransactionManager::commit(&mut *self.connection)).await?;
+        in_time(DB::TransactionManager::commit(&mut *self)).await?;
         self.stage = Stage::Committed;
         Ok(())
     }
@@ -86,10 +99,10 @@ impl<DB: Driver> HandlerTransaction<DB> {
     /// Runs `statements`, each with its semicolon, and commits if they succeed, in one round trip to PostgreSQL. Returns the
     /// sum of their rows.
     pub(crate) async fn commit_after(mut self, statements: &str) -> sqlx::Result<u64> {
-        debug_assert_eq!(DB::dialect(&self.connection), Dialect::Postgres);
+        debug_assert_eq!(DB::dialect(&self), Dialect::Postgres);
         // The driver does not notice this commit, so the script begins an empty transaction for the driver to end.
         let script = AssertSqlSafe(format!("{statements}COMMIT; BEGIN")).into_sql_str();
-        let rows = DB::execute_script(&mut self.connection, script).await?;
+        let rows = DB::execute_script(&mut self, script).await?;
         // A rollback would save a round trip, but the server would count it, and monitoring alerts on the share of rollbacks.
         tokio::spawn(timeout(PING_TIMEOUT, self.commit()));
         Ok(rows)
@@ -98,16 +111,37 @@ impl<DB: Driver> HandlerTransaction<DB> {
 
 impl<DB: Driver> Drop for HandlerTransaction<DB> {
     fn drop(&mut self) {
-        match self.stage {
-            // The driver does not know whether the server has begun the transaction.
-            Stage::Beginning => return self.connection.close_on_drop(),
-            Stage::Open => DB::TransactionManager::start_rollback(&mut *self.connection),
-            Stage::Committed => {}
+        let mut connection = self.connection.take().expect(IN_USE);
+        let Self { stage, acquired_at, .. } = *self;
+        if matches!(stage, Stage::Open) {
+            DB::TransactionManager::start_rollback(&mut *connection);
         }
-        let release = self.connection.return_to_pool();
+        let failover = Arc::clone(&self.failover);
+
+        let release = match stage {
+            Stage::Beginning => {
+                // The driver does not know whether the server has begun the transaction.
+                connection.close_on_drop();
+                Either::Left(async move { _ = failover.drain(&mut *connection, acquired_at).await })
+            }
+            Stage::Open | Stage::Committed => {
+                let may_be_out_of_step =
+                    matches!(stage, Stage::Open) && DB::dialect(&connection) == Dialect::MySql;
+                let release = connection.return_to_pool();
+                Either::Right(async move {
+                    if may_be_out_of_step {
+                        // Every MySQL pool is guarded, and closes a connection that answers late.
+                        failover.activity().wait_for(acquired_at, release).await;
+                    } else {
+                        failover.release_for_handler(acquired_at, release).await;
+                    }
+                })
+            }
+        };
+
         let permit = self.permit.take();
         tokio::spawn(async move {
-            release_for_handler(release).await;
+            release.await;
             drop(permit);
         });
     }
@@ -117,13 +151,13 @@ impl<DB: Driver> Deref for HandlerTransaction<DB> {
     type Target = DB::Connection;
 
     fn deref(&self) -> &Self::Target {
-        &self.connection
+        self.connection.as_deref().expect(IN_USE)
     }
 }
 
 impl<DB: Driver> DerefMut for HandlerTransaction<DB> {
     fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.connection
+        self.connection.as_deref_mut().expect(IN_USE)
     }
 }
 

@@ -77,10 +77,12 @@ impl Database {
             _ => 6,
         };
         let closed = CancellationToken::new();
+        let failover = Arc::new(Failover::new(source.clone()));
+        let activity = Arc::clone(failover.activity());
         let shared = DatabaseInner {
             source,
-            pool: ConnectionPool::new(size, MAX_UNTESTED_IDLE, Handle::current()),
-            failover: Arc::default(),
+            pool: ConnectionPool::new(size, MAX_UNTESTED_IDLE, activity, Handle::current()),
+            failover,
             lease,
             leases: HeldLeases::default(),
             handler_shares: HandlerShares::default(),
@@ -258,6 +260,7 @@ impl Database {
     pub(crate) async fn close(&self) {
         _ = timeout(PING_TIMEOUT, self.delete_released_leases()).await;
         self.0.closed.cancel();
+        self.failover().activity().give_up_connections(Instant::now());
         self.0.pool.close_idle().await;
     }
 

@@ -11,6 +11,7 @@
 
 use std::collections::VecDeque;
 use std::fmt::Write;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -26,6 +27,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::InboxError;
 use crate::database::begin::BeginStatement;
+use crate::database::failover::Failover;
 use crate::database::{Driver, HandlerTransaction};
 use crate::internal::OutboxInternals;
 use crate::outbox::{Claimed, Outbox, Refusal, keys};
@@ -155,10 +157,11 @@ impl KeyLock {
             invocation.deliveries().iter().any(|delivery| requests::is_request(delivery.message()));
         let permit =
             if is_request { None } else { Some(outbox.database().handler_shares().acquire(pool).await?) };
+        let failover = outbox.database().failover();
         let statement = statement(outbox.dialect());
         if outbox.dialect() == Dialect::Postgres {
             let begin = statement.unwrap_or("BEGIN");
-            return match self.begin_on_postgres(pool, begin, permit, invocation.timeout()).await {
+            return match self.begin_on_postgres(pool, failover, begin, permit, invocation.timeout()).await {
                 Ok(attempt) => Ok(attempt),
                 Err(error) => match self.refusal(&error) {
                     Some(Refusal::LeaseLost) => Ok(Attempt::Refused(InboxError::LeaseLost)),
@@ -168,7 +171,7 @@ impl KeyLock {
                 },
             };
         }
-        let mut transaction = HandlerTransaction::begin(pool, statement, permit).await?;
+        let mut transaction = HandlerTransaction::begin(pool, failover, statement, permit).await?;
         let insert = "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";
         for key in &self.keys {
             if let Err(error) =
@@ -184,6 +187,7 @@ impl KeyLock {
     async fn begin_on_postgres<DB: Driver>(
         &self,
         pool: &Pool<DB>,
+        failover: &Arc<Failover>,
         begin: &str,
         permit: Option<OwnedSemaphorePermit>,
         timeout: Option<Duration>,
@@ -197,9 +201,14 @@ impl KeyLock {
         let extension = timeout.map(extend_idle_timeout).unwrap_or_default();
         let begin = format!("{begin}; SELECT set_config('corriere.inbox', {token}, false){extension}");
         if self.is_keyless {
-            return HandlerTransaction::begin(pool, Some(&format!("{begin} WHERE {enlist}")), permit)
-                .await
-                .map(Attempt::Locked);
+            return HandlerTransaction::begin(
+                pool,
+                failover,
+                Some(&format!("{begin} WHERE {enlist}")),
+                permit,
+            )
+            .await
+            .map(Attempt::Locked);
         }
         let locks = Vec::from_iter(self.locks().map(|lock| format!("pg_try_advisory_xact_lock({lock})")))
             .join(" AND ");
@@ -215,7 +224,7 @@ impl KeyLock {
         ));
         let script =
             format!("{}; COMMIT; {begin} WHERE CASE WHEN {enlist} THEN {locks} END", lookup.as_str());
-        let mut transaction = HandlerTransaction::begin(pool, Some(BEGIN_LOOKUP), permit).await?;
+        let mut transaction = HandlerTransaction::begin(pool, failover, Some(BEGIN_LOOKUP), permit).await?;
         Ok(match DB::execute_script(&mut transaction, AssertSqlSafe(script).into_sql_str()).await? {
             DUPLICATE_ROWS.. => Attempt::Refused(InboxError::Duplicate),
             LOCKED_ROWS => Attempt::Locked(transaction),

@@ -7,6 +7,7 @@
 //! - the renewer's connection stays silent although a new one works, and a connection of the pool is dead too, or
 //! - the renewer's connection has ended, and a new one leads to another server.
 
+use std::io;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
@@ -23,7 +24,7 @@ use crate::database::columns::{duration, millis, text};
 use crate::database::failover::{PING_TIMEOUT, RECONNECT_INTERVAL};
 use crate::database::service_store::FOREVER_MILLIS;
 
-/// The time for a new connection and its first round.
+/// The time for a new connection, and for its first round unless the server is still running that.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the renewer reads the lease rows while it knows of no lease. The rounds in between only ping.
 const IDLE_READ_INTERVAL: Duration = Duration::from_secs(10);
@@ -107,16 +108,15 @@ impl Renewer {
     async fn connect(&self) -> RenewerSession {
         let mut has_warned = false;
         loop {
-            match timeout(CONNECT_TIMEOUT, self.try_connect()).await {
-                Ok(Ok(session)) => return session,
+            match self.try_connect().await {
+                Ok(session) => return session,
                 // A server that has no free connection, or refuses an expired password, still serves its open connections.
-                Ok(Err(error @ sqlx::Error::Database(_))) if self.round_on_pool().await => {
+                Err(error @ sqlx::Error::Database(_)) if self.round_on_pool().await => {
                     if !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!(%error, "cannot open a connection for renewing the leases; using the others meanwhile");
                     }
                 }
-                Ok(Err(error)) => tracing::debug!(%error, "cannot renew the leases; retrying"),
-                Err(_) => {}
+                Err(error) => tracing::debug!(%error, "cannot renew the leases; retrying"),
             }
             sleep(RECONNECT_INTERVAL).await;
         }
@@ -139,10 +139,29 @@ impl Renewer {
             Dialect::MySql => "SELECT CONCAT(@@hostname, ':', @@port)",
             Dialect::Sqlite => "SELECT 'file'",
         };
-        let mut connection = self.database.connect().await?;
-        let server = text(&connection.fetch_one(identify).await?, 0)?;
-        self.round(&mut connection).await?;
-        Ok(RenewerSession { connection, server })
+        let connect = async {
+            let mut connection = self.database.connect().await?;
+            let server = text(&connection.fetch_one(identify).await?, 0)?;
+            Ok::<_, sqlx::Error>(RenewerSession { connection, server })
+        };
+        let mut session = timeout(CONNECT_TIMEOUT, connect).await.map_err(io::Error::from)??;
+
+        self.first_round(&mut session.connection).await?;
+        Ok(session)
+    }
+
+    /// Runs a round on a new connection. If the round waits for a lock, another attempt would only
+    /// add a session to the server.
+    async fn first_round(&self, connection: &mut AnyConnection) -> sqlx::Result<()> {
+        let open_at = Instant::now();
+        let mut round = pin!(self.round(connection));
+        match timeout(CONNECT_TIMEOUT, &mut round).await {
+            Ok(result) => result,
+            Err(elapsed) => {
+                let result = self.database.failover().activity().wait_for(open_at, round).await;
+                result.ok_or_else(|| io::Error::from(elapsed))?
+            }
+        }
     }
 
     /// Renews all leases of this process with one statement, and reads the leases of all instances with a second statement.
@@ -155,7 +174,6 @@ impl Renewer {
             self.monitor.lock().on_renewed(sent_at, Instant::now(), Vec::new());
             return Ok(());
         }
-        *self.next_read.lock() = sent_at + IDLE_READ_INTERVAL;
         let held = database.0.leases.0.lock().held.clone();
         let own: Vec<_> = held.iter().map(|held| held.key.clone()).collect();
         // A process that may end the leases of others must prove that it can write, even if it has nothing to renew.
@@ -167,6 +185,9 @@ impl Renewer {
         }
         let select = format!("SELECT name, content, version, expires_at, {{now}} {LEASE_ROWS}");
         let rows = database.statement(&select).fetch_all(&mut *connection).await?;
+        // Until the read has ended, a new connection must read too. If it only pinged, a locked
+        // table would look like a dead connection.
+        *self.next_read.lock() = sent_at + IDLE_READ_INTERVAL;
         let mut others = rows.iter().map(read_row).collect::<sqlx::Result<Vec<_>>>()?;
         for lease in &held {
             if others.iter().any(|(row, _)| row.id == lease.key) {
