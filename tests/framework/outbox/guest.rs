@@ -8,7 +8,7 @@ use corriere::prelude::*;
 use corriere_database::{DataSource, Schema};
 use corriere_tests::client_helpers::{or_timeout, wait_until};
 use corriere_tests::databases::Database;
-use sqlx::{AssertSqlSafe, Executor, PgPool};
+use sqlx::{AssertSqlSafe, Connection as _, Executor, PgConnection, PgPool};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
@@ -301,6 +301,14 @@ async fn role_that_may_only_send_gains_nothing_else(database: &Database) {
     billing.execute(attack).await.unwrap();
     let name: Option<serde_json::Value> = shop.template.receive_and_convert_from("names").await.unwrap();
     assert_eq!(name.unwrap(), "billing");
+
+    // PL/pgSQL resolves the type of a variable once in a session, with the search path of that moment.
+    let mut session = PgConnection::connect_with(&billing.connect_options()).await.unwrap();
+    let attack = "CREATE DOMAIN pg_temp.text AS pg_catalog.text CHECK (current_user = session_user); \
+        SELECT corriere_queues.send_destination('names', NULL); \
+        SELECT corriere_queues.send('names', 1)";
+    session.execute(attack).await.expect("the caller's check has run as the owner");
+    assert_eq!(psql(database, "db_roles", include_str!("lent_rights.sql")), "");
 
     // This is what a restore from `pg_dump --no-acl` leaves.
     psql(database, "db_roles", "GRANT EXECUTE ON FUNCTION corriere_queues.send_as_owner TO PUBLIC");

@@ -70,7 +70,12 @@ BEGIN
     RETURN corriere.send_as_owner(destination, v_json, group_id, delay, priority, duplicate_id, replace_key, headers);
 END $$;
 
--- Lets a role send that has no rights on the tables. It takes only built-in types, and calls only this schema's functions.
+-- Lets a role send that has no rights on the tables. It takes only built-in types, and calls only
+-- this schema's functions.
+--
+-- Each routine that this function can reach must qualify the types and collations of its variables.
+-- PL/pgSQL resolves those once in a session, so the caller can have them resolved with its own
+-- search path first. Types that are SQL keywords, such as `bigint`, cannot be shadowed.
 CREATE OR REPLACE FUNCTION corriere.send_as_owner(text, json, text, interval, integer, text, text, jsonb)
 RETURNS text LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
@@ -90,8 +95,8 @@ CREATE OR REPLACE FUNCTION corriere.send_json(
     headers jsonb, p_may_leave_schema boolean
 ) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    v_body bytea := convert_to(payload::text, 'UTF8');
-    v_headers bytea;
+    v_body pg_catalog.bytea := convert_to(payload::text, 'UTF8');
+    v_headers pg_catalog.bytea;
     v_entry corriere.send_entry;
     v_target corriere.send_target;
 BEGIN
@@ -163,7 +168,8 @@ END $$;
 CREATE OR REPLACE FUNCTION corriere.send_destination(p_destination text, p_target corriere.send_target)
 RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    v_name text COLLATE "C" := regexp_replace(p_destination, '^(queue|topic)://', '');
+    v_name pg_catalog.text COLLATE pg_catalog."C" :=
+        regexp_replace(p_destination, '^(queue|topic)://', '');
 BEGIN
     PERFORM corriere.send_require(
         octet_length(convert_to(v_name, 'UTF8')) BETWEEN 1 AND 1024
@@ -179,8 +185,8 @@ END $$;
 -- Checks the caller's headers, and encodes them with ours: as strings, with a list of those that have another type.
 CREATE OR REPLACE FUNCTION corriere.send_headers(p_given jsonb, p_own jsonb) RETURNS bytea LANGUAGE plpgsql AS $$
 DECLARE
-    v_headers jsonb;
-    v_types text;
+    v_headers pg_catalog.jsonb;
+    v_types pg_catalog.text;
 BEGIN
     PERFORM corriere.send_require(
         jsonb_typeof(p_given) = 'object' AND octet_length(p_given::text) <= 32 * 1024, 'headers', 'an object of up to 32 KiB'

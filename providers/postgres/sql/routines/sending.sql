@@ -8,7 +8,7 @@ CREATE OR REPLACE FUNCTION corriere.queue_send(
 ) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
     v_is_topic boolean := p_destination LIKE 'topic:%' OR p_destination LIKE 'temp-topic:%';
-    v_outcome text := 'stored';
+    v_outcome pg_catalog.text := 'stored';
     v_revision bigint;
     v_place bigint;
     v_has_replaced boolean;
