@@ -42,10 +42,10 @@ pub trait RetryStore: Debug + Send + Sync {
 
     /// Releases a message from its lease, if `holder` still has the message. Without a `wait`, the message is left as if it had
     /// not been claimed.
-    async fn release(&self, holder: &str, id: u64, wait: Option<&Wait>) -> Result<()>;
+    async fn release(&self, holder: &str, retry: &StoredRetry, wait: Option<&Wait>) -> Result<()>;
 
     /// Deletes a message that has been handled or dead-lettered.
-    async fn finish(&self, id: u64) -> Result<()>;
+    async fn finish(&self, retry: &StoredRetry) -> Result<()>;
 
     /// Counts the messages of `owner`.
     async fn count(&self, owner: &str) -> Result<u64>;
@@ -74,6 +74,16 @@ pub trait RetryStore: Debug + Send + Sync {
     async fn delete(&self, owner: &str, ids: &[u64]) -> Result<u64>;
 }
 
+/// What happens to a stored message when it is due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RetryState {
+    /// The handler gets the message again.
+    Retrying,
+    /// The dead letter of the message is sent again, because the broker has not accepted it.
+    /// The handler never gets the message, even if attempts are left.
+    DeadLettering,
+}
+
 /// Why and for how long a message waits.
 #[derive(Clone, Debug)]
 pub struct Wait {
@@ -83,6 +93,8 @@ pub struct Wait {
     pub failures: u32,
     /// The latest error.
     pub error: String,
+    /// What happens after the delay.
+    pub state: RetryState,
 }
 
 /// A message in a [`RetryStore`].
@@ -100,6 +112,8 @@ pub struct StoredRetry {
     pub crashes: u32,
     /// The latest error.
     pub error: String,
+    /// What happens when the message is due.
+    pub state: RetryState,
     /// The time of the next attempt, by the database's clock.
     pub due_at: Timestamp,
 }

@@ -11,7 +11,7 @@ use corriere::listener::ListenerDef;
 use corriere::prelude::*;
 use corriere::service::State;
 use corriere_container::internal::ListenerContainerInternals;
-use corriere_container::stored_retries::{POLL_INTERVAL, RetryStore, StoredRetry, Wait};
+use corriere_container::stored_retries::{POLL_INTERVAL, RetryState, RetryStore, StoredRetry, Wait};
 use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{Timestamp, identity};
 use corriere_tests::application_helpers::DeadLettersOf;
@@ -98,7 +98,12 @@ impl Running {
 
     async fn add_due(&self, service: &Service, mut message: Message) {
         message.headers_mut().destination = Some(queue(&service.queue));
-        let wait = Wait { delay: Duration::ZERO, failures: 1, error: "down".to_owned() };
+        let wait = Wait {
+            delay: Duration::ZERO,
+            failures: 1,
+            error: "down".to_owned(),
+            state: RetryState::Retrying,
+        };
         self.table.add(&self.owner, &[(&message, wait)]).await.unwrap();
     }
 
@@ -213,7 +218,7 @@ async fn operator_finds_and_changes_stored_messages(service: Service) {
     assert_eq!(retries.cause("down").delete().await.unwrap().succeeded, 2);
 
     // These have lost their listener, and are enough for the instances to share their count.
-    let wait = Wait { delay: HOUR, failures: 1, error: "down".to_owned() };
+    let wait = Wait { delay: HOUR, failures: 1, error: "down".to_owned(), state: RetryState::Retrying };
     running.table.add("queue://former", &vec![(&found.message, wait); 1_000]).await.unwrap();
     let former = or_timeout(async {
         loop {
@@ -592,6 +597,82 @@ async fn database_outage_stops_no_healthy_message_and_repeats_no_stored_one() {
     or_timeout(running.app.stop()).await;
 }
 
+/// Starts a service, and returns while it handles a stored retry. The handler ends when notified.
+async fn start_a_stored_retry(service: &Service) -> (Running, Arc<tokio::sync::Notify>) {
+    let (calls, may_end) = (Arc::new(AtomicU64::new(0)), Arc::new(tokio::sync::Notify::new()));
+    let shared = (Arc::clone(&calls), Arc::clone(&may_end));
+    let listener = ListenerDef::new("hooks", move |_: u64| {
+        let (calls, may_end) = shared.clone();
+        calls.fetch_add(1, Ordering::SeqCst);
+        async move { may_end.notified().await }
+    });
+    let running = service.start(listener).await;
+    running.add_due(service, Message::from_text("1")).await;
+    wait_until("the stored retry runs", || calls.load(Ordering::SeqCst) == 1).await;
+    (running, may_end)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS and PostgreSQL; run `cargo xtask interop`"]
+async fn finished_retry_spares_a_new_row_with_its_id() {
+    let nats = Nats::start(1, "");
+    let service = Service::new(&nats.url(), &in_postgres);
+    let (running, may_end) = start_a_stored_retry(&service).await;
+    let sql = |sql| shared_postgres().execute(&service.queue, sql);
+
+    // A promoted replica has missed the row, and has given its id to another.
+    sql("UPDATE corriere_queues.corriere_retries SET due_at = due_at + 3600000, holder = '', claims = 0");
+    may_end.notify_one();
+    or_timeout(running.app.stop()).await;
+    assert_eq!(sql("SELECT count(*) FROM corriere_queues.corriere_retries"), "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS and PostgreSQL; run `cargo xtask interop`"]
+async fn stop_during_an_outage_waits_to_delete_a_finished_retry() {
+    let (nats, mut database) = (Nats::start(1, ""), Database::postgres());
+    let service = Service::new(&nats.url(), &|name| database.create(name));
+    let (running, may_end) = start_a_stored_retry(&service).await;
+
+    database.stop();
+    may_end.notify_one();
+    let container = running.app.listener_registry().get("hooks").unwrap();
+    let early_stop = tokio::time::timeout(Duration::from_secs(3), container.stop()).await;
+    assert!(early_stop.is_err(), "the listener has given up on the database");
+
+    database.start();
+    or_timeout(running.app.stop()).await;
+    assert_eq!(
+        database.execute(&service.queue, "SELECT count(*) FROM corriere_queues.corriere_retries"),
+        "0"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS and PostgreSQL; run `cargo xtask interop`"]
+async fn state_of_a_stored_retry_does_not_depend_on_the_text_of_its_error() {
+    let nats = Nats::start(1, "");
+    let service = Service::new(&nats.url(), &in_postgres);
+    let running = service.start(ListenerDef::new("hooks", async |_: u64| {})).await;
+    let mut message = Message::from_text("1");
+    message.headers_mut().destination = Some(queue(&service.queue));
+
+    for (state, error) in [
+        (RetryState::Retrying, "waits for its dead-letter queue: down"),
+        (RetryState::DeadLettering, "rejected"),
+    ] {
+        let wait = Wait { delay: Duration::ZERO, failures: 1, error: error.to_owned(), state };
+        running.table.add(&running.owner, &[(&message, wait)]).await.unwrap();
+    }
+    running.rows_when(<[_]>::is_empty).await;
+
+    running.wait_for_dead_letter("rejected").await;
+    let container = running.app.listener_registry().get("hooks").unwrap();
+    or_timeout(container.stop()).await;
+    assert_eq!(container.status().handled, 1);
+    or_timeout(running.app.stop()).await;
+}
+
 /// The listener keeps a message whose insert has timed out, so a row that appeared later would run it twice.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs NATS and PostgreSQL; run `cargo xtask interop`"]
@@ -605,7 +686,10 @@ async fn abandoned_insert_stores_no_retry() {
     let mut blocker = PgConnection::connect(&database.url()).await.unwrap();
     let mut message = Message::from_text("1");
     message.headers_mut().destination = Some(queue(&service.queue));
-    let rows = [(&message, Wait { delay: HOUR, failures: 1, error: "down".to_owned() })];
+    let rows = [(
+        &message,
+        Wait { delay: HOUR, failures: 1, error: "down".to_owned(), state: RetryState::Retrying },
+    )];
     // Prepares the statement on each connection. Otherwise the lock would stop it before its values are sent.
     for _ in 0..20 {
         running.table.add(&running.owner, &rows).await.unwrap();

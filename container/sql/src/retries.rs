@@ -8,9 +8,9 @@ use async_trait::async_trait;
 use corriere_container::controls::{EntryKind, ServiceStore};
 use corriere_container::lease::Leases;
 use corriere_container::service::source::MAX_PAGE_BYTES;
-use corriere_container::stored_retries::{POLL_INTERVAL, RetryStore, StoredRetry, Wait};
+use corriere_container::stored_retries::{POLL_INTERVAL, RetryState, RetryStore, StoredRetry, Wait};
 use corriere_core::{Message, Timestamp};
-use corriere_database::{Schema, SqlError, is_unavailable};
+use corriere_database::{Schema, SqlError, column, is_unavailable};
 use corriere_provider_kit::plain::row::Stored;
 use sqlx::Row;
 use sqlx::any::AnyRow;
@@ -27,7 +27,7 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
     versions: &[&[
         // `holder` is the id of a lease. `claims` counts the leases since the last outcome.
         "CREATE TABLE IF NOT EXISTS corriere_retries (id {serial}, source {key} NOT NULL, due_at BIGINT NOT NULL, \
-         failures BIGINT NOT NULL, claims BIGINT NOT NULL, holder {key} NOT NULL, \
+         failures BIGINT NOT NULL, claims BIGINT NOT NULL, holder {key} NOT NULL, state {key} NOT NULL, \
          cause {blob} NOT NULL, native_record {blob} NOT NULL, headers {text} NOT NULL, body {blob} NOT NULL)",
         "CREATE INDEX corriere_retries_due ON corriere_retries (source, due_at, id)",
         "CREATE INDEX corriere_retries_source ON corriere_retries (source, id)",
@@ -38,7 +38,10 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
 
 /// The columns that [`decode`] reads.
 const SELECT: &str =
-    "SELECT id, due_at, failures, claims, cause, native_record, headers, body FROM corriere_retries";
+    "SELECT id, due_at, failures, claims, cause, native_record, headers, body, state FROM corriere_retries";
+/// Selects a claimed row by its id and its due time. The id alone is not enough, because a promoted
+/// replica can give that id to another message.
+const IS_SAME_ROW: &str = "id = ? AND due_at = ?";
 /// The longest delay that is stored. The limit keeps a due time from overflowing.
 const MAX_DELAY: Duration = Duration::from_hours(100 * 365 * 24);
 const MAX_CAUSE_BYTES: usize = 4_096;
@@ -172,9 +175,9 @@ impl Retries {
 #[async_trait]
 impl RetryStore for Retries {
     async fn add(&self, owner: &str, messages: &[(&Message, Wait)]) -> Result<()> {
-        let values = vec!["(?, {now} + ?, ?, 0, '', ?, ?, ?, ?)"; messages.len()].join(", ");
+        let values = vec!["(?, {now} + ?, ?, 0, '', ?, ?, ?, ?, ?)"; messages.len()].join(", ");
         let mut insert = self.database.statement(&format!(
-            "INSERT INTO corriere_retries (source, due_at, failures, claims, holder, cause, native_record, \
+            "INSERT INTO corriere_retries (source, due_at, failures, claims, holder, state, cause, native_record, \
              headers, body) VALUES {values}"
         ));
         for (message, wait) in messages {
@@ -183,6 +186,7 @@ impl RetryStore for Retries {
                 .bind(source(owner))
                 .bind(millis(wait.delay))
                 .bind(i64::from(wait.failures))
+                .bind(state_name(wait.state))
                 .bind(cause(wait))
                 .bind(native_record::encode(message)?)
                 .bind(stored.headers)
@@ -242,25 +246,31 @@ impl RetryStore for Retries {
         &self.database
     }
 
-    async fn release(&self, holder: &str, id: u64, wait: Option<&Wait>) -> Result<()> {
+    async fn release(&self, holder: &str, retry: &StoredRetry, wait: Option<&Wait>) -> Result<()> {
         let changes = if wait.is_some() {
-            "claims = 0, due_at = {now} + ?, failures = ?, cause = ?"
+            "claims = 0, due_at = {now} + ?, failures = ?, state = ?, cause = ?"
         } else {
             "claims = claims - 1"
         };
         let update =
-            format!("UPDATE corriere_retries SET holder = '', {changes} WHERE id = ? AND holder = ?");
+            format!("UPDATE corriere_retries SET holder = '', {changes} WHERE {IS_SAME_ROW} AND holder = ?");
         let mut update = self.database.statement(&update);
         if let Some(wait) = wait {
-            update = update.bind(millis(wait.delay)).bind(i64::from(wait.failures)).bind(cause(wait));
+            update = update
+                .bind(millis(wait.delay))
+                .bind(i64::from(wait.failures))
+                .bind(state_name(wait.state))
+                .bind(cause(wait));
         }
-        self.database.execute(update.bind(id_column(id)).bind(holder)).await?;
+        self.database
+            .execute(update.bind(id_column(retry.id)).bind(column(retry.due_at)).bind(holder))
+            .await?;
         Ok(())
     }
 
-    async fn finish(&self, id: u64) -> Result<()> {
-        let delete = self.database.statement("DELETE FROM corriere_retries WHERE id = ?");
-        self.database.execute(delete.bind(id_column(id))).await?;
+    async fn finish(&self, retry: &StoredRetry) -> Result<()> {
+        let delete = self.database.statement(&format!("DELETE FROM corriere_retries WHERE {IS_SAME_ROW}"));
+        self.database.execute(delete.bind(id_column(retry.id)).bind(column(retry.due_at))).await?;
         Ok(())
     }
 
@@ -322,6 +332,8 @@ fn decode(row: &AnyRow) -> sqlx::Result<StoredRetry> {
     let is_damaged = decoded.is_none();
     let mut message = decoded.unwrap_or_else(|| Message::from_bytes(stored.body));
     native_record::restore(&mut message, &columns::blob(row, 5)?);
+    let is_dead_lettering = columns::text(row, 8)? == state_name(RetryState::DeadLettering);
+
     Ok(StoredRetry {
         id: number(0)?,
         message,
@@ -329,8 +341,17 @@ fn decode(row: &AnyRow) -> sqlx::Result<StoredRetry> {
         failures: u32::try_from(number(2)?).unwrap_or(u32::MAX),
         crashes: u32::try_from(number(3)?.saturating_sub(1)).unwrap_or(u32::MAX),
         error: String::from_utf8_lossy(&columns::blob(row, 4)?).into_owned(),
+        state: if is_dead_lettering { RetryState::DeadLettering } else { RetryState::Retrying },
         due_at: Timestamp(number(1)?),
     })
+}
+
+/// Returns the value of the column `state`.
+fn state_name(state: RetryState) -> &'static str {
+    match state {
+        RetryState::Retrying => "retrying",
+        RetryState::DeadLettering => "dead_lettering",
+    }
 }
 
 fn source(owner: &str) -> String {

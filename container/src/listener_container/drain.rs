@@ -82,18 +82,18 @@ async fn drain(shared: Arc<Shared>, timeout: Duration) {
     for abandoned in &abandoned {
         tracing::warn!("{abandoned}");
     }
-    let closes_slowly = shared.settings.factory.profile().closes_slowly;
-    let time_left = if closes_slowly { timeout.saturating_sub(began.elapsed()) } else { Duration::ZERO };
-    tokio::join!(close_connection(&shared, time_left.max(STEP_TIMEOUT)), record_stored_retries(&shared));
+    let time_left = timeout.saturating_sub(began.elapsed()).max(STEP_TIMEOUT);
+    let close_limit = if shared.settings.factory.profile().closes_slowly { time_left } else { STEP_TIMEOUT };
+    tokio::join!(close_connection(&shared, close_limit), record_stored_retries(&shared, time_left));
     finish(&shared, StopReport { deferred: false, abandoned });
 }
 
 /// Waits until the outcomes of the last stored retries are recorded in the data source. If the wait times out, the lease on
 /// those retries expires.
-async fn record_stored_retries(shared: &Shared) {
+async fn record_stored_retries(shared: &Shared, limit: Duration) {
     let task = shared.lifecycle.stored_retry_task.lock().take();
     if let Some(task) = task {
-        _ = tokio::time::timeout(STEP_TIMEOUT, task).await;
+        _ = tokio::time::timeout(limit, task).await;
     }
     shared.pending_retries.withdraw_stored();
 }

@@ -23,12 +23,9 @@ use super::retries::pending::PendingRetry;
 use super::retries::stored::{REQUEST_TIMEOUT, StoredRetries, in_time};
 use super::state::Shared;
 use crate::lease::Lease;
-use crate::stored_retries::{POLL_INTERVAL, StoredRetry, Wait};
+use crate::stored_retries::{POLL_INTERVAL, RetryState, StoredRetry, Wait};
 
 const CRASHED: &str = "its process ended repeatedly; it may crash its consumers";
-/// The prefix of the stored error of a message whose dead letter could not be sent. Such a message must not be handled again,
-/// even if it has attempts left.
-const GIVEN_UP: &str = "waits for its dead-letter queue: ";
 /// The delay before the next attempt to send a dead letter that could not be sent.
 const DEAD_LETTER_DELAY: Duration = Duration::from_secs(60);
 /// The maximum number of dead letters that wait for a full broker without keeping other stored retries from running.
@@ -112,7 +109,12 @@ impl StoredRetryPoller {
         // A failed claim may have taken rows without reporting them. Such rows become free when their lease ends, so the lease
         // is put back only after a successful claim.
         let lease = self.lease.take();
-        if !in_time(retries.table.has_due(&retries.owner)).await? {
+        let has_due = tokio::select! {
+            has_due = in_time(retries.table.has_due(&retries.owner)) => has_due?,
+            // Only the outcomes of handler calls are worth delaying a stop for.
+            () = shared.lifecycle.wait_for_stop() => false,
+        };
+        if !has_due {
             return Ok(false);
         }
         let lease = match lease {
@@ -132,7 +134,7 @@ impl StoredRetryPoller {
             Ok(loopback) => loopback,
             Err(error) => {
                 for row in &rows {
-                    in_time(retries.table.release(lease.id(), row.id, None)).await?;
+                    in_time(retries.table.release(lease.id(), row, None)).await?;
                 }
                 bail!("cannot connect to the broker: {error}");
             }
@@ -214,8 +216,8 @@ impl Claim {
         let settings = &self.shared.settings;
         let headers = row.message.headers();
         let is_expired = headers.is_expired(settings.clock.now());
-        let outcome = if let Some(reason) = row.error.strip_prefix(GIVEN_UP) {
-            self.dead_letter(row, &Cause::failure(reason), row.failures).await
+        let outcome = if row.state == RetryState::DeadLettering {
+            self.dead_letter(row, &Cause::failure(&*row.error), row.failures).await
         } else if row.is_damaged {
             self.dead_letter(row, &Cause::failure("the stored message cannot be decoded"), row.failures).await
         } else if is_expired && !headers.is_persistent() {
@@ -294,7 +296,8 @@ impl Claim {
             return RowOutcome::Waiting(Wait {
                 delay: DEAD_LETTER_DELAY,
                 failures,
-                error: format!("{GIVEN_UP}{reason}"),
+                error: reason.to_owned(),
+                state: RetryState::DeadLettering,
             });
         }
         if !cause.is_logged {
@@ -343,9 +346,9 @@ impl Claim {
         let table = &self.retries.table;
         loop {
             let request = match &outcome {
-                RowOutcome::Finished => table.finish(row.id),
-                RowOutcome::Waiting(wait) => table.release(self.lease.id(), row.id, Some(wait)),
-                RowOutcome::Untried => table.release(self.lease.id(), row.id, None),
+                RowOutcome::Finished => table.finish(row),
+                RowOutcome::Waiting(wait) => table.release(self.lease.id(), row, Some(wait)),
+                RowOutcome::Untried => table.release(self.lease.id(), row, None),
             };
             let Err(error) = in_time(request).await else { return };
             self.retries.report_outage(&error);

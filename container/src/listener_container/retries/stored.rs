@@ -23,7 +23,7 @@ use crate::beans::Beans;
 use crate::internal::BeanInternals;
 use crate::listener::AckMode;
 use crate::listener_container::ContainerSettings;
-use crate::stored_retries::{RetryStore, Wait};
+use crate::stored_retries::{RetryState, RetryStore, Wait};
 
 /// The longest total time for which a message waits in the process instead of being stored. ActiveMQ's six quick retries fit
 /// into this time, but no delay of the `patient` policy does.
@@ -296,6 +296,7 @@ impl StoredRetries {
             delay: delay.min(time_to_live),
             failures: attempts.failures(),
             error: cause.text.to_string(),
+            state: RetryState::Retrying,
         })
     }
 }

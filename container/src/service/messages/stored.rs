@@ -13,7 +13,7 @@ use crate::internal::{ListenerContainerInternals, QueueSummaryInternals, QueuedM
 use crate::listener_container::ListenerContainer;
 use crate::service::model::{Count, Operation, QueuedMessage, State};
 use crate::service::source::{Backend, Listing, ListingBuilder, MAX_PAGE_BYTES, Query, Source, row_ids};
-use crate::stored_retries::{RetryStore, StoredRetry};
+use crate::stored_retries::{RetryState, RetryStore, StoredRetry};
 
 const BATCH_MESSAGES: usize = 500;
 /// How long a retry must be overdue to show that no other application runs it either.
@@ -116,9 +116,13 @@ impl Source for StoredRetries {
 }
 
 fn describe(retry: StoredRetry) -> QueuedMessage {
+    let error = match retry.state {
+        RetryState::Retrying => retry.error,
+        RetryState::DeadLettering => format!("waits for its dead-letter queue: {}", retry.error),
+    };
     QueuedMessage {
         attempts: Some(retry.failures),
-        last_error: Some(retry.error),
+        last_error: Some(error),
         due_at: Some(retry.due_at),
         ..QueuedMessage::new(retry.id.to_string(), retry.message)
     }
