@@ -40,10 +40,14 @@ impl Client {
         self.is_listening.store(true, Ordering::Relaxed);
     }
 
+    pub(crate) fn is_listening(&self) -> bool {
+        self.is_listening.load(Ordering::Relaxed)
+    }
+
     /// Returns whether ending the connection would cost the client messages or a subscription. A template's connection has
     /// neither.
     pub(crate) fn waits_out_outages(&self) -> bool {
-        !self.context.is_closing() && (self.is_listening.load(Ordering::Relaxed) || !self.claims.is_empty())
+        !self.claims.is_empty() || (self.is_listening() && !self.context.is_closing())
     }
 
     /// Converts the failure of a statement that is not repeated. An outage also ends the connection.

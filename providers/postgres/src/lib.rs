@@ -80,6 +80,9 @@ impl Driver for PostgresDriver {
 
     const PREFETCH: Option<u32> = None;
 
+    // The last acknowledgements wait out an outage, because the connection still has their messages.
+    const CLOSES_SLOWLY: bool = true;
+
     fn check_message(
         &self,
         to: &Destination,

@@ -303,6 +303,7 @@ impl PostgresReceiver {
         pending.freed_groups.extend(replace(&mut self.busy_groups, take(&mut demand.busy_groups)));
         pending.freed_groups.retain(|group| !self.busy_groups.contains(group));
         let mut retries = Retries::new();
+        retries.has_outcomes = !pending.consumed.is_empty() || !pending.changes.is_empty();
         loop {
             let failure = match self.try_exchange(&pending, &demand, retries.timeout).await {
                 Ok(row) => return Ok(row),
@@ -319,12 +320,13 @@ impl PostgresReceiver {
         self.floor_id = 0;
         let database = &self.instance.database;
         let statement = database
-            .statement("SELECT corriere.queue_recover($1, $2, $3, $4, $5)")
+            .statement("SELECT corriere.queue_recover($1, $2, $3, $4, $5, $6)")
             .bind(&self.watch.queue)
             .bind(self.consumer)
             .bind(self.epoch)
             .bind(self.client.claims.ids_of(self.consumer))
-            .bind(Vec::from_iter(pending.consumed.iter().chain(pending.changes.keys()).copied()));
+            .bind(&pending.consumed)
+            .bind(Vec::from_iter(pending.changes.keys().copied()));
         database.fetch_within(timeout, &statement).await?;
         self.watch.health.confirm();
         Ok(())

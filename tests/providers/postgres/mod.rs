@@ -1,6 +1,7 @@
 //! What is specific to PostgreSQL. Most tests share one server, and each has a schema or a database of its own.
 
 mod claims;
+mod failovers;
 mod guest;
 mod leases;
 mod outages;

@@ -154,3 +154,36 @@ async fn connection_ends_if_the_next_server_does_not_know_its_claim() {
     proxy.cut();
     wait_until("the loss is confirmed", || !delivery.session().connection().is_open()).await;
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn stop_during_an_outage_waits_to_acknowledge_the_finished_jobs() {
+    let schema = Schema("finished_in_outage");
+    let (process, proxy) = schema.process_behind_proxy("").await;
+    let (calls, finish) = (Calls::default(), Arc::new(Semaphore::new(0)));
+    let (log, gate) = (calls.clone(), Arc::clone(&finish));
+    let listener = ListenerDef::new("jobs", move |delivery: Delivery| {
+        log.0.lock().unwrap().push(DeliverySummary::of(&delivery));
+        let gate = Arc::clone(&gate);
+        async move { drop(gate.acquire().await) }
+    });
+    let mut settings = ContainerSettings::new(process.factory(""), jobs(), Arc::new(JsonConverter::new()));
+    settings.concurrency = "4-4".parse().unwrap();
+    let container = ListenerContainer::start(listener, settings).unwrap();
+    send(&process, ["1", "2", "3", "4"]).await;
+    calls.wait_for(4).await;
+
+    proxy.go_offline();
+    finish.add_permits(4);
+    wait_until("the jobs have finished", || container.status().handled == 4).await;
+    let outage = async {
+        // A client that has nothing to lose gives up sooner than this.
+        sleep(Duration::from_secs(5)).await;
+        reconnect(&proxy);
+    };
+    let stop = async {
+        or_timeout(container.stop()).await;
+        assert_eq!(schema.sql("SELECT count(*) FROM queue_messages"), "0");
+    };
+    tokio::join!(outage, stop);
+}

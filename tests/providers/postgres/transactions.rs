@@ -256,6 +256,51 @@ async fn job_that_fails_after_its_replacement_has_run_is_dropped() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn replacement_does_not_wait_out_the_backoff_of_the_message_that_it_replaces() {
+    for peer in [Peer::corriere().await, Schema("replaced_backoff").process("")] {
+        for (concurrency, prefetch) in [("1", 0), ("1", 10), ("2-2", 0), ("2-2", 10)] {
+            for is_sent_during_the_job in [false, true] {
+                println!("{}: {concurrency}, {prefetch}, {is_sent_during_the_job}", peer.url());
+                replace_a_failing_job(&peer, concurrency, prefetch, is_sent_during_the_job).await;
+            }
+        }
+    }
+}
+
+async fn replace_a_failing_job(peer: &Peer, concurrency: &str, prefetch: u32, is_sent_during_the_job: bool) {
+    let (calls, may_fail) = (Calls::default(), Arc::new(tokio::sync::Notify::new()));
+    let shared = (calls.clone(), Arc::clone(&may_fail));
+    let listener = ListenerDef::new("jobs", move |delivery: Delivery| {
+        let (calls, may_fail) = shared.clone();
+        async move {
+            calls.0.lock().unwrap().push(DeliverySummary::of(&delivery));
+            if text(&delivery) == "a old" {
+                may_fail.notified().await;
+                return Err(ListenerError::retry_after(Duration::from_secs(3_600), "failed"));
+            }
+            Ok(())
+        }
+    });
+    let container = start(listener, peer, &format!("jms.prefetchPolicy.all={prefetch}"), concurrency);
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    session.send(&jobs(), &keyed("a old"), &SendOptions::default()).await.unwrap();
+    send_in(&session, "a between").await;
+    calls.wait_for(1).await;
+
+    if !is_sent_during_the_job {
+        may_fail.notify_one();
+        wait_until("the job has failed", || container.status().failed == 1).await;
+    }
+    session.send(&jobs(), &keyed("a new"), &SendOptions::default()).await.unwrap();
+    may_fail.notify_one();
+
+    assert_eq!(calls.wait_for(3).await, ["a old", "a between", "a new"].map(first));
+    wait_until("both jobs are done", || container.status().handled == 2).await;
+    or_timeout(container.stop()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn retry_that_a_single_worker_has_inherited_can_still_be_replaced() {
     let (schema, delay) = (Schema("inherited_retry"), Duration::from_secs(5));
     let options = format!("jms.redeliveryPolicy.initialRedeliveryDelay={}", delay.as_millis());

@@ -13,8 +13,11 @@ CREATE OR REPLACE FUNCTION corriere.queue_lock(p_name text, p_is_exclusive boole
         ELSE pg_advisory_xact_lock_shared(corriere.queue_lock_key(p_name)) END
 $$;
 
--- Fails if a consumer or its epoch has ended. Returns false if it must leave the queue to another one for now.
-CREATE OR REPLACE FUNCTION corriere.queue_has_turn(p_consumer bigint, p_epoch bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+-- Fails if a consumer or its epoch has ended, or if the consumer must recover first. `has_turn` is
+-- false if it must leave the queue to another consumer for now.
+CREATE OR REPLACE FUNCTION corriere.queue_check_consumer(
+    p_consumer bigint, p_epoch bigint, OUT has_turn boolean, OUT gone_ids bigint[]
+) LANGUAGE plpgsql AS $$
 DECLARE
     v_me record;
     v_other record;
@@ -25,8 +28,15 @@ BEGIN
     IF NOT FOUND THEN
         RAISE 'the lease of consumer % has ended', p_consumer USING ERRCODE = 'CQ001';
     END IF;
+    -- A pooler can switch to another server without breaking a connection.
+    IF v_me.server_started_at <> pg_postmaster_start_time() THEN
+        RAISE connection_exception USING MESSAGE = 'the database has restarted or failed over';
+    END IF;
+    gone_ids := v_me.gone_ids;
+
+    has_turn := false;
     FOR v_other IN
-        SELECT consumer.id, consumer.is_exclusive,
+        SELECT consumer.id, consumer.arrival, consumer.is_exclusive,
             client.process <> v_me.process AND NOT client.has_ended AND NOT EXISTS (
                 SELECT FROM corriere.queue_leases
                 WHERE process = client.process AND renewed_at >= v_me.created_at AND client.ending IS NULL
@@ -34,19 +44,19 @@ BEGIN
         FROM corriere.queue_consumers AS consumer JOIN corriere.queue_clients AS client ON client.id = consumer.client
         WHERE consumer.queue = v_me.queue AND consumer.id <> p_consumer
     LOOP
-        IF v_other.is_exclusive AND (v_other.id < p_consumer OR NOT v_me.is_exclusive) THEN
-            RETURN false;
+        IF v_other.is_exclusive AND (v_other.arrival < v_me.arrival OR NOT v_me.is_exclusive) THEN
+            RETURN;
         END IF;
         -- After a crash, a single worker must not overtake the messages that its previous process had claimed.
         IF v_me.is_ordered AND v_other.is_silent THEN
             PERFORM FROM corriere.queue_messages
             WHERE queue = v_me.queue AND state = 'claimed' AND consumer = v_other.id LIMIT 1;
             IF FOUND THEN
-                RETURN false;
+                RETURN;
             END IF;
         END IF;
     END LOOP;
-    RETURN true;
+    has_turn := true;
 END $$;
 
 -- An error arrives as UTF-8, because text with a character that the database's encoding lacks would fail the exchange.
@@ -298,6 +308,9 @@ BEGIN
     END IF;
     IF v_found.replaceable IS NOT NULL THEN
         v_dropped := corriere.queue_drop_replaced(v_found.replaceable);
+        IF has_groups THEN
+            v_dropped := v_dropped || corriere.queue_drop_replaced_retries(v_found.replaceable);
+        END IF;
         replaced := cardinality(v_dropped);
     END IF;
     IF replaced > 0 THEN
@@ -368,14 +381,21 @@ CREATE OR REPLACE PROCEDURE corriere.queue_exchange(
 ) LANGUAGE plpgsql AS $$
 DECLARE
     v_has_turn boolean;
+    v_gone_ids bigint[];
+    v_dropped bigint[] := '{}';
     v_delays record;
 BEGIN
     PERFORM corriere.queue_lock(p_queue, has_groups);
-    v_has_turn := corriere.queue_has_turn(p_consumer, p_epoch);
+    SELECT * INTO v_has_turn, v_gone_ids FROM corriere.queue_check_consumer(p_consumer, p_epoch);
     IF cardinality(p_consumed) + cardinality(p_ids) > 0 THEN
         floor_id := least(
             floor_id, corriere.queue_settle(p_consumer, p_consumed, p_ids, p_states, p_failures, p_flags, p_delays_ms, p_errors)
         );
+    END IF;
+    -- A message may have been replaced while it was running.
+    IF has_groups AND 'retrying' = ANY (p_states) THEN
+        v_dropped := corriere.queue_drop_replaced_retries(p_ids);
+        p_freed_groups := p_freed_groups || v_dropped;
     END IF;
     v_delays := corriere.queue_end_delays(
         p_queue, to_timestamp(floor_due_ms / 1000.0::float8), CASE WHEN v_has_turn AND p_takes_retries THEN p_limit ELSE 0 END
@@ -400,6 +420,10 @@ BEGIN
         );
         has_due_retries := v_delays.has_due_retries;
     END IF;
-    replaced := coalesce(replaced, 0) + v_delays.replaced;
+    -- The acknowledgement of the old message with such an id would delete the new message.
+    IF ids && v_gone_ids THEN
+        RAISE 'consumer % has lost messages in a failover', p_consumer USING ERRCODE = 'CQ001';
+    END IF;
+    replaced := coalesce(replaced, 0) + v_delays.replaced + cardinality(v_dropped);
     COMMIT;
 END $$;

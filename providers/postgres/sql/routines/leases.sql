@@ -238,11 +238,15 @@ BEGIN
     RETURN FOUND;
 END $$;
 
--- Makes a consumer's claims equal to what its process knows: the messages `p_held`, and `p_settling`, whose outcome it is
--- trying to store. An exchange of an earlier epoch that is still on its way will fail.
+-- Makes a consumer's claims equal to what its process knows. The process holds the messages
+-- `p_held`, and is trying to store the outcomes of `p_consumed` and `p_changed`. An exchange of an
+-- earlier epoch that is still on its way will fail.
 CREATE OR REPLACE FUNCTION corriere.queue_recover(
-    p_queue text, p_consumer bigint, p_epoch bigint, p_held bigint[], p_settling bigint[]
+    p_queue text, p_consumer bigint, p_epoch bigint, p_held bigint[], p_consumed bigint[],
+    p_changed bigint[]
 ) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    v_settling bigint[] := p_consumed || p_changed;
 BEGIN
     PERFORM FROM corriere.queue_consumers WHERE id = p_consumer AND epoch < p_epoch;
     IF NOT FOUND THEN
@@ -250,11 +254,17 @@ BEGIN
     END IF;
     -- A handler's transaction that has lost its connection just before the commit still locks the message's row.
     PERFORM corriere.queue_evict('message ' || id) FROM corriere.queue_messages
-    WHERE id = ANY (p_settling) AND consumer = p_consumer
+    WHERE id = ANY (v_settling) AND consumer = p_consumer
         AND corriere.queue_lock_key('message ' || id) IN (SELECT key FROM corriere.queue_lock_holders());
 
     PERFORM corriere.queue_lock(p_queue, true);
-    UPDATE corriere.queue_consumers SET epoch = p_epoch WHERE id = p_consumer AND epoch < p_epoch;
+    UPDATE corriere.queue_consumers
+    SET epoch = p_epoch, server_started_at = DEFAULT, gone_ids = ARRAY (
+        SELECT unnest(p_held || p_consumed)
+        EXCEPT SELECT id FROM corriere.queue_messages
+        WHERE id = ANY (p_held || p_consumed) AND consumer = p_consumer
+    )
+    WHERE id = p_consumer AND epoch < p_epoch;
     -- A promoted replica may never have heard of a claim.
     IF NOT FOUND OR EXISTS (
         SELECT FROM corriere.queue_messages WHERE id = ANY (p_held) AND consumer IS DISTINCT FROM p_consumer
@@ -262,7 +272,7 @@ BEGIN
         RAISE 'consumer % has lost its messages', p_consumer USING ERRCODE = 'CQ001';
     END IF;
     UPDATE corriere.queue_messages SET state = 'ready', consumer = NULL
-    WHERE queue = p_queue AND state = 'claimed' AND consumer = p_consumer AND id NOT IN (SELECT unnest(p_held || p_settling));
+    WHERE queue = p_queue AND state = 'claimed' AND consumer = p_consumer AND id NOT IN (SELECT unnest(p_held || v_settling));
 END $$;
 
 -- Marks the calling transaction as that of a handler, with locks that `pg_locks` shows also behind a pooler. Ends the

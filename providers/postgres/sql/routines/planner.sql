@@ -4,9 +4,9 @@ DECLARE
     v_function text;
 BEGIN
     FOREACH v_function IN ARRAY ARRAY [
-        'exists', 'fan_out', 'replace', 'drop_replaced', 'acknowledge', 'scheduled', 'cancel', 'end_delays', 'has_turn',
+        'exists', 'fan_out', 'replace', 'drop_replaced', 'acknowledge', 'scheduled', 'cancel', 'end_delays', 'check_consumer',
         'settle', 'claim', 'unpark', 'contents', 'read', 'remove', 'purge', 'end_consumer', 'poll', 'publish_due',
-        'sweep', 'recover', 'enlist', 'add_receipt',
+        'sweep', 'recover', 'enlist', 'add_receipt', 'drop_replaced_retries',
         'held_up', 'names', 'count', 'in_state', 'search', 'run_now', 'delete', 'demand'
     ] LOOP
         EXECUTE 'ALTER FUNCTION corriere.queue_' || v_function || ' SET plan_cache_mode = force_generic_plan '

@@ -142,6 +142,20 @@ BEGIN
     RETURN v_groups;
 END $$;
 
+-- Deletes the replaced retries that share a key with the given messages, and returns their groups.
+-- Such a retry would hold back its group for the rest of its delay, and with it its replacement.
+CREATE OR REPLACE FUNCTION corriere.queue_drop_replaced_retries(p_ids bigint[])
+RETURNS bigint[] LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN corriere.queue_drop_replaced(ARRAY (
+        SELECT id FROM corriere.queue_messages
+        WHERE state::text = 'retrying' AND replace_key = ANY (ARRAY (
+            SELECT replace_key FROM corriere.queue_messages WHERE id = ANY (p_ids)
+        ))
+        FOR UPDATE SKIP LOCKED
+    ));
+END $$;
+
 -- Deletes consumed messages, and fails if their consumer has lost one. The consumer's next exchange, or else its end, lets
 -- their groups continue.
 CREATE OR REPLACE FUNCTION corriere.queue_acknowledge(p_ids bigint[], p_consumers bigint[]) RETURNS boolean LANGUAGE plpgsql AS $$

@@ -18,7 +18,8 @@ CREATE TABLE corriere.queue_leases (
 
 -- A connection of an application.
 CREATE TABLE corriere.queue_clients (
-    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    -- The id is random, because a promoted replica may issue the values of a sequence again.
+    id bigint PRIMARY KEY DEFAULT uuid_hash_extended(gen_random_uuid(), 0),
     process bigint NOT NULL,
     client_id text UNIQUE,
     opened_at timestamptz NOT NULL DEFAULT clock_timestamp(),
@@ -34,12 +35,20 @@ CREATE TABLE corriere.queue_receipts (client bigint, request bigint, PRIMARY KEY
 
 -- A client's use of one queue. Its id is the token that fences acknowledgements.
 CREATE TABLE corriere.queue_consumers (
-    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    -- The id is random, like that of a client. It is never 0, which stands for "no consumer".
+    id bigint PRIMARY KEY DEFAULT uuid_hash_extended(gen_random_uuid(), 0) | 1,
+    -- Orders the exclusive consumers of a queue.
+    arrival bigint GENERATED ALWAYS AS IDENTITY,
     client bigint NOT NULL REFERENCES corriere.queue_clients,
     -- The request that has opened the consumer.
     request bigint NOT NULL,
     -- The number of the consumer's recoveries. See `queue_recover`.
     epoch bigint NOT NULL DEFAULT 0,
+    -- Identifies the server with which the consumer has last compared its claims.
+    server_started_at timestamptz NOT NULL DEFAULT pg_postmaster_start_time(),
+    -- The ids that the consumer may still acknowledge, but had no claim on at its last recovery.
+    -- A promoted replica can give these ids to new messages, so the consumer must not claim them.
+    gone_ids bigint[] NOT NULL DEFAULT '{}',
     queue text COLLATE "C" NOT NULL,
     is_exclusive boolean NOT NULL,
     is_ordered boolean NOT NULL,

@@ -22,13 +22,15 @@ const SHORT_OUTAGE: Duration = Duration::from_secs(3);
 pub(crate) struct Retries {
     /// The timeout of the next attempt.
     pub(crate) timeout: Duration,
+    /// Whether the operation stores the outcomes of messages, which would run again without it.
+    pub(crate) has_outcomes: bool,
     pause: Duration,
     first_failure: Option<Instant>,
 }
 
 impl Retries {
     pub(crate) fn new() -> Self {
-        Self { timeout: FIRST_TIMEOUT, pause: FIRST_PAUSE, first_failure: None }
+        Self { timeout: FIRST_TIMEOUT, has_outcomes: false, pause: FIRST_PAUSE, first_failure: None }
     }
 
     /// Waits until the next attempt is due, or returns `failure` if there is to be none.
@@ -42,7 +44,7 @@ impl Retries {
         let is_long = now - *self.first_failure.get_or_insert(now) > SHORT_OUTAGE
             || instance.last_renewal().is_in_doubt(now);
         let may_succeed_later = if failure.ends_session() {
-            !is_long || client.waits_out_outages()
+            !is_long || (self.has_outcomes && client.is_listening()) || client.waits_out_outages()
         } else {
             failure.is_back_pressure()
         };
