@@ -34,6 +34,8 @@ pub(crate) struct Scenario {
     pub(super) brokers: Vec<Broker>,
     /// Whether CI leaves it out.
     pub(super) is_long: bool,
+    /// Whether CI runs it on each of its brokers. Otherwise PostgreSQL stands for all of them.
+    pub(super) is_essential: bool,
     pub(super) source: Source,
     /// Whether the broker puts the letters of all queues into Artemis's `DLQ`.
     #[serde(skip)]
@@ -66,6 +68,10 @@ pub(crate) struct Scenario {
 }
 
 impl Scenario {
+    pub(super) fn runs_on(&self, broker: Broker) -> bool {
+        self.brokers.is_empty() || self.brokers.contains(&broker)
+    }
+
     pub(super) fn fixed() -> Vec<Self> {
         read_tables("scenarios.toml", "scenario")
     }

@@ -29,6 +29,9 @@ const SHORT_PATIENCE_SECONDS: u64 = 40;
 pub(super) async fn run_short(deployment: &mut dyn Deployment) {
     let mut scenarios = Scenario::fixed();
     scenarios.retain(|scenario| !scenario.is_long);
+    if deployment.broker() != Broker::Postgres {
+        scenarios.retain(|scenario| scenario.is_essential || !scenario.runs_on(Broker::Postgres));
+    }
     Box::pin(run(deployment, scenarios)).await;
 }
 
@@ -49,7 +52,7 @@ async fn run(deployment: &mut dyn Deployment, mut scenarios: Vec<Scenario>) {
     let (broker, names) = (deployment.broker(), env::var("CORRIERE_SCENARIO").unwrap_or_default());
     scenarios.retain(|scenario| names.split(',').any(|name| scenario.name.starts_with(name)));
     assert!(!scenarios.is_empty(), "CORRIERE_SCENARIO matches no scenario of this test");
-    scenarios.retain(|scenario| scenario.brokers.is_empty() || scenario.brokers.contains(&broker));
+    scenarios.retain(|scenario| scenario.runs_on(broker));
 
     // Every connection of every instance passes through this process.
     let (_, most_files) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
