@@ -13,9 +13,10 @@ use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener::AckMode::{Auto, Client, DupsOk, Individual, Manual, Transacted};
 use corriere_container::listener_container::{ContainerSettings, Suspend};
 use corriere_core::internal::ConsumerInternals;
-use corriere_core::{AcknowledgeMode, Delivery, Destination};
+use corriere_core::{AcknowledgeMode, ConnectionFactory, Delivery, Destination, Message, SendOptions};
 use corriere_templates::JsonConverter;
 use corriere_tests::artemis::Artemis;
+use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::log_capture::LogCapture;
 
 use crate::peer::*;
@@ -154,6 +155,40 @@ async fn dead_letters_that_no_handler_reports_are_logged(peer: &Peer) {
     assert!(is_logged(&queue), "{}", log.text());
 }
 
+/// The stopping listener has never seen a group, because its first message is still in transit.
+async fn stop_keeps_the_order_of_a_group_that_has_not_arrived_yet(peer: &Peer) {
+    let texts = ["1", "2", "3", "4", "5"];
+    let address = peer.url().split('?').next().unwrap().replace("localhost", "127.0.0.1");
+    for acknowledge in [Auto, Transacted] {
+        let queue = peer.queue(&format!("transit.{acknowledge:?}"));
+        let session = peer.session(AcknowledgeMode::Auto).await;
+        let predecessor = session.create_consumer(&queue).await.unwrap();
+        for text in texts {
+            let mut message = Message::from_text(text);
+            message.set_property("JMSXGroupID", "group").unwrap();
+            session.send(&queue, &message, &SendOptions::default()).await.unwrap();
+        }
+        wait_until("the predecessor has the group", || predecessor.buffered() == texts.len()).await;
+
+        let proxy = FaultProxy::start(&address).await;
+        let service = Service::start(ContainerSettings {
+            factory: ConnectionFactory::from_url(&proxy.url()).unwrap(),
+            acknowledge,
+            concurrency: "1-4".parse().unwrap(),
+            prefetch: Some(2),
+            ..settings(peer, &queue, "")
+        });
+        wait_until("the worker has subscribed", || service.container.status().subscribed == 1).await;
+
+        proxy.set_latency(Duration::from_millis(100));
+        predecessor.close().await.unwrap();
+        service.stop_after(0).await;
+
+        let order = Vec::from_iter(peer.drain(&queue, texts.len()).await.into_iter().map(|it| it.text));
+        assert_eq!(order, texts, "{queue}");
+    }
+}
+
 macro_rules! on_both_brokers {
     ($($name:ident,)*) => {
         mod activemq {
@@ -178,4 +213,5 @@ on_both_brokers! {
     stop_never_uses_up_the_only_attempt,
     failures_behind_a_postponed_message_add_up_through_pauses,
     dead_letters_that_no_handler_reports_are_logged,
+    stop_keeps_the_order_of_a_group_that_has_not_arrived_yet,
 }

@@ -22,10 +22,9 @@ const COLLECTING_PREFETCH: i32 = 30_000;
 impl State {
     /// Prepares the broker for the removal of `leaving`, which must follow next.
     pub(super) fn prepare_handover(&mut self, leaving: &Subscription) {
-        // The messages that the worker holds do not decide whether order matters, because a grouped message can be on its
-        // way to it.
-        let has_order = (leaving.is_listener() && self.has_seen_groups) || leaving.orders_ungrouped();
-        if !has_order || !leaving.has_window || leaving.destination.kind != DestinationKind::Queue {
+        // Order can matter to any listener, because its first grouped message may be in transit.
+        if !leaving.is_listener() || !leaving.has_window || leaving.destination.kind != DestinationKind::Queue
+        {
             return;
         }
         if self.peer.dialect.is_artemis() {

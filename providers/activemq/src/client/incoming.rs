@@ -119,7 +119,6 @@ impl State {
                 }
             }
             Ok(converted) => {
-                self.has_seen_groups |= subscription.is_listener() && converted.group_id().is_some();
                 let message_id = message.message_id.clone().unwrap_or_default();
                 let attempts = self.returned.take_attempts(subscription, &converted, failures);
                 subscription.push(message_id, converted, failures, attempts, message.droppable);

@@ -107,8 +107,6 @@ pub(super) struct State {
     pub(super) has_unconfirmed_send: bool,
     /// The subscriptions that the broker has sent so far in answer to `Command::ListSubscriptions`.
     pub(super) listed_subscriptions: Option<Vec<ListedSubscription>>,
-    /// Whether a listener has received a message with a group.
-    pub(super) has_seen_groups: bool,
     pub(super) returned: ReturnedMessages,
     pub(super) effects: Effects,
     /// The error that terminated the connection, if any.
@@ -210,7 +208,6 @@ impl State {
             unconfirmed_send_windows: 0,
             has_unconfirmed_send: false,
             listed_subscriptions: None,
-            has_seen_groups: false,
             returned: ReturnedMessages::default(),
             effects: Effects::default(),
             terminal_error: None,

@@ -200,19 +200,19 @@ impl Subscription {
         matches!(&self.redelivery, Redelivery::Client(policy) if policy.is_exhausted(failures))
     }
 
-    /// Buffers a message received from the broker. `failures` is the broker's count, and
+    /// Buffers a message received from the broker. `broker_failures` is the broker's count, and
     /// `attempts` also has the failures that only this connection knows.
     /// `is_last_attempt` is ignored unless the broker applies the redelivery policy.
     pub(super) fn push(
         &mut self,
         id: MessageId,
         message: Message,
-        failures: u32,
+        broker_failures: u32,
         attempts: Attempts,
         is_last_attempt: bool,
     ) {
         self.arrivals += 1;
-        let entry = UnackedMessage::new(id, message, failures, attempts, is_last_attempt);
+        let entry = UnackedMessage::new(id, message, broker_failures, attempts, is_last_attempt);
         self.unacked.insert(self.arrivals, entry);
         self.ready.insert(self.arrivals);
     }
@@ -306,10 +306,6 @@ impl Subscription {
 
     pub(super) fn is_listener(&self) -> bool {
         matches!(&self.redelivery, Redelivery::Client(policy) if policy.scope != RetryScope::Consumer)
-    }
-
-    pub(super) fn orders_ungrouped(&self) -> bool {
-        matches!(&self.redelivery, Redelivery::Client(policy) if policy.orders_ungrouped())
     }
 
     /// Returns the number of messages that wait for a retry, and must not use up a listener's window. That includes the
