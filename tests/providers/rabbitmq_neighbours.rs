@@ -582,3 +582,30 @@ async fn refused_declaration_only_degrades_health_until_it_is_accepted() {
     assert!(exists(&peer, "refusal.changed").await);
     or_timeout(app.stop()).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn exchange_takes_no_send_while_a_configured_binding_is_missing() {
+    let peer = Peer::rabbitmq();
+    let config = "exchanges.'unbound.outer' = {}\n\
+        exchanges.'unbound.inner'.bindings = ['unbound.outer/#']\n\
+        queues.'unbound.queue' = { arguments = { x-max-length = 'many' }, bindings = ['unbound.inner/#'] }";
+    let app = start(peer.url(), config, []).await;
+    let template = app.template().unwrap();
+
+    for topic in ["topic://unbound.inner/a", "topic://unbound.outer/a"] {
+        let error = or_timeout(template.to(topic).convert_and_send(&1)).await.unwrap_err();
+        assert!(error.to_string().contains("binding"), "{error}");
+    }
+    or_timeout(template.to("topic://amq.topic/unbound").convert_and_send(&1)).await.unwrap();
+
+    declare_quorum_queue(&peer, &queue("unbound.queue"), FieldTable::default()).await;
+    or_timeout(async {
+        while template.to("topic://unbound.outer/a").convert_and_send(&1).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await;
+    wait_for_ready(&peer, "unbound.queue", 1).await;
+    or_timeout(app.stop()).await;
+}

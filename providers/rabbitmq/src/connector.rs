@@ -37,6 +37,8 @@ pub(crate) fn raise_alarm(url: &str, description: String) -> Arc<String> {
 pub(crate) struct Connector {
     pub(crate) endpoint: Endpoint,
     pub(crate) context: Arc<Context>,
+    /// The exchanges that would lose a message, because RabbitMQ has refused a configured binding.
+    pub(crate) unbound_exchanges: Mutex<BTreeSet<String>>,
 }
 
 impl Connector {

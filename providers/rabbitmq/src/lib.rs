@@ -93,7 +93,8 @@ impl Driver for Endpoint {
     }
 
     async fn connect(&self, context: Arc<Context>) -> Result<RabbitLink, ProviderError> {
-        RabbitLink::open(Arc::new(Connector { endpoint: self.clone(), context })).await
+        let unbound_exchanges = parking_lot::Mutex::default();
+        RabbitLink::open(Arc::new(Connector { endpoint: self.clone(), context, unbound_exchanges })).await
     }
 }
 

@@ -90,7 +90,7 @@ impl RabbitLink {
         subscription: &Subscription,
     ) -> Result<QueueSettings, ProviderError> {
         let Subscription { destination, redelivery, options, .. } = subscription;
-        let Connector { endpoint, context } = &*self.connector;
+        let Connector { endpoint, context, .. } = &*self.connector;
         let report = |error| self.connector.report(&error);
         let may_create = if options.uses_dead_letter_exchange {
             let reason = "it does not exist on RabbitMQ, and `use_dead_letter_exchange` needs a queue that was declared \
@@ -137,7 +137,7 @@ impl RabbitLink {
         queue: &ShortString,
         subscription: &Subscription,
     ) -> Result<QueueSettings, ProviderError> {
-        let Connector { endpoint, context } = &*self.connector;
+        let Connector { endpoint, context, .. } = &*self.connector;
         let report = |error| self.connector.report(&error);
         if context.options().creation.is_off && !subscription.is_private() {
             if !topology.exists(queue).await.map_err(report)? {

@@ -266,6 +266,14 @@ impl Task {
     /// `messages` are addressed to.
     async fn prepare(&mut self, messages: &[Outgoing], deadline: Instant) -> Result<(), ProviderError> {
         let connector = &self.connector;
+        for Outgoing { destination, properties, .. } in messages {
+            if destination.is_topic() && connector.unbound_exchanges.lock().contains(exchange(destination)) {
+                let reason = "RabbitMQ has refused a binding that the exchange needs; \
+                              correct the connection factory's `exchanges` and `queues`";
+                return Err(exhausted(destination, properties.message_id().as_ref(), reason));
+            }
+        }
+
         let used_queues = &self.used_queues;
         let connect = || Box::pin(connector.connect("publisher").map(|opened| opened.map(Arc::new)));
         let connection = self.connection.get_or_try_init(connect).await.map_err(|error| {

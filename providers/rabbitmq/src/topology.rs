@@ -62,7 +62,7 @@ impl Topology {
     ///
     /// A refusal must not stop the work on other queues, so it only degrades health.
     pub(crate) async fn declare_configured(&mut self, connector: &Arc<Connector>) -> Outcome {
-        match self.declare_all(&connector.endpoint).await {
+        match self.declare_all(connector).await {
             Ok(None) => Ok(()),
             Ok(Some(refusal)) => {
                 let description = describe_refusal(&refusal);
@@ -87,7 +87,7 @@ impl Topology {
             delay = MAX_REDECLARATION_DELAY.min(2 * delay);
 
             // The end of the connection aborts this task.
-            let (Ok(Some(error)) | Err(error)) = self.declare_all(endpoint).await else { return };
+            let (Ok(Some(error)) | Err(error)) = self.declare_all(&connector).await else { return };
             let description = describe_refusal(&error);
             if description != *alarm {
                 alarm = raise_alarm(&endpoint.url, description);
@@ -96,8 +96,9 @@ impl Topology {
     }
 
     /// Tries every declaration, and returns the first refusal. Fails if the connection ends.
-    async fn declare_all(&mut self, endpoint: &Endpoint) -> Result<Option<lapin::Error>> {
-        let Endpoint { exchanges, queues, .. } = endpoint;
+    async fn declare_all(&mut self, connector: &Connector) -> Result<Option<lapin::Error>> {
+        let Endpoint { exchanges, queues, .. } = &connector.endpoint;
+        let mut unbound = BTreeSet::new();
         let mut refusal = None;
         let mut note_refusal = |result: Result<()>| match result {
             Err(error) if error.is_amqp_soft_error() => {
@@ -119,20 +120,29 @@ impl Topology {
             for Binding { exchange, key, arguments } in declared.bindings() {
                 let name = declared.name.as_str().into();
                 let options = ExchangeBindOptions::default();
-                note_refusal(
-                    self.channel().await?.exchange_bind(name, exchange, key, options, arguments).await,
-                )?;
+                let bound = self
+                    .channel()
+                    .await?
+                    .exchange_bind(name, exchange.clone(), key, options, arguments)
+                    .await;
+                if bound.is_err() {
+                    unbound.insert(exchange.to_string());
+                }
+                note_refusal(bound)?;
             }
         }
         for declared in queues {
             let _guard = lock_declaration(&declared.name.as_str().into()).await;
-            note_refusal(self.declare_queue(declared).await)?;
+            note_refusal(self.declare_queue(declared, &mut unbound).await)?;
         }
+
+        *connector.unbound_exchanges.lock() = with_sources(unbound, exchanges);
         Ok(refusal)
     }
 
     /// Declares a configured queue. Adds no argument but the type, so that another client's declaration of the same queue agrees.
-    async fn declare_queue(&mut self, declared: &Declaration) -> Result<()> {
+    /// Adds the exchange of each refused binding to `unbound`.
+    async fn declare_queue(&mut self, declared: &Declaration, unbound: &mut BTreeSet<String>) -> Result<()> {
         let queue = ShortString::from(declared.name.as_str());
         let mut arguments = declared.arguments();
         if !arguments.contains_key("x-queue-type") {
@@ -146,8 +156,14 @@ impl Topology {
         // A queue that was recreated with other arguments needs its bindings too.
         for Binding { exchange, key, arguments } in declared.bindings() {
             let options = QueueBindOptions::default();
-            let bound =
-                self.channel().await?.queue_bind(queue.clone(), exchange, key, options, arguments).await;
+            let bound = self
+                .channel()
+                .await?
+                .queue_bind(queue.clone(), exchange.clone(), key, options, arguments)
+                .await;
+            if bound.is_err() {
+                unbound.insert(exchange.to_string());
+            }
             result = result.and(bound);
         }
         result
@@ -164,7 +180,7 @@ impl Topology {
         let _guard = lock_declaration(&queue).await;
         if !self.exists(&queue).await.map_err(|error| connector.report(&error))? {
             let created = match connector.endpoint.queues.iter().find(|it| it.name == queue.as_str()) {
-                Some(declared) => self.declare_queue(declared).await,
+                Some(declared) => self.declare_queue(declared, &mut BTreeSet::new()).await,
                 None => {
                     may_create?;
                     self.declare_quorum(&queue, consumer_arguments(destination)).await
@@ -350,6 +366,19 @@ impl Topology {
         };
         Ok(self.channel.insert(channel))
     }
+}
+
+/// Returns `exchanges`, and all exchanges that feed them through the bindings of `declared`.
+fn with_sources(mut exchanges: BTreeSet<String>, declared: &[Declaration]) -> BTreeSet<String> {
+    // No chain of bindings is longer than the list of declarations.
+    for _ in declared {
+        for target in declared {
+            if exchanges.contains(target.name.as_str()) {
+                exchanges.extend(target.bindings().iter().map(|binding| binding.exchange.to_string()));
+            }
+        }
+    }
+    exchanges
 }
 
 fn describe_refusal(error: &lapin::Error) -> String {
