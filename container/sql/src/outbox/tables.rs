@@ -65,13 +65,13 @@ pub struct OutboxStatus {
 
 /// Identifies a row. The id alone does not, because a promoted replica can issue an id again.
 #[derive(Clone, Copy)]
-pub(super) struct RowKey {
+pub(super) struct RowIdentity {
     pub(super) id: i64,
     created_at: i64,
 }
 
 pub(super) struct OutboxRow {
-    pub(super) key: RowKey,
+    pub(super) identity: RowIdentity,
     /// The key of the message group. It is empty for an ungrouped message.
     pub(super) group: Vec<u8>,
     pub(super) age: Duration,
@@ -83,11 +83,11 @@ pub(super) struct OutboxRow {
 /// The result of publishing a batch. A row that is in none of the lists was not attempted.
 #[derive(Default)]
 pub(super) struct BatchResult {
-    pub(super) published: Vec<RowKey>,
-    /// The key and the due time of each row that the broker cannot delay.
-    pub(super) delayed: Vec<(RowKey, Timestamp)>,
-    /// The key and the error text of each failed row.
-    pub(super) failed: Vec<(RowKey, String)>,
+    pub(super) published: Vec<RowIdentity>,
+    /// The identity and the due time of each row that the broker cannot delay.
+    pub(super) delayed: Vec<(RowIdentity, Timestamp)>,
+    /// The identity and the error text of each failed row.
+    pub(super) failed: Vec<(RowIdentity, String)>,
     /// The number of sends that the broker did not accept, per destination.
     pub(super) rejections: HashMap<String, usize>,
 }
@@ -183,13 +183,13 @@ impl Tables {
             let delete = self.database.statement(&self.delete_statement(&result.published)).persistent(false);
             self.database.execute(delete).await?;
         }
-        for (key, due) in &result.delayed {
+        for (row, due) in &result.delayed {
             let delay = self
                 .database
                 .statement("UPDATE corriere_outbox SET due_at = ? WHERE id = ? AND created_at = ?");
-            self.database.execute(delay.bind(column(*due)).bind(key.id).bind(key.created_at)).await?;
+            self.database.execute(delay.bind(column(*due)).bind(row.id).bind(row.created_at)).await?;
         }
-        for (key, error) in &result.failed {
+        for (row, error) in &result.failed {
             // The delay grows from 1 s to about 1 min. The jitter separates a row that breaks the connection from
             // the rows that failed only because they were in the same batch.
             let postpone = "UPDATE corriere_outbox SET last_error = ?, \
@@ -200,7 +200,7 @@ impl Tables {
             let printable = |c| if (' '..='~').contains(&c) { c } else { '?' };
             let error: String = error.chars().take(1_000).map(printable).collect();
             let postpone = self.database.statement(postpone).bind(error);
-            self.database.execute(postpone.bind(key.id).bind(key.created_at)).await?;
+            self.database.execute(postpone.bind(row.id).bind(row.created_at)).await?;
         }
         let release =
             self.database.statement("UPDATE corriere_outbox_lease SET expires_at = 0 WHERE holder = ?");
@@ -240,9 +240,9 @@ impl Tables {
         self.database.fetch_optional(select).await?.map(|row| row.try_get(0)).transpose()
     }
 
-    fn delete_statement(&self, keys: &[RowKey]) -> String {
-        let ids: Vec<_> = keys.iter().map(|key| key.id.to_string()).collect();
-        let mut times: Vec<_> = keys.iter().map(|key| key.created_at.to_string()).collect();
+    fn delete_statement(&self, rows: &[RowIdentity]) -> String {
+        let ids: Vec<_> = rows.iter().map(|row| row.id.to_string()).collect();
+        let mut times: Vec<_> = rows.iter().map(|row| row.created_at.to_string()).collect();
         times.dedup();
         let is_from_batch = format!("created_at IN ({})", times.join(","));
 
@@ -328,8 +328,8 @@ fn read_row(row: &AnyRow) -> sqlx::Result<(OutboxRow, usize)> {
     let message = stored(row, 4)?;
     let size = message.size();
     let was_delayed = row.try_get::<i64, _>(3)? > 0;
-    let key = RowKey { id: row.try_get(0)?, created_at: row.try_get(6)? };
-    Ok((OutboxRow { key, group, age: duration(row.try_get(2)?), was_delayed, message }, size))
+    let identity = RowIdentity { id: row.try_get(0)?, created_at: row.try_get(6)? };
+    Ok((OutboxRow { identity, group, age: duration(row.try_get(2)?), was_delayed, message }, size))
 }
 
 fn number_and_message(row: &AnyRow) -> sqlx::Result<(i64, Stored)> {

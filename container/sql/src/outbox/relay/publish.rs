@@ -71,11 +71,11 @@ struct Batch<'a> {
 impl Batch<'_> {
     async fn publish_group(&self, rows: Vec<OutboxRow>) {
         for row in rows {
-            let key = row.key;
+            let identity = row.identity;
             match self.publish_row(row).await {
-                Ok(Handled::Published) => self.result.lock().published.push(key),
-                Ok(Handled::DelayedUntil(due)) => self.result.lock().delayed.push((key, due)),
-                Err(error) => return self.result.lock().failed.push((key, error)),
+                Ok(Handled::Published) => self.result.lock().published.push(identity),
+                Ok(Handled::DelayedUntil(due)) => self.result.lock().delayed.push((identity, due)),
+                Err(error) => return self.result.lock().failed.push((identity, error)),
             }
             if self.start.elapsed() > self.lease / 10 {
                 return;
