@@ -2,12 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
 
-use std::io::Write;
 use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use std::{env, fs, io, thread};
+use std::{env, fs, thread};
 
 use tempfile::TempDir;
 
@@ -24,17 +24,9 @@ pub struct PgBouncer {
 }
 
 impl PgBouncer {
-    /// Starts the program that `CORRIERE_PGBOUNCER` names, with further lines of `settings`. Without that variable, it says
-    /// that the test is skipped and returns `None`, because Debian 12 has no version that tracks prepared statements.
+    /// Starts a pooler with further lines of `settings`.
     #[must_use]
-    pub fn start(server: &Database, settings: &str) -> Option<Self> {
-        let Some(program) = env::var_os("CORRIERE_PGBOUNCER") else {
-            // The test harness would hide the output of `eprintln!`.
-            io::stderr()
-                .write_all(b"SKIPPED: CORRIERE_PGBOUNCER must name PgBouncer 1.21 or later\n")
-                .unwrap();
-            return None;
-        };
+    pub fn start(server: &Database, settings: &str) -> Self {
         let (server_port, port, directory) = (server.port(), free_port(), tempfile::tempdir().unwrap());
         let config = format!(
             "[databases]\n* = host=127.0.0.1 port={server_port} user=corriere password={PASSWORD}\n\
@@ -44,7 +36,7 @@ impl PgBouncer {
         );
         let file = directory.path().join("pgbouncer.ini");
         fs::write(&file, config).unwrap();
-        let mut command = Command::new(program);
+        let mut command = Command::new(program());
         // It refuses to run as root.
         if file.metadata().unwrap().uid() == 0 {
             command.args(["-u", "nobody"]);
@@ -55,7 +47,7 @@ impl PgBouncer {
             assert!(Instant::now() < deadline, "PgBouncer does not start");
             thread::sleep(Duration::from_millis(20));
         }
-        Some(Self { port, _process: process, _directory: directory })
+        Self { port, _process: process, _directory: directory }
     }
 
     /// Returns the pooler's TCP port.
@@ -69,4 +61,15 @@ impl PgBouncer {
     pub fn url(&self) -> String {
         format!("postgres://corriere@127.0.0.1:{}/corriere", self.port)
     }
+}
+
+/// Returns the program that `CORRIERE_PGBOUNCER` names, or else the one that the release check installs.
+fn program() -> PathBuf {
+    let path = match env::var_os("CORRIERE_PGBOUNCER") {
+        Some(path) => PathBuf::from(path),
+        // The test binary is in `<target>/<profile>/deps`.
+        None => env::current_exe().unwrap().ancestors().nth(3).unwrap().join("pgbouncer/pgbouncer"),
+    };
+    assert!(path.exists(), "{} is missing; run `cargo xtask release-check slow`", path.display());
+    path
 }

@@ -171,6 +171,7 @@ pub(crate) fn install_slow_peers(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
     install_peers(workspace)?;
     install_missing_of(shell, SLOW_PACKAGES.iter())?;
+    install_pgbouncer(workspace)?;
     build_axis_transport(workspace)?;
     maven(shell, EXAMPLE_POM).arg("package").run().with_context(|| format!("cannot build {EXAMPLE_POM}"))
 }
@@ -365,6 +366,18 @@ pub(crate) fn install_nats(workspace: &Workspace) -> Result<()> {
     cmd!(shell, "sh benches/peers/install-nats.sh {program}")
         .run()
         .context("cannot install NATS; set CORRIERE_NATS to a `nats-server` of version 2.12 or later")
+}
+
+/// Unpacks PgBouncer into the target directory, unless it is there or `CORRIERE_PGBOUNCER` names another.
+pub(crate) fn install_pgbouncer(workspace: &Workspace) -> Result<()> {
+    let shell = &workspace.shell;
+    let directory = workspace.metadata.target_directory.join("pgbouncer");
+    if directory.join("pgbouncer").exists() || shell.var_os("CORRIERE_PGBOUNCER").is_some() {
+        return Ok(());
+    }
+    cmd!(shell, "sh tests/providers/postgres/install-pgbouncer.sh {directory}")
+        .run()
+        .context("cannot install PgBouncer; set CORRIERE_PGBOUNCER to version 1.21 or later")
 }
 
 /// Installs Confluent's serializers into a virtual environment, unless an earlier run has installed the same version.

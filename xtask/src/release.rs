@@ -10,8 +10,6 @@ use crate::soak::SEED_VAR;
 use crate::workspace::Workspace;
 use crate::{book, dist, interop, package, platforms, slow};
 
-const PGBOUNCER_VAR: &str = "CORRIERE_PGBOUNCER";
-
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Parts to run. Default: all.
@@ -98,16 +96,13 @@ fn run_service_suite(workspace: &Workspace, options: &Options) -> Result<()> {
     interop::install_packages(&workspace.shell)?;
     interop::install_nats(workspace)?;
     interop::install_kafka(workspace)?;
-    let mut tests = workspace
+    interop::install_pgbouncer(workspace)?;
+    let tests = workspace
         .cargo_test()
         .args(["--test=stress", "--", "--ignored", "--nocapture", "--test-threads=1"])
         .arg(interop::LONG_SERVICE_TESTS)
         .env(interop::RABBITMQ4_VARIABLE, interop::find_or_install_rabbitmq4(workspace)?)
         .env(interop::ARTEMIS_VARIABLE, interop::install_artemis(workspace)?)
         .envs([(SEED_VAR, first_seed.to_string()), ("CORRIERE_SEEDS", seeds.to_string())]);
-    if workspace.shell.var_os(PGBOUNCER_VAR).is_none() {
-        eprintln!("warning: skipping PgBouncer, because {PGBOUNCER_VAR} does not name version 1.21 or later");
-        tests = tests.args(["--skip", "pgbouncer"]);
-    }
     Ok(tests.run()?)
 }

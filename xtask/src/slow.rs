@@ -49,6 +49,10 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     // A minute of faults in PostgreSQL.
     "inbox_jobs_that_fill_a_pooler_for_a_whole_lease_run_once",
     "jobs_of_25_seconds_run_once_while_a_session_is_terminated_every_two_seconds",
+    // PgBouncer.
+    "abandoned_statements_stay_within_the_limits_behind_a_pooler",
+    "errors_name_the_setting_that_a_pooler_lacks",
+    "queues_work_behind_a_pooler_and_warn_that_they_poll",
     // Comparisons with ActiveMQ.
     "activemq_5_client_passes_its_part_of_the_suite_against_both_brokers",
     "activemq_passes_every_stomp_scenario",
@@ -110,6 +114,9 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "each_northwind_order_is_shipped_or_compensated_once_despite_kills_and_disorder",
     "every_northwind_order_gets_its_email_when_the_master_is_killed",
     // Scenarios that `interop` runs on another server.
+    "abandoned_statements_stay_within_the_limits_on_mariadb",
+    "saga_scenarios_pass_on_mariadb",
+    "wait_for_an_abandoned_transaction_costs_no_attempt_on_mariadb",
     "spring_and_rust_exchange_json_requests_through_a_corriere_broker",
     // Compiles the framework a second time.
     "macro_diagnostics_match_snapshots",

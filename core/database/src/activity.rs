@@ -6,7 +6,8 @@
 //! runs it. So the connection keeps its place in the pool until it answers.
 //!
 //! A dead connection never answers. It loses its place after a failover, or when the server runs no
-//! statement that is old enough to be this connection's.
+//! statement that is old enough to be this connection's. Each statement accounts for only one
+//! connection, so that somebody's long query cannot keep a whole pool of dead ones.
 
 use std::fmt;
 use std::pin::Pin;
@@ -21,24 +22,26 @@ use crate::dialect::Dialect;
 /// How long a connection is silent before the server is asked, and the time between two inquiries.
 const INQUIRY_INTERVAL: Duration = Duration::from_secs(3);
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long all silent connections share the result of one inquiry.
-const INQUIRY_VALIDITY: Duration = Duration::from_secs(1);
+/// How long all silent connections share the result of one inquiry. It is shorter than
+/// `INQUIRY_INTERVAL`, so that no connection uses a result twice.
+const INQUIRY_VALIDITY: Duration = Duration::from_secs(2);
 /// How long a statement may take to reach the server.
 const MAX_TRANSIT_TIME: Duration = Duration::from_secs(1);
 
-/// The age of the user's oldest running statement, in milliseconds. Any user may read it.
-const POSTGRES_OLDEST: &str = "\
-    SELECT COALESCE(EXTRACT(EPOCH FROM clock_timestamp() - MIN(query_start)) * 1000, 0)::bigint \
+/// The ages of the user's running statements, in milliseconds. Any user may read them.
+/// A session counts as idle if it waits for a lock while it describes a prepared statement.
+const POSTGRES_AGES: &str = "\
+    SELECT (EXTRACT(EPOCH FROM now() - COALESCE(query_start, backend_start)) * 1000)::bigint \
     FROM pg_catalog.pg_stat_activity \
-    WHERE state = 'active' AND backend_type = 'client backend' \
+    WHERE (state = 'active' OR wait_event_type = 'Lock') AND backend_type = 'client backend' \
     AND datname = current_database() AND usename = session_user";
-/// The same age on MySQL, whose whole seconds are rounded up.
-const MYSQL_OLDEST: &str = "\
-    SELECT CAST(COALESCE(MAX(TIME + 1), 0) * 1000 AS SIGNED) FROM information_schema.PROCESSLIST \
+/// The same ages on MySQL, whose whole seconds are rounded up.
+const MYSQL_AGES: &str = "\
+    SELECT CAST(COALESCE(TIME + 1, 0) * 1000 AS SIGNED) FROM information_schema.PROCESSLIST \
     WHERE COMMAND IN ('Query', 'Prepare', 'Execute') AND DB = DATABASE() AND ID <> CONNECTION_ID()";
 
-/// Finds the age of the oldest running statement, or `None` if the server cannot be asked.
-type Inquiry = Pin<Box<dyn Future<Output = Option<Duration>> + Send>>;
+/// Finds the ages of the running statements, or `None` if the server cannot be asked.
+type Inquiry = Pin<Box<dyn Future<Output = Option<Vec<Duration>>> + Send>>;
 
 /// What the pools of one database know about the statements that its server still runs.
 pub struct ServerActivity {
@@ -50,11 +53,26 @@ pub struct ServerActivity {
     given_up_at: watch::Sender<Option<Instant>>,
 }
 
-#[derive(Clone, Copy)]
 struct InquiryResult {
+    asked_at: Instant,
     received_at: Instant,
-    /// The statements that began before this time have ended.
-    ended_before: Option<Instant>,
+    /// The ages of the statements that account for no connection yet, youngest first. It is `None`
+    /// if the server could not be asked.
+    unmatched_ages: Option<Vec<Duration>>,
+}
+
+impl InquiryResult {
+    /// Returns whether a statement that has `begun_by` a time may still run, and matches it.
+    fn match_statement(&mut self, begun_by: Instant) -> bool {
+        // A server or a pooler that cannot be asked may be full, and needs no more sessions.
+        let Some(ages) = &mut self.unmatched_ages else { return true };
+        let Some(min_age) = self.asked_at.checked_duration_since(begun_by) else { return true };
+
+        // The older statements are left to the connections that have been silent for longer.
+        let Some(index) = ages.iter().position(|age| *age >= min_age) else { return false };
+        ages.remove(index);
+        true
+    }
 }
 
 impl ServerActivity {
@@ -67,21 +85,28 @@ impl ServerActivity {
         for<'c> &'c mut DB::Connection: Executor<'c, Database = DB>,
         for<'r> (i64,): FromRow<'r, DB::Row>,
     {
-        let query = if dialect == Dialect::Postgres { POSTGRES_OLDEST } else { MYSQL_OLDEST };
+        let query = if dialect == Dialect::Postgres { POSTGRES_AGES } else { MYSQL_AGES };
         let inquire = move || -> Inquiry {
             let connecting = connect();
             Box::pin(async move {
                 let mut connection = connecting.await?;
-                let row = connection.fetch_one(query).await;
+                let rows = connection.fetch_all(query).await;
                 _ = connection.close().await;
 
-                let (millis,) = match row {
-                    Ok(row) => <(i64,)>::from_row(&row).ok()?,
+                let rows = match rows {
+                    Ok(rows) => rows,
                     // If the server hides its sessions, dead connections must still be replaced.
-                    Err(error) if is_refusal(&error) => (0,),
+                    Err(error) if is_refusal(&error) => Vec::new(),
                     Err(_) => return None,
                 };
-                Some(Duration::from_millis(millis.try_into().unwrap_or(0)))
+
+                let mut ages = Vec::new();
+                for row in &rows {
+                    let (millis,) = <(i64,)>::from_row(row).ok()?;
+                    ages.push(Duration::from_millis(millis.try_into().unwrap_or(0)));
+                }
+                ages.sort_unstable();
+                Some(ages)
             })
         };
         Self {
@@ -103,8 +128,7 @@ impl ServerActivity {
         let begun_by = Instant::now() + MAX_TRANSIT_TIME;
         let ended = async {
             sleep(INQUIRY_INTERVAL).await;
-            // A server or a pooler that cannot be asked may be full, and needs no more sessions.
-            while self.has_server() && self.ended_before().await.is_none_or(|time| time < begun_by) {
+            while self.has_server() && self.may_be_running(begun_by).await {
                 sleep(INQUIRY_INTERVAL).await;
             }
         };
@@ -123,19 +147,18 @@ impl ServerActivity {
         self.given_up_at.send_replace(Some(time));
     }
 
-    async fn ended_before(&self) -> Option<Instant> {
+    async fn may_be_running(&self, begun_by: Instant) -> bool {
         let mut last_inquiry = self.last_inquiry.lock().await;
-        if let Some(result) = *last_inquiry
+        if let Some(result) = &mut *last_inquiry
             && result.received_at.elapsed() < INQUIRY_VALIDITY
         {
-            return result.ended_before;
+            return result.match_statement(begun_by);
         }
 
         let asked_at = Instant::now();
-        let age = timeout(INQUIRY_TIMEOUT, (self.inquire)()).await.ok().flatten();
-        let ended_before = age.and_then(|age| asked_at.checked_sub(age));
-        *last_inquiry = Some(InquiryResult { received_at: Instant::now(), ended_before });
-        ended_before
+        let unmatched_ages = timeout(INQUIRY_TIMEOUT, (self.inquire)()).await.ok().flatten();
+        let result = InquiryResult { asked_at, received_at: Instant::now(), unmatched_ages };
+        last_inquiry.insert(result).match_statement(begun_by)
     }
 }
 

@@ -405,7 +405,7 @@ async fn rotated_password_comes_from_the_pool_a_file_or_a_callback() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL, and PgBouncer in CORRIERE_PGBOUNCER"]
+#[ignore = "needs PostgreSQL and PgBouncer; run `cargo xtask release-check slow`"]
 async fn inbox_jobs_that_fill_a_pooler_for_a_whole_lease_run_once() {
     const JOBS: i64 = 72;
     static RUNS: AtomicI64 = AtomicI64::new(0);
@@ -416,9 +416,7 @@ async fn inbox_jobs_that_fill_a_pooler_for_a_whole_lease_run_once() {
     }
 
     let database = Database::postgres();
-    let Some(pooler) = PgBouncer::start(&database, "ignore_startup_parameters = extra_float_digits") else {
-        return;
-    };
+    let pooler = PgBouncer::start(&database, "ignore_startup_parameters = extra_float_digits");
     let mut shops = Vec::new();
     for instance in 0..3 {
         let listener = ListenerDef::new("slow", slow_job)

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::brokers::with_database_url;
 use super::connections::proxied;
 use super::postgres::{Shop, booking};
-use super::support::Fixture;
+use super::support::{Fixture, add_effect};
 
 const POOL_SIZE: i64 = 3;
 const PATIENCE: Duration = Duration::from_millis(200);
@@ -178,6 +178,60 @@ async fn dead_connection_loses_its_place(database: &Database) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn one_long_query_does_not_keep_all_dead_connections_in_their_places() {
+    let database = Database::postgres();
+    let (proxy, url) = proxied(&database, "db_dead").await;
+    let fixture = Fixture::start(&database.url()).await;
+    let mut report = DataSource::from_url(&database.url()).unwrap().connect().await.unwrap();
+    timeout(PATIENCE, report.execute("SELECT pg_sleep(600)")).await.unwrap_err();
+
+    fixture.pool.set_connect_options(url.parse().unwrap());
+    let connections = join_all((0..8).map(|_| fixture.pool.acquire())).await;
+    proxy.silence_open_connections();
+    drop(connections);
+
+    // The query could be that of one connection.
+    wait_until("the other places are free", || fixture.pool.size() as usize <= fixture.pool.num_idle() + 1)
+        .await;
+    proxy.cut();
+    or_timeout(fixture.app.stop()).await;
+}
+
+/// The first call of an `Inbox` handler times out in `slow_statement`. Its only retry must succeed.
+async fn retry_follows_an_abandoned_statement(url: &str, slow_statement: &'static str, pool_size: i64) {
+    let listener = ListenerDef::new("record", move |delivery: Delivery, mut inbox: Inbox| async move {
+        if !delivery.headers().redelivered() {
+            inbox.execute(slow_statement).await?;
+        }
+        add_effect(&mut inbox, 1).await
+    });
+    let listener = listener.queue("orders").set("timeout", "2s").set("redelivery.maximum_redeliveries", "1");
+    let fixture = Fixture::start_with(url, |builder| {
+        builder.add_listener(listener).set("data_sources.db.max_connections", pool_size)
+    })
+    .await;
+
+    fixture.template.convert_and_send_to("orders", &1).await.unwrap();
+    fixture.wait_until_consumed("orders").await;
+    assert_eq!(fixture.effects().await, [1]);
+    or_timeout(fixture.app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn timeout_of_an_inbox_handler_ends_its_statement_on_postgres() {
+    // Handlers get one of the two connections.
+    retry_follows_an_abandoned_statement(&Database::postgres().url(), "SELECT pg_sleep(600)", 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MariaDB; run `cargo xtask interop`"]
+async fn wait_for_an_abandoned_transaction_costs_no_attempt_on_mariadb() {
+    retry_follows_an_abandoned_statement(&Database::mariadb().url(), "SELECT SLEEP(7)", 10).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn abandoned_statements_stay_within_the_limits_on_postgres() {
     let database = Database::postgres();
     tokio::join!(
@@ -197,11 +251,11 @@ async fn abandoned_statements_stay_within_the_limits_on_mariadb() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL, and PgBouncer in CORRIERE_PGBOUNCER"]
+#[ignore = "needs PostgreSQL and PgBouncer; run `cargo xtask release-check slow`"]
 async fn abandoned_statements_stay_within_the_limits_behind_a_pooler() {
     let database = Database::postgres();
     let settings = "ignore_startup_parameters = extra_float_digits";
-    let Some(pooler) = PgBouncer::start(&database, settings) else { return };
+    let pooler = PgBouncer::start(&database, settings);
     check_limits(&database, pooler.port(), Caller::ALL).await;
 }
 

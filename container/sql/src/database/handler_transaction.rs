@@ -125,13 +125,13 @@ impl<DB: Driver> Drop for HandlerTransaction<DB> {
                 Either::Left(async move { _ = failover.drain(&mut *connection, acquired_at).await })
             }
             Stage::Open | Stage::Committed => {
-                let may_be_out_of_step =
+                let may_have_unread_answer =
                     matches!(stage, Stage::Open) && DB::dialect(&connection) == Dialect::MySql;
                 let release = connection.return_to_pool();
                 Either::Right(async move {
-                    if may_be_out_of_step {
-                        // Every MySQL pool is guarded, and closes a connection that answers late.
-                        failover.activity().wait_for(acquired_at, release).await;
+                    if may_have_unread_answer {
+                        // Every MySQL pool has the hook that drains a connection.
+                        release.await;
                     } else {
                         failover.release_for_handler(acquired_at, release).await;
                     }

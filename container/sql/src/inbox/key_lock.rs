@@ -40,9 +40,8 @@ const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// message's former consumer, and is evicted.
 const FIRST_EVICTION_DELAY: Duration = Duration::from_secs(5);
 const REMEMBERED_EVICTIONS: usize = 1_000;
-/// The time beyond a listener's `timeout` for which the handler's transaction may be idle, so that the listener's timeout
-/// expires first.
-const IDLE_MARGIN: Duration = Duration::from_secs(1);
+/// How much longer the server's timeouts are than the listener's, which must expire first.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 const BEGIN_LOOKUP: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 /// The lookup of the keys encodes its result as a number of rows, because the drivers return only the sum of a script's rows.
@@ -174,9 +173,10 @@ impl KeyLock {
         let mut transaction = HandlerTransaction::begin(pool, failover, statement, permit).await?;
         let insert = "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";
         for key in &self.keys {
-            if let Err(error) =
-                DB::execute(&mut transaction, self.namespace.sql(insert), &[&self.listener, key], None).await
-            {
+            // An attempt that has timed out keeps the key until its statement ends.
+            let arguments = [self.listener.as_str(), key];
+            let inserted = DB::execute(&mut transaction, self.namespace.sql(insert), &arguments, None);
+            if let Err(error) = BlockedTime::exclude(inserted).await {
                 return Ok(Attempt::Refused(insert_error(error)));
             }
         }
@@ -198,8 +198,8 @@ impl KeyLock {
             None => "true".to_owned(),
         };
         let token = literal(self.token.as_str());
-        let extension = timeout.map(extend_idle_timeout).unwrap_or_default();
-        let begin = format!("{begin}; SELECT set_config('corriere.inbox', {token}, false){extension}");
+        let timeouts = timeout.map(adapt_server_timeouts).unwrap_or_default();
+        let begin = format!("{begin}; SELECT set_config('corriere.inbox', {token}, false){timeouts}");
         if self.is_keyless {
             return HandlerTransaction::begin(
                 pool,
@@ -384,14 +384,20 @@ impl KeyLock {
     }
 }
 
-/// Returns a further column for a `SELECT`, which lets the transaction be idle for `timeout`. The column neither shortens
-/// the user's idle limit, nor sets a limit if there is none.
-fn extend_idle_timeout(timeout: Duration) -> String {
-    const SETTING: &str = "'idle_in_transaction_session_timeout'";
-    let millis = timeout.saturating_add(IDLE_MARGIN).as_millis().min(i32::MAX as u128);
+/// Returns further columns for a `SELECT`, which adapt the transaction to the listener's `timeout`.
+///
+/// The first column extends the user's idle limit, if there is a shorter one. The second limits each
+/// statement, unless the user has a shorter limit. A statement that outlasted its handler would
+/// keep its locks and its place in the pool.
+fn adapt_server_timeouts(timeout: Duration) -> String {
+    const IDLE: &str = "'idle_in_transaction_session_timeout'";
+    const STATEMENT: &str = "'statement_timeout'";
+    let millis = timeout.saturating_add(TIMEOUT_MARGIN).as_millis().min(i32::MAX as u128);
     format!(
-        ", CASE WHEN current_setting({SETTING})::interval BETWEEN '1 ms' AND '{millis} ms' \
-         THEN set_config({SETTING}, '{millis}', true) ELSE '' END"
+        ", CASE WHEN current_setting({IDLE})::interval BETWEEN '1 ms' AND '{millis} ms' \
+         THEN set_config({IDLE}, '{millis}', true) ELSE '' END, \
+         CASE WHEN current_setting({STATEMENT})::interval NOT BETWEEN '1 ms' AND '{millis} ms' \
+         THEN set_config({STATEMENT}, '{millis}', true) ELSE '' END"
     )
 }
 

@@ -14,7 +14,7 @@ pub(crate) fn postgres() -> impl Deployment {
 pub(crate) fn pgbouncer() -> impl Deployment {
     let database = start_database();
     let pooler = PgBouncer::start(&database, "ignore_startup_parameters = extra_float_digits");
-    Server { pooler: Some(pooler.expect("this deployment needs PgBouncer")), database }
+    Server { pooler: Some(pooler), database }
 }
 
 pub(crate) fn promoted_replica() -> impl Deployment {

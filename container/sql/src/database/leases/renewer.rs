@@ -24,7 +24,7 @@ use crate::database::columns::{duration, millis, text};
 use crate::database::failover::{PING_TIMEOUT, RECONNECT_INTERVAL};
 use crate::database::service_store::FOREVER_MILLIS;
 
-/// The time for a new connection, and for its first round unless the server is still running that.
+/// The timeout for connecting. The first round may exceed it while the server runs its statement.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the renewer reads the lease rows while it knows of no lease. The rounds in between only ping.
 const IDLE_READ_INTERVAL: Duration = Duration::from_secs(10);
