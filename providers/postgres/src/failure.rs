@@ -82,6 +82,10 @@ impl Failure {
         self.is_conflict() || self.has_code(&["53", "55P03", "57014"])
     }
 
+    pub(crate) fn is_claim_lost(&self) -> bool {
+        self.has_code(&[LEASE_ENDED])
+    }
+
     pub(crate) fn is_lock_timeout(&self) -> bool {
         self.has_code(&["55P03"])
     }

@@ -58,6 +58,12 @@ struct Job {
 }
 
 impl Job {
+    /// Returns whether `failure` says that the original of this job's dead letter is gone. A commit
+    /// that seemed to fail may have deleted it. If the lease has ended instead, the receiver notices.
+    fn has_lost_original(&self, failure: &Failure) -> bool {
+        !self.is_transaction && !self.changes.acks.is_empty() && failure.is_claim_lost()
+    }
+
     /// Returns whether this job must not overtake the `earlier` one.
     fn follows(&self, earlier: &Self) -> bool {
         let is_shared =
@@ -208,7 +214,11 @@ impl Task {
                 }
                 return Ok(());
             }
-            Err(failure) if failure.is_outage() => return Err(failure),
+            Err(failure)
+                if failure.is_outage() && !group.iter().any(|job| job.has_lost_original(&failure)) =>
+            {
+                return Err(failure);
+            }
             Err(failure) => (group.len() == 1).then_some(failure),
         };
         // One batch must not fail the others.
@@ -285,6 +295,7 @@ impl Task {
     async fn finish(&mut self, job: Job, outcomes: Result<Vec<String>, Failure>) {
         let result = match outcomes {
             Ok(outcomes) => self.complete(&job, outcomes).await,
+            Err(failure) if job.has_lost_original(&failure) => Ok(()),
             Err(failure) if failure.is_back_pressure() && !failure.is_outage() => {
                 Err(exhausted(job.changes.sends.first().map(|it| &it.destination), failure.to_string()))
             }

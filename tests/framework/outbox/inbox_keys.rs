@@ -159,6 +159,8 @@ async fn lost_answer_to_the_commit_repeats_nothing(database: &Database) {
             _ => builder.add_listener(listener),
         };
         let shop = Shop::start(builder).await;
+        or_timeout(shop.app.listener_registry().get("record").unwrap().ready()).await;
+        let client = shop.number("SELECT client FROM corriere_queues.queue_consumers").await;
         wiretap.loses_next_commit.store(true, Ordering::Relaxed);
         shop.order(1).await.unwrap();
         wait_until("it has failed", || {
@@ -170,6 +172,9 @@ async fn lost_answer_to_the_commit_repeats_nothing(database: &Database) {
         // A dead letter would be a row too, and its retry would find no key.
         wait_for(&shop, MESSAGES, 0).await;
         assert_eq!((shop.number(EFFECTS).await, calls.load(Ordering::Relaxed)), (2, 2), "{case}");
+        // A new connection would repeat the other jobs that are running.
+        let is_open = format!("SELECT COUNT(*) FROM corriere_queues.queue_clients WHERE id = {client}");
+        assert_eq!(shop.number(&is_open).await, 1, "{case}");
         shop.stop().await;
     }
 }
