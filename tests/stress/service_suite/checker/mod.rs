@@ -80,6 +80,8 @@ enum Subject {
     Job(u64),
     /// The call that began in this line.
     Call(usize),
+    /// This job in the call that began in this line.
+    JobInCall(u64, usize),
     /// An output of this job that no call explains.
     Output(u64),
     /// The calls, outputs or effects of this group.

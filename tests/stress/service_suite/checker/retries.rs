@@ -98,7 +98,7 @@ impl<'a> Checker<'a> {
         let subject = if previous.instance == next.instance {
             Subject::Job(job)
         } else {
-            Subject::Call(next.began.line)
+            Subject::JobInCall(job, next.began.line)
         };
         let description = format!("job {job} waited {waited} ms instead of at least {least}");
         self.report_unless_excused(Rule::Schedule, subject, next.began, touches, &description);

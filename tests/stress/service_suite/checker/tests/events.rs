@@ -2,7 +2,7 @@
 
 use super::{BROKERS, HOUR, Rule, SECOND, Script};
 use crate::service_suite::history::Event::{Failover, Freeze, Kill, Reset, ServerFault, Silence, Stop};
-use crate::service_suite::history::Outcome::{Interrupted, Succeeded};
+use crate::service_suite::history::Outcome::{Interrupted, Postponed, Succeeded};
 use crate::service_suite::history::Record;
 use crate::service_suite::scenario::Broker::{ActiveMq, Corriere, Kafka, Nats, Postgres, RabbitMq};
 use crate::service_suite::scenario::{Handler, Policy};
@@ -176,6 +176,14 @@ fn event_shortens_one_delay() {
     };
     retries(&[SECOND; 3]).passes();
     retries(&[0; 3]).breaks(Rule::Schedule);
+}
+
+#[test]
+fn stop_shortens_the_delay_of_a_whole_batch_only_where_the_process_keeps_it() {
+    let mut script = Script::of(Handler::Batch, Policy::Default);
+    script.send([1, 2]).call(&[1, 2], Postponed).event(Stop).on(2).call(&[1, 2], Succeeded);
+    assert!(!script.broken_on(ActiveMq).contains(&Rule::Schedule));
+    script.breaks_on(&[Corriere, Postgres, Kafka], Rule::Schedule);
 }
 
 #[test]
