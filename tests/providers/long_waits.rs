@@ -599,7 +599,8 @@ async fn database_outage_stops_no_healthy_message_and_repeats_no_stored_one() {
 
 /// Starts a service, and returns while it handles a stored retry. The handler ends when notified.
 async fn start_a_stored_retry(service: &Service) -> (Running, Arc<tokio::sync::Notify>) {
-    let (calls, may_end) = (Arc::new(AtomicU64::new(0)), Arc::new(tokio::sync::Notify::new()));
+    let calls = Arc::new(AtomicU64::new(0));
+    let may_end = Arc::new(tokio::sync::Notify::new());
     let shared = (Arc::clone(&calls), Arc::clone(&may_end));
     let listener = ListenerDef::new("hooks", move |_: u64| {
         let (calls, may_end) = shared.clone();
@@ -630,7 +631,8 @@ async fn finished_retry_spares_a_new_row_with_its_id() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs NATS and PostgreSQL; run `cargo xtask interop`"]
 async fn stop_during_an_outage_waits_to_delete_a_finished_retry() {
-    let (nats, mut database) = (Nats::start(1, ""), Database::postgres());
+    let nats = Nats::start(1, "");
+    let mut database = Database::postgres();
     let service = Service::new(&nats.url(), &|name| database.create(name));
     let (running, may_end) = start_a_stored_retry(&service).await;
 

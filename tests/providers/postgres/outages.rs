@@ -160,8 +160,10 @@ async fn connection_ends_if_the_next_server_does_not_know_its_claim() {
 async fn stop_during_an_outage_waits_to_acknowledge_the_finished_jobs() {
     let schema = Schema("finished_in_outage");
     let (process, proxy) = schema.process_behind_proxy("").await;
-    let (calls, finish) = (Calls::default(), Arc::new(Semaphore::new(0)));
-    let (log, gate) = (calls.clone(), Arc::clone(&finish));
+    let calls = Calls::default();
+    let finish = Arc::new(Semaphore::new(0));
+    let log = calls.clone();
+    let gate = Arc::clone(&finish);
     let listener = ListenerDef::new("jobs", move |delivery: Delivery| {
         log.0.lock().unwrap().push(DeliverySummary::of(&delivery));
         let gate = Arc::clone(&gate);

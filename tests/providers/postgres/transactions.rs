@@ -268,7 +268,8 @@ async fn replacement_does_not_wait_out_the_backoff_of_the_message_that_it_replac
 }
 
 async fn replace_a_failing_job(peer: &Peer, concurrency: &str, prefetch: u32, is_sent_during_the_job: bool) {
-    let (calls, may_fail) = (Calls::default(), Arc::new(tokio::sync::Notify::new()));
+    let calls = Calls::default();
+    let may_fail = Arc::new(tokio::sync::Notify::new());
     let shared = (calls.clone(), Arc::clone(&may_fail));
     let listener = ListenerDef::new("jobs", move |delivery: Delivery| {
         let (calls, may_fail) = shared.clone();
