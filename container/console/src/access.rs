@@ -31,7 +31,8 @@ pub struct Operator {
 }
 
 impl Operator {
-    /// Creates an operator who may read and act, but not send. `name` appears in the log of each action.
+    /// Creates an operator who may read and act, but not send or edit messages. `name` appears in
+    /// the log of each action.
     #[must_use]
     pub fn new(name: &str) -> Self {
         Self { name: name.into(), is_read_only: false, may_send: false }
@@ -43,8 +44,9 @@ impl Operator {
         Self { is_read_only: true, ..self }
     }
 
-    /// Also lets the operator send any message to a destination that the service listens to. A handler cannot tell it from
-    /// a genuine one, so this is as strong as whatever the handlers do. It has no effect on a [read-only](Self::read_only)
+    /// Also lets the operator send any message to a destination that the service listens to, and
+    /// edit dead letters. A handler cannot tell such a message from a genuine one, so this is as
+    /// strong as whatever the handlers do. It has no effect on a [read-only](Self::read_only)
     /// operator.
     #[must_use]
     pub fn may_send(self) -> Self {
@@ -83,6 +85,17 @@ impl Caller {
     /// Returns the caller's name for the audit trail.
     pub(crate) fn name(&self) -> &str {
         self.operator().unwrap_or("(token)")
+    }
+
+    /// Guards each request that gives a handler a body or properties of the caller's choice.
+    pub(crate) fn check_may_send(&self) -> ApiResult<()> {
+        if self.may_send {
+            return Ok(());
+        }
+        Err(ApiError::forbidden(
+            "this operator may not send or edit messages; the application must admit them with \
+             `Operator::may_send`",
+        ))
     }
 
     /// Logs an action. Call this before the action, which may take effect even if the client disconnects.

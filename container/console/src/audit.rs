@@ -15,6 +15,8 @@ const WINDOW: Duration = Duration::from_secs(60);
 pub(crate) enum AuditKind {
     /// An action, or its result.
     Change,
+    /// The id of a sent message. The send itself has been logged as a change.
+    Receipt,
     /// A request that has shown payloads.
     Read,
     /// A wrong token, or an action that has failed.
@@ -26,7 +28,7 @@ impl AuditKind {
     /// when the count is a power of two.
     fn full_lines(self) -> u64 {
         match self {
-            Self::Change => u64::MAX,
+            Self::Change | Self::Receipt => u64::MAX,
             Self::Read => 64,
             Self::Refusal => 4,
         }
@@ -54,7 +56,7 @@ impl AuditLog {
         let peer = peer.map(tracing::field::display);
         let action = Escaped(format!("{action:.2000}"));
         let similar_this_minute = is_flood.then_some(count);
-        if kind == AuditKind::Read {
+        if matches!(kind, AuditKind::Read | AuditKind::Receipt) {
             tracing::info!(target: "corriere::audit", %user, peer, %action, similar_this_minute, "console action");
         } else {
             tracing::warn!(target: "corriere::audit", %user, peer, %action, similar_this_minute, "console action");

@@ -7,7 +7,9 @@ use corriere::listener_container::ContainerState;
 use corriere::prelude::*;
 use corriere_container::internal::BeanInternals;
 use corriere_tests::admin_client::{AdminClient, with_console};
+use corriere_tests::client_helpers::wait_until;
 use corriere_tests::log_capture::LogCapture;
+use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Level;
@@ -215,6 +217,7 @@ async fn mounted_console_admits_only_whom_the_application_has_authenticated() {
         assert_eq!(client.exchange("POST send", &headers, request).status(), expected, "{user}");
     }
     assert_eq!(log.lines_containing(&["sender", "sent message ID:"]).len(), 1);
+    assert_eq!(log.lines_containing(&["WARN", "user=sender"]).len(), 1);
     let listener = client.exchange("GET listeners/charge", &[ada], "").into_body();
     assert!(listener.contains("paused by ada.mounted"), "{listener}");
 
@@ -234,4 +237,51 @@ async fn mounted_console_admits_only_whom_the_application_has_authenticated() {
     assert!(outage.upgrade().is_none());
     let overview = client.exchange("GET overview", &[("x-user", "guest")], "").into_body();
     assert!(overview.contains("stopping"), "{overview}");
+}
+
+/// Makes a dead letter of `charge`, and returns its id.
+async fn fail_payment(app: &Application, client: &AdminClient) -> Value {
+    app.template().unwrap().convert_and_send_to("payments", &json!({ "id": 1 })).await.unwrap();
+    let id = || client.get("messages/dead?listener=charge")["messages"][0]["id"].clone();
+    wait_until("the payment is a dead letter", || id().is_string()).await;
+    id()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operator_who_may_not_send_retries_a_letter_only_as_it_is() {
+    let (app, with_token) = start(payments()).await;
+    let id = fail_payment(&app, &with_token).await;
+    let router = console::router(&app).layer(axum::Extension(Operator::new("grace")));
+    let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = AdminClient::at(format!("http://{}", socket.local_addr().unwrap()));
+    let _server = AbortOnDropHandle::new(tokio::spawn(axum::serve(socket, router).into_future()));
+
+    for (part, change) in [
+        ("body", json!({ "text": "{}" })),
+        ("set_properties", json!({ "tenant": "other" })),
+        ("remove_properties", json!(["tenant"])),
+    ] {
+        let edit = json!({ "listener": "charge", "id": id, part: change });
+        let (status, text) = client.call("POST messages/dead/retry-edited", &edit.to_string());
+        assert!(status == 403 && text.contains("`Operator::may_send`"), "{part}: {status} {text}");
+    }
+    assert_eq!(client.get("overview")["actions"], json!([]));
+
+    client.ok("POST messages/dead/retry", &json!({ "listener": "charge", "ids": [id] }).to_string());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edit_cannot_redirect_a_reply_or_control_the_broker() {
+    let (app, client) = start(payments()).await;
+    let id = fail_payment(&app, &client).await;
+    let edit = |set: Value| json!({ "listener": "charge", "id": id, "set_properties": set }).to_string();
+
+    for name in ["JMSReplyTo", "AMQ_SCHEDULED_CRON", "corriereSagaMethod"] {
+        let request = edit(json!({ name: "queue://payouts" }));
+        let (status, text) = client.call("POST messages/dead/retry-edited", &request);
+        assert!(status == 400 && text.contains(name), "{name}: {status} {text}");
+    }
+
+    let repair = json!({ "JMSXGroupID": "a", "region": "eu" });
+    client.ok("POST messages/dead/retry-edited", &edit(repair));
 }

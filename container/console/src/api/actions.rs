@@ -15,6 +15,7 @@ use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
 use super::filter::{Filter, Selected, StatePath};
+use super::send::check_property_name;
 use super::{WithCaller, WithService};
 use crate::access::Caller;
 use crate::error::{ApiError, ApiResult};
@@ -127,6 +128,8 @@ pub(super) async fn retry_edited(
     Path(path): Path<StatePath>,
     Json(request): Json<EditRequest>,
 ) -> ActionResponse {
+    caller.check_may_send()?;
+
     let filter =
         Filter { listener: Some(request.listener), ids: Some(vec![request.id.clone()]), ..Filter::default() };
     let selected = Selected::new(&service, &path, filter).await?;
@@ -144,6 +147,10 @@ pub(super) async fn retry_edited(
         edit = edit.remove_property(name);
     }
     for (name, TypedValue(value)) in request.set_properties {
+        // A send can choose its group too, but has a field for it.
+        if name != "JMSXGroupID" {
+            check_property_name(&name)?;
+        }
         edit = edit.set_property(&name, value);
     }
     let action = selected.selection.clone().retry_edited(edit);

@@ -17,6 +17,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::{WithCaller, WithService};
+use crate::audit::AuditKind;
 use crate::error::{ApiError, ApiResult};
 use crate::service::Service;
 
@@ -51,11 +52,8 @@ pub(super) async fn send(
     Extension(caller): WithCaller,
     Json(request): Json<SendRequest>,
 ) -> ApiResult<Json<Value>> {
-    if !caller.may_send {
-        return Err(ApiError::forbidden(
-            "this operator may not send; the application must admit them with `Operator::may_send`",
-        ));
-    }
+    caller.check_may_send()?;
+
     let destination: Destination = request.destination.parse().map_err(ApiError::bad_request)?;
     let listens = |container: &ListenerContainer| {
         destination.is_physical() && container.settings().destination.includes(&destination)
@@ -66,14 +64,10 @@ pub(super) async fn send(
         )));
     };
     let names = Vec::from_iter(request.properties.keys());
-    if let Some(name) =
-        names.iter().find(|name| RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
-    {
-        return Err(ApiError::bad_request(format!(
-            "property `{}` controls the broker or Corriere, so the console does not send it",
-            name.escape_debug()
-        )));
+    for name in &names {
+        check_property_name(name)?;
     }
+
     caller.audit(format!(
         "send a message to `{destination}`, with group {:?} and the properties {names:?}",
         request.group
@@ -99,9 +93,20 @@ pub(super) async fn send(
         TemplateError::Client(cause) => ApiError::unavailable(cause),
         error => ApiError::bad_request(error),
     })?;
-    caller.audit(format!("sent message {id} to `{destination}`"));
+    caller.audit_as(AuditKind::Receipt, format!("sent message {id} to `{destination}`"));
     service.counter.invalidate();
     Ok(Json(json!({ "message_id": id.to_string() })))
+}
+
+/// Refuses a property that an operator must not set, in a send or in an edit.
+pub(super) fn check_property_name(name: &str) -> ApiResult<()> {
+    if RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+        return Err(ApiError::bad_request(format!(
+            "property `{}` controls the broker or Corriere, so the console does not send it",
+            name.escape_debug()
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the listeners that take messages from senders. A job is left out, because it receives only its own occurrences.
