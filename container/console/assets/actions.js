@@ -1,6 +1,6 @@
 // Shows the progress and the results of the actions on messages, on whichever page is open.
 
-import { action, errorText } from "./parts.js";
+import { action, errorText, withCode } from "./parts.js";
 import { path, request } from "./shared/api.js";
 import { h, patch } from "./shared/dom.js";
 import { number, plural } from "./shared/format.js";
@@ -52,7 +52,7 @@ function panel(it) {
     it.cause != null && h("p.muted", errorText(it.cause)),
     it.is_running && h("progress", { value: it.total && finished(it), max: it.total, "aria-label": "Progress" }),
     h("p", counts(it)),
-    it.error && h("p", it.error),
+    it.error && h("p", withCode(it.error)),
   );
 }
 

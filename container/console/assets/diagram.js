@@ -75,6 +75,14 @@ function drawEdge(graph, { from, to, kind, total, per_s }) {
   );
 }
 
+/** Avoids the word "waiting", because a backlog also has the running and retrying messages. */
+function backlogText(backlog, retrying) {
+  if (!backlog) return "";
+  if (backlog.count === 0) return "no backlog";
+  const hasOnlyRetries = backlog.is_complete && retrying.count === backlog.count;
+  return hasOnlyRetries ? `${amount(backlog)} retrying` : `backlog of ${amount(backlog)}`;
+}
+
 /** Returns a node's tone, the line below its name, an optional flag, and the page that it links to. */
 function describe({ kind, name }, listeners) {
   const ids = listeners.map((it) => it.id);
@@ -84,8 +92,8 @@ function describe({ kind, name }, listeners) {
   }
   if (kind === "application") return { tone: "neutral", detail: "outside handlers" };
   if (isDestination({ kind })) {
-    const [backlog] = listeners.map((it) => it.backlog).filter(isKnown).sort((a, b) => b.count - a.count);
-    const detail = listeners.length === 0 ? "no listener here" : !backlog ? "" : backlog.count > 0 ? `${amount(backlog)} waiting` : "none waiting";
+    const { backlog, retrying } = listeners.filter((it) => isKnown(it.backlog)).sort((a, b) => b.backlog.count - a.backlog.count)[0] ?? {};
+    const detail = listeners.length === 0 ? "no listener here" : backlogText(backlog, retrying);
     return { tone: backlog?.count > 0 ? "waiting" : "neutral", detail, target: listeners.length > 0 && ["messages"] };
   }
   const [flag, tone] = listeners.map(listenerState).sort((a, b) => SEVERITY.indexOf(b[1]) - SEVERITY.indexOf(a[1]))[0];

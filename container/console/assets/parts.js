@@ -12,8 +12,11 @@ export const session = { isReadOnly: false, maySend: false, isShared: false, ins
 export const sum = (items, value) => items.reduce((total, it) => total + value(it), 0);
 export const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
 
-/** Turns a message of the API into a sentence, in which the text between backticks is code. */
-export const sentence = (text) => `${capitalize(text)}.`.split("`").map((part, index) => (index % 2 === 1 ? h("code", part) : part));
+/** Shows a text of the API, in which a pair of backticks encloses code. */
+export const withCode = (text) => text.split(/`([^`\n]*)`/).map((part, index) => (index % 2 === 1 ? h("code", part || '""') : part));
+
+/** Turns a message of the API into a sentence. */
+export const sentence = (text) => withCode(`${capitalize(text)}.`);
 
 /** Creates a button that changes something, or nothing if the console is read-only. */
 export const action = (label, run, style) => !session.isReadOnly && button(label, run, style);
@@ -56,7 +59,7 @@ export function reviewNote(letters, ...target) {
 }
 
 /** Shows an untrusted error on at most a few lines. */
-export const errorText = (text) => h("span.error-text", { title: text }, text || "(no cause)");
+export const errorText = (text) => h("span.error-text", { title: text }, withCode(text || "(no cause)"));
 
 const HOLD_LABELS = {
   paused: "Paused",
@@ -139,7 +142,7 @@ export function pagedList(read) {
   /** Displays a page. `cursors` holds the cursor of each page after the first, up to the requested page. */
   async function load(cursors) {
     const current = ++latestLoad;
-    const { content, next } = await read(cursors.at(-1)).catch((error) => ({ content: notice("danger", null, error.message) }));
+    const { content, next } = await read(cursors.at(-1)).catch((error) => ({ content: notice("danger", null, withCode(error.message)) }));
     const back = cursors.length > 0 && (() => load(cursors.slice(0, -1)));
     const forward = next != null && (() => load([...cursors, next]));
     if (current === latestLoad) element.replaceChildren(h("div", content, (back || forward) && pager(`Page ${cursors.length + 1}`, back, forward)));

@@ -2,7 +2,7 @@
 // and what can be done there. A `filter` can add a `search` or a `cause`.
 
 import { nounOf, track } from "./actions.js";
-import { action, capitalize, errorText, relativeTime } from "./parts.js";
+import { action, capitalize, errorText, relativeTime, session, withCode } from "./parts.js";
 import { exchange, get, path, request, withQuery } from "./shared/api.js";
 import { h } from "./shared/dom.js";
 import { dateTime, plural } from "./shared/format.js";
@@ -40,7 +40,7 @@ async function confirmMany(place, operation, filter) {
       isDestructive && h("p", spared, place.state === "waiting" ? " from now on." : " from now on stays."),
       !is_complete && h("p", isDestructive ? "These are the oldest. There may be more, so repeat this afterwards." : "There may be more, which this also reaches."),
       ids == null && h("p", "The broker cannot list them, so the count can include the letters of other listeners. Those stay."),
-      filter.cause != null && notice("danger", "Cause", filter.cause),
+      filter.cause != null && notice("danger", "Cause", withCode(filter.cause)),
       field("Limit to the oldest (optional)", "limit", { type: "number", min: 1, placeholder: "No limit" }),
     ],
     confirm,
@@ -112,9 +112,9 @@ async function inspect(place, id) {
   const edit = () => askForEdit(editable, "You can still change its properties.", (changes) => begin(place, "retry-edited", { id, ...changes }));
   showMessage(found.message, {
     title: capitalize(nounOf(place.state)),
-    actions: [messageButtons(place, found, "primary"), isDead && [action("Edit", edit), button("Download", () => download(place, id))]],
+    actions: [messageButtons(place, found, "primary"), isDead && [session.maySend && button("Edit", edit), button("Download", () => download(place, id))]],
     lead: [
-      found.last_error && notice("danger", isDead ? "Cause" : "Last error", found.last_error),
+      found.last_error && notice("danger", isDead ? "Cause" : "Last error", withCode(found.last_error)),
       !found.is_body_verbatim && h("p.hint", "The body is shown redacted, or decoded with its schema. The listener gets the stored one."),
       isDead && h("p.hint", "To reproduce it in a test, download it and call ", h("code", `app.replay("${place.listener}-dead-letter.json").await`), "."),
     ],

@@ -12,9 +12,10 @@ async function askForMessage(preferred) {
   const destinations = await get("send");
   if (destinations.length === 0) return toast("The service listens to no destination that can be named.", "warning");
   const warning = h("div");
-  const showWarning = (name) => patch(warning, destinations.find((it) => it.destination === name).reaches_others && notice("warning", "Other services receive it too", OTHERS));
+  const showWarning = (name) => patch(warning, destinations.find((it) => it.destination === name)?.reaches_others && notice("warning", "Other services receive it too", OTHERS));
   const options = destinations.map(({ destination }) => h("option", { selected: destination === preferred }, destination));
-  const select = h("select", { name: "destination", onchange: () => showWarning(select.value) }, options);
+  const placeholder = h("option", { value: "" }, "Choose a destination");
+  const select = h("select", { name: "destination", required: true, onchange: () => showWarning(select.value) }, placeholder, options);
   showWarning(select.value);
   ask({
     title: "Send a message",
@@ -33,5 +34,5 @@ async function askForMessage(preferred) {
   });
 }
 
-/** Creates the button, or nothing if the operator may not send. The form begins with the destination `preferred`. */
+/** Creates the button, or nothing if the operator may not send. A page about one destination passes it as `preferred`. */
 export const sendButton = (preferred) => session.maySend && button("Send a message", () => askForMessage(preferred));

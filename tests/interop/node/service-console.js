@@ -6,7 +6,7 @@
 const assert = require("node:assert/strict");
 const { readFileSync } = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
-const { card, check, click, dialog, drive, follow, open, post, row, screenshots, see } = require("./service-pages.js");
+const { card, check, checkOnPhone, click, dialog, drive, follow, open, post, row, screenshots, see } = require("./service-pages.js");
 
 const [base, emptyLink] = process.argv.slice(2);
 const TOKEN = "correct-horse-battery";
@@ -78,6 +78,7 @@ async function seed() {
 async function watchFlow(page) {
   const diagram = page.getByRole("group", { name: "Flow of messages" });
   await see("100 to review", diagram);
+  await see("2 retrying", diagram);
   await isInert(card("Dead letters by cause"));
   await check("flow", "451 mailbox busy");
   await click("Show as Mermaid");
@@ -105,6 +106,50 @@ async function watchFlow(page) {
   await waitFor("listeners/mail_receipt", (it) => it.state === "running");
   await follow("charge_order");
   await isInert(card("Recent errors"));
+}
+
+/** Runs `step` while the service seems to have `changes` in its overview. */
+async function withOverview(page, changes, step) {
+  const json = { ...(await api("overview")), ...changes };
+  await page.route("**/overview?", (route) => route.fulfill({ json }));
+  await step();
+  await page.unroute("**/overview?");
+}
+
+async function chooseDestination(page) {
+  await open("Flow");
+  await click("Send a message");
+  assert.ok(await page.getByLabel("Destination").evaluate((select) => select.validity.valueMissing));
+  await check("send", "Payload");
+  await page.getByLabel("Destination").selectOption("topic://orders");
+  await see("Other services receive it too");
+  await click("Cancel");
+
+  await follow("mail_receipt");
+  await see("All listeners");
+  await click("Send a message");
+  assert.equal(await page.getByLabel("Destination").inputValue(), "queue://receipts");
+  await click("Cancel");
+}
+
+async function readBanner(page) {
+  await withOverview(page, { problems: [`queue \`${ATTACK}\` is full, and a lone \` stays`] }, async () => {
+    await open("Flow");
+    await isInert(page.locator("#problems code"));
+    assert.equal(await page.locator("#problems").textContent(), `queue ${ATTACK} is full, and a lone \` stays`);
+    await checkOnPhone("banner", page.locator("#problems code"));
+  });
+}
+
+async function inspectWithoutMaySend(page) {
+  await withOverview(page, { may_send: false }, async () => {
+    await open("Dead letters");
+    await follow("is not a customer");
+    await page.locator("button.preview").first().click();
+    await check("letter-without-edit", "app.replay");
+    assert.deepEqual(await dialog().getByRole("button", { name: /^(Retry|Edit)$/ }).allTextContents(), ["Retry"]);
+    await click("Close");
+  });
 }
 
 async function retryOneCause(page) {
@@ -221,6 +266,13 @@ async function changeAppearance(page) {
   await check("dark", "Latest errors");
   await page.setViewportSize({ width: 420, height: 780 });
   await check("narrow", "Latest errors");
+  const { y } = await page.getByRole("main").boundingBox();
+  assert.ok(y <= 100, `the header is ${y} pixels high`);
+  await click("Sign out");
+  await page.getByLabel("Token").waitFor();
 }
 
-drive([visitEmptyPages, signIn, seed, watchFlow, retryOneCause, handleHostileLetters, runJobAndClearOutbox, retryAndAbortSaga, changeAppearance]);
+drive([
+  visitEmptyPages, signIn, seed, watchFlow, chooseDestination, readBanner, inspectWithoutMaySend,
+  retryOneCause, handleHostileLetters, runJobAndClearOutbox, retryAndAbortSaga, changeAppearance,
+]);

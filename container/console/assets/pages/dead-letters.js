@@ -1,7 +1,7 @@
 // The dead letters, grouped by listener and cause. The groups are counts that the service caches, so the timer refreshes
 // them. Letters are read only on request.
 
-import { allInstances, amount, blank, errorText, listenerLink, listenerWithHold, pagedList, relativeTime, searchForm, sentence, sum } from "../parts.js";
+import { allInstances, amount, blank, errorText, listenerLink, listenerWithHold, pagedList, relativeTime, searchForm, sentence, sum, withCode } from "../parts.js";
 import { bulkButtons, deadPlace, messageTable, readPage } from "../selection.js";
 import { get } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
@@ -98,7 +98,7 @@ export function deadLetterPage({ names: [listener, cause] }) {
   return {
     content: [
       heading([listener, " ", size], link("← All dead letters", "dead-letters"), bulkButtons(place, { cause }, " all", "primary")),
-      cause != null && notice("danger", "Cause", cause || "(no cause)"),
+      cause != null && notice("danger", "Cause", withCode(cause || "(no cause)")),
       card(["Oldest first", allInstances()], button("Reload", announceChange), list.element),
     ],
     reload: list.reload,

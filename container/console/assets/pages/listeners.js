@@ -2,7 +2,7 @@
 
 import {
   action, allInstances, amount, blank, errorText, holdLabel, holdNote, listenerLink, listenerState, messageId, outcomeBadge, relativeTime, reviewNote,
-  sentence, serviceScope, session, sparkline, stateBadge, sum, thisProcess,
+  sentence, serviceScope, session, sparkline, stateBadge, sum, thisProcess, withCode,
 } from "../parts.js";
 import { runningTable } from "../running.js";
 import { sendButton } from "../send.js";
@@ -114,7 +114,7 @@ const RETRY_COLUMNS = [
 ];
 const ERROR_COLUMNS = [
   column("When", (it) => it.at, (it) => relativeTime(it.at)),
-  { ...column("Error", (it) => it.error, (it) => h("span.error-text.long", it.error)), style: "fill" },
+  { ...column("Error", (it) => it.error, (it) => h("span.error-text.long", withCode(it.error))), style: "fill" },
   numberColumn("Attempt", (it) => it.attempt),
   column("Instance", (it) => it.instance),
   column("Outcome", (it) => it.outcome, (it) => outcomeBadge(it.outcome)),

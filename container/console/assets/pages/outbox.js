@@ -1,6 +1,6 @@
 // The outbox of each data source.
 
-import { action, allInstances, blank, errorText } from "../parts.js";
+import { action, allInstances, blank, errorText, withCode } from "../parts.js";
 import { get, path, request } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
 import { duration, latency, number } from "../shared/format.js";
@@ -12,7 +12,7 @@ function rowTable(name, rows) {
   const url = (row, ...operation) => path("outbox", name, "rows", row.id, ...operation);
 
   async function inspect(row) {
-    showMessage(await get(url(row)), { title: `Outbox row ${row.id}`, lead: notice("danger", "Last error", row.error) });
+    showMessage(await get(url(row)), { title: `Outbox row ${row.id}`, lead: notice("danger", "Last error", withCode(row.error ?? "")) });
   }
 
   async function retry(row) {

@@ -1,6 +1,6 @@
 // The instances of the application's sagas: their counts, a list, and the history of one instance.
 
-import { action, allInstances, blank, capitalize, relativeTime } from "../parts.js";
+import { action, allInstances, blank, capitalize, relativeTime, withCode } from "../parts.js";
 import { get, path, request } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
 import { dateTime, duration, highlight } from "../shared/format.js";
@@ -24,7 +24,7 @@ const HISTORY_COLUMNS = [
   column("Method", (it) => code(it.method)),
   column("Outcome", (it) => tag(it.outcome)),
   column("State", (it) => it.state || null),
-  { ...column("Detail", (it) => (it.detail ? h("span.error-text.long", it.detail) : null)), style: "fill" },
+  { ...column("Detail", (it) => (it.detail ? h("span.error-text.long", withCode(it.detail)) : null)), style: "fill" },
 ];
 
 function search(saga) {
