@@ -66,5 +66,5 @@ pub fn paused_until(container: &ListenerContainer) -> Option<Timestamp> {
 /// Returns whether the handler was skipped, because its message had already been processed.
 #[must_use]
 pub fn was_duplicate(invocation: &Invocation) -> bool {
-    invocation.was_duplicate
+    invocation.was_duplicate()
 }

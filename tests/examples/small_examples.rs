@@ -106,6 +106,8 @@ fn log_filter_is_read_from_rust_log_and_an_invalid_value_causes_a_warning() {
     };
     assert!(log("off,corriere_container=info").contains(" INFO "));
     assert_eq!(log("off,other_crate=trace"), "");
+    let outcomes = log("info,corriere::outcomes=debug");
+    assert!(outcomes.contains(r#"outcome="handled""#), "{outcomes}");
     let fallback = log("verbose");
     assert!(
         fallback.contains("ignoring invalid RUST_LOG `verbose`") && fallback.contains(" INFO "),

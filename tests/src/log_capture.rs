@@ -38,12 +38,17 @@ impl LogCapture {
 
     /// Captures the current thread's events at `INFO` or above until the guard is dropped.
     pub fn capture() -> (Self, tracing::subscriber::DefaultGuard) {
+        Self::capture_at(Level::INFO)
+    }
+
+    /// Captures the current thread's events at `level` or above until the guard is dropped.
+    pub fn capture_at(level: Level) -> (Self, tracing::subscriber::DefaultGuard) {
         // While only one subscriber exists, `tracing` asks the thread that first reaches an event whether to disable it for all.
         static SECOND_SUBSCRIBER: OnceLock<tracing::Dispatch> = OnceLock::new();
         SECOND_SUBSCRIBER.get_or_init(|| tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new()));
         let log = Self::default();
-        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.clone()).finish();
-        (log, tracing::subscriber::set_default(subscriber))
+        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.clone());
+        (log, tracing::subscriber::set_default(subscriber.with_max_level(level).finish()))
     }
 
     /// Returns everything that has been logged.

@@ -65,7 +65,7 @@ impl Job {
             }
             outcome = next.run(invocation) => outcome,
         };
-        if invocation.was_duplicate {
+        if invocation.was_duplicate() {
             // The inbox has skipped a duplicate, which does nothing for the later occurrences.
             completed = occurrence;
         }

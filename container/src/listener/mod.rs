@@ -33,7 +33,7 @@ pub use from_delivery::{FromDelivery, Payload, via};
 pub use futures_core::future::BoxFuture;
 pub use handler::{Handler, HandlerFn, IntoHandler, PayloadRoute, reject_type_id};
 pub use header::FromHeader;
-pub use invocation::{FailedDelivery, Invocation, Participant};
+pub use invocation::{Bypass, FailedDelivery, Invocation, Participant};
 pub use outcome::{IntoOutcome, Outcome};
 pub use payload_types::{PayloadType, PayloadTypes};
 pub use probe::{

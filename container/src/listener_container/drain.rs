@@ -11,6 +11,7 @@ use corriere_core::client::OwnedSession;
 use corriere_core::internal::{ConnectionFactoryInternals, DeliveryInternals};
 use futures_util::future::join_all;
 
+use super::settle::outcome_log;
 use super::settle::report::notify;
 use super::state::Shared;
 use super::state::window::Activity;
@@ -118,7 +119,8 @@ async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
     let mut tasks = Vec::new();
     for (worker, window) in windows {
         // A worker whose handler blocks its thread has not done this itself.
-        window.abandon();
+        let jobs = window.abandon();
+        outcome_log::log_abandoned(shared.listener.id, &jobs);
         for activity in window.take_abandoned() {
             let shared = Arc::clone(shared);
             let session = window.session.clone();

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 use super::key_store::KeyStore;
 use super::layer::{Middleware, Next, record_duplicate};
-use crate::listener::{Invocation, ListenerError, OrListenerError, Outcome};
+use crate::listener::{Bypass, Invocation, ListenerError, OrListenerError, Outcome};
 
 /// Middleware that skips a message if the listener has already processed another message with the same
 /// idempotency key.
@@ -57,7 +57,7 @@ impl IdempotentConsumer {
             }
         }
         if new_deliveries.is_empty() {
-            invocation.was_duplicate = true;
+            invocation.bypass = Some(Bypass::Duplicate);
             return Ok(Outcome::DONE);
         }
         invocation.set_deliveries(new_deliveries);

@@ -9,7 +9,7 @@ use corriere_core::{DiscardReason, Message, Timestamp};
 
 use crate::beans::Upcast;
 use crate::hold::HoldReason;
-use crate::listener::{Invocation, ListenerDef, Outcome};
+use crate::listener::{Bypass, Invocation, ListenerDef, Outcome};
 
 /// A layer around a listener's handler. All workers of a listener share one instance.
 ///
@@ -116,7 +116,7 @@ impl<'a> Next<'a> {
     pub async fn run(self, invocation: &mut Invocation) -> Outcome {
         // Middleware may call the handler again, and each call gets a new database transaction.
         invocation.roll_back_participants();
-        invocation.was_duplicate = false;
+        invocation.bypass = None;
         let result = catch_panic(|| match self.layers.split_first() {
             Some((layer, layers)) => layer.handle(invocation, Self { layers, ..self }),
             None => self.listener.invoke(invocation),
@@ -129,7 +129,7 @@ impl<'a> Next<'a> {
         invocation.roll_back_participants();
         if error.is_duplicate() && invocation.deliveries().len() == 1 {
             record_duplicate(invocation.listener(), invocation.message());
-            invocation.was_duplicate = true;
+            invocation.bypass = Some(Bypass::Duplicate);
             return Outcome::DONE;
         }
         outcome

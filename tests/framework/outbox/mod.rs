@@ -11,6 +11,7 @@ mod inbox;
 mod inbox_keys;
 mod instances;
 mod messages;
+mod outcome_log;
 mod postgres;
 mod recipes;
 mod relay;

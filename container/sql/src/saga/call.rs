@@ -25,7 +25,7 @@ use crate::inbox::{InboxError, InboxTransaction, UnitOfWork, begin_error};
 use crate::outbox::Outbox;
 use corriere_container::beans::BeanRequest;
 use corriere_container::internal::{InvocationParticipantInternals, ListenerErrorInternals};
-use corriere_container::listener::{BoxFuture, FromDelivery, Invocation, ListenerError, Outcome};
+use corriere_container::listener::{BoxFuture, Bypass, FromDelivery, Invocation, ListenerError, Outcome};
 use corriere_core::internal::{ConnectionFactoryInternals, SessionInternals};
 use corriere_templates::internal::DestinationRefInternals;
 
@@ -109,8 +109,15 @@ impl SagaCall {
         // A long key has been replaced by its hash, which `Saga::key` must be able to return.
         canonical_key::<S>(call.step.instance.key())?;
         let instance = &mut call.step.instance;
+        if let Some(queued) = instance.queued(invocation.message()) {
+            // The broker sees each retry as a new message.
+            invocation.set_attempt(queued.failures.saturating_add(1));
+        }
+
         let message = invocation.message();
-        match admit(instance, route, message) {
+        let admission = admit(instance, route, message);
+        let is_dropped = matches!(admission, Admission::DropCancelledTimeout | Admission::Ignore(_));
+        match admission {
             Admission::Call(role) => {
                 let Err(reason) = check_version::<S>(instance) else {
                     return call.prepare(invocation, role).map(Some);
@@ -153,6 +160,7 @@ impl SagaCall {
                 call.commit(invocation, EventKind::Queued, "");
             }
         }
+        invocation.set_bypass(if is_dropped { Bypass::Ignored } else { Bypass::Stored });
         Ok(None)
     }
 

@@ -11,7 +11,7 @@ use corriere_core::{Delivery, Message, Session};
 use corriere_templates::MessageConverter;
 use parking_lot::Mutex;
 
-pub use self::participant::{FailedDelivery, Participant};
+pub use self::participant::{Bypass, FailedDelivery, Participant};
 use super::{BoxFuture, ListenerError, ListenerThread, Shutdown, ShuttingDown};
 use crate::beans::{Bean, BeanArgument, BeanError, Beans};
 use crate::internal::BeansInternals;
@@ -27,8 +27,10 @@ pub struct Invocation {
     /// Whether this call already holds the locks on its idempotency keys, so that a retry must not lock them again.
     pub(crate) holds_key_locks: bool,
     participants: Vec<Box<dyn Participant>>,
-    /// Whether the handler was skipped, because its message had already been processed.
-    pub(crate) was_duplicate: bool,
+    /// The reason why the call has succeeded without the application's handler.
+    pub(crate) bypass: Option<Bypass>,
+    /// The number of this attempt, if a participant counts the attempts instead of the broker.
+    pub(crate) attempt: Option<u32>,
     /// Whether the handler itself has returned `Ok`. Middleware can succeed without calling it.
     pub(crate) has_handler_succeeded: bool,
     /// Whether the message is a dead letter that an operator retries.
@@ -63,7 +65,8 @@ impl Invocation {
             success_actions: SuccessActions::default(),
             holds_key_locks: false,
             participants: Vec::new(),
-            was_duplicate: false,
+            bypass: None,
+            attempt: None,
             has_handler_succeeded: false,
             is_dead_letter: false,
             timeout: None,
@@ -79,6 +82,11 @@ impl Invocation {
     #[must_use]
     pub fn timeout(&self) -> Option<Duration> {
         self.timeout
+    }
+
+    /// Returns whether the handler was skipped, because its message had already been processed.
+    pub(crate) fn was_duplicate(&self) -> bool {
+        self.bypass == Some(Bypass::Duplicate)
     }
 
     pub(super) fn thread(&self) -> Arc<ListenerThread> {

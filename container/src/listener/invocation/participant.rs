@@ -56,6 +56,17 @@ pub struct FailedDelivery<'a> {
     pub text: &'a str,
 }
 
+/// The reason why a message is acknowledged although the application's handler has not handled it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bypass {
+    /// The listener has already processed the message.
+    Duplicate,
+    /// A participant keeps the message, and will deliver it later.
+    Stored,
+    /// The message is dropped.
+    Ignored,
+}
+
 impl Invocation {
     pub(crate) fn has_participant(&self) -> bool {
         !self.participants.is_empty()
@@ -101,6 +112,16 @@ pub impl Invocation {
     fn join<P: Participant>(&mut self, participant: P) {
         self.participants.retain(|other| !(&**other as &dyn Any).is::<P>());
         self.participants.push(Box::new(participant));
+    }
+
+    /// Records why this call succeeds without the application's handler.
+    fn set_bypass(&mut self, bypass: Bypass) {
+        self.bypass = Some(bypass);
+    }
+
+    /// Records the number of this attempt, starting at 1, as a participant counts the attempts.
+    fn set_attempt(&mut self, attempt: u32) {
+        self.attempt = Some(attempt);
     }
 
     /// Returns the participant of type `P`, if one has joined.

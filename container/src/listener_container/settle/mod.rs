@@ -3,6 +3,7 @@
 //! This folder may use a worker's session and the container's `state`. It never receives, and leaves each decision to the
 //! [settlement machine](crate::settlement).
 
+pub(super) mod outcome_log;
 pub(super) mod reply;
 pub(super) mod report;
 pub(super) mod settler;

@@ -10,7 +10,7 @@ use corriere_core::{DiscardReason, Session};
 #[cfg(feature = "metrics")]
 use corriere_templates::telemetry::metrics::SecondsSince;
 
-use super::span;
+use super::{outcome_log, span};
 use crate::display;
 use crate::listener_container::DeliveryReport;
 use crate::listener_container::state::Shared;
@@ -21,6 +21,7 @@ use crate::settlement::{DeliveryOutcome, Failure, FailureReport, Report};
 /// Reports the outcome of one handler call.
 #[inline]
 pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
+    outcome_log::log(shared.listener.id, &job, report);
     if let Some(call) = job.call.take() {
         end_call(*call, report);
     }

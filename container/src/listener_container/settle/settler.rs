@@ -22,7 +22,7 @@ use futures_util::future::{Either, select, try_join_all};
 use parking_lot::MutexGuard;
 use tracing::{Instrument, Span};
 
-use super::report;
+use super::{outcome_log, report};
 use crate::listener::{BoxFuture, ListenerError};
 use crate::listener_container::ContainerState;
 use crate::listener_container::failure::{self, ReplyError};
@@ -580,7 +580,8 @@ impl<'a> Settler<'a> {
 impl Drop for Settler<'_> {
     fn drop(&mut self) {
         // The window is empty unless the worker has been aborted or has panicked.
-        self.window.abandon();
+        let jobs = self.window.abandon();
+        outcome_log::log_abandoned(self.shared.listener.id, &jobs);
         self.shared.workers.pool().set_window(self.worker, None);
     }
 }

@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::Span;
 
-use crate::listener::{BoxFuture, Invocation, ListenerError, ListenerThread};
+use crate::listener::{BoxFuture, Bypass, Invocation, ListenerError, ListenerThread};
 use crate::listener_container::failure::Refusal;
 use crate::listener_container::retries::attempt::FailedAttempt;
 use crate::settlement::{self, Arrival, Custody, Machine, Setup, Turn, Unsettled};
@@ -53,6 +53,8 @@ pub(crate) struct Job {
     pub(crate) transaction: Option<Box<RunTransaction>>,
     /// The failed attempt, which is set when the message is released after a failure.
     pub(crate) failed_attempt: Option<Box<FailedAttempt>>,
+    /// Set when the handler has returned, if the outcome may be logged.
+    pub(crate) notes: Option<CallNotes>,
 }
 
 impl Job {
@@ -85,6 +87,27 @@ pub(crate) struct Call {
     /// The length of the rate limit's hold, if the message waits in its place for the end of it.
     pub(crate) awaited_hold: Option<Duration>,
     pub(crate) reply: Option<SentReply>,
+}
+
+/// What the log of outcomes needs to know about a handler call.
+pub(crate) struct CallNotes {
+    pub(crate) first: Handling,
+    /// One entry for each message of a batch. Empty if all equal `first`, to avoid an allocation.
+    pub(crate) each: Box<[Handling]>,
+    /// The number of the attempt, if a participant counts the attempts instead of the broker.
+    pub(crate) attempt: Option<u32>,
+    pub(crate) is_dead_letter: bool,
+}
+
+/// What had happened to a message when its handler call returned.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Handling {
+    Succeeded,
+    Bypassed(Bypass),
+    /// The application has acknowledged or released the message itself.
+    SettledByHandler,
+    /// The broker has taken the message back.
+    Lost,
 }
 
 /// A reply whose span ends with the outcome of its input.
@@ -316,7 +339,8 @@ impl Window {
     }
 
     /// Requeues the earlier messages of a worker that has ended. The current one is left for [`Self::take_abandoned`].
-    pub(crate) fn abandon(&self) {
+    /// Returns all messages that had no outcome yet.
+    pub(crate) fn abandon(&self) -> Vec<Job> {
         let unsettled = {
             let mut machine = self.lock();
             let unsettled = machine.on_abandoned();
@@ -332,6 +356,7 @@ impl Window {
             is_current: it.is_current,
         });
         self.abandoned.lock().extend(activities(borrowed));
+        unsettled.into_iter().map(|it| it.message).collect()
     }
 
     /// Returns the activities that [`Self::abandon`] has ended.

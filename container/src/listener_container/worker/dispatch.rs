@@ -20,7 +20,7 @@ use crate::listener::{
 };
 use crate::listener_container::failure::Refusal;
 use crate::listener_container::settle::settler::Settler;
-use crate::listener_container::settle::{reply, span};
+use crate::listener_container::settle::{outcome_log, reply, span};
 use crate::listener_container::state::Shared;
 use crate::listener_container::state::chain::Chain;
 use crate::listener_container::state::window::{Call, Gathered, Job, SentReply, Window, deliveries_of};
@@ -79,6 +79,7 @@ pub(crate) fn admit(
         call: None,
         transaction: None,
         failed_attempt: None,
+        notes: None,
     };
     window.add(job, arrival);
     admitted
@@ -153,6 +154,7 @@ pub(crate) async fn handle(
     {
         shared.statistics.handler_acks.on_success(shared.listener.id, invocation.deliveries());
     }
+    outcome_log::note_call(&settler.window, &invocation);
     let has_participant = invocation.has_participant() || invocation.has_success_actions();
     let should_yield = match outcome {
         // Only the ack remains, so no user code can need the call any more.

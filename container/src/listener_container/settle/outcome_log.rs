@@ -1,0 +1,142 @@
+//! The log event that says what has become of each message that a worker has taken.
+//!
+//! The event has no error text, because an error can quote the payload.
+
+use corriere_core::Delivery;
+use corriere_core::client::LossWatch;
+use corriere_core::internal::DeliveryInternals;
+use corriere_core::provider::CauseKind;
+use tracing::level_filters::LevelFilter;
+
+use crate::listener::{Bypass, Invocation};
+use crate::listener_container::state::window::{CallNotes, Handling, Job, Window};
+use crate::settlement::{Custody, DeliveryOutcome, Report};
+
+const TARGET: &str = "corriere::outcomes";
+
+/// Checks only the level. With per-layer filters, `tracing::enabled!` can hide the next event.
+#[inline]
+fn may_be_enabled() -> bool {
+    LevelFilter::current() >= LevelFilter::DEBUG
+}
+
+/// Notes what the call that has just returned did with its messages. After the settlement, a
+/// skipped message would look like a handled one.
+#[inline]
+pub(crate) fn note_call(window: &Window, invocation: &Invocation) {
+    if may_be_enabled()
+        && let Some(job) = window.lock().newest()
+    {
+        job.notes = Some(notes_of(job.deliveries(), invocation));
+    }
+}
+
+fn notes_of(deliveries: &[Delivery], invocation: &Invocation) -> CallNotes {
+    let of_call = match invocation.bypass {
+        Some(bypass) => Handling::Bypassed(bypass),
+        None if invocation.has_handler_succeeded => Handling::Succeeded,
+        None => Handling::Bypassed(Bypass::Ignored),
+    };
+
+    // An idempotent listener removes the duplicates from a batch, and keeps the order of the rest.
+    let mut passed_on = invocation.deliveries().iter().peekable();
+    let mut each = Vec::new();
+    let mut first = of_call;
+    for (position, delivery) in deliveries.iter().enumerate() {
+        let is_removed = passed_on.next_if(|it| std::ptr::eq(it.message(), delivery.message())).is_none();
+        let handling = if delivery.is_settled() {
+            Handling::SettledByHandler
+        } else if LossWatch::new(delivery, delivery).is_lost() {
+            Handling::Lost
+        } else if is_removed {
+            Handling::Bypassed(Bypass::Duplicate)
+        } else {
+            of_call
+        };
+
+        if position == 0 {
+            first = handling;
+        } else if handling != first {
+            each.resize(deliveries.len(), first);
+            each[position] = handling;
+        }
+    }
+
+    CallNotes {
+        first,
+        each: each.into(),
+        attempt: invocation.attempt,
+        is_dead_letter: invocation.is_dead_letter,
+    }
+}
+
+/// Logs the outcome of each message of `job`.
+#[inline]
+pub(super) fn log(listener: &str, job: &Job, report: &Report) {
+    let Some(notes) = &job.notes else { return };
+    for (position, delivery) in job.deliveries().iter().enumerate() {
+        let handling = notes.each.get(position).copied().unwrap_or(notes.first);
+        write(listener, job, delivery, outcome(job, handling, report));
+    }
+}
+
+/// Logs the messages of a worker that has been aborted.
+pub(crate) fn log_abandoned(listener: &str, jobs: &[Job]) {
+    for job in jobs {
+        for delivery in job.deliveries() {
+            write(listener, job, delivery, "unsettled");
+        }
+    }
+}
+
+fn outcome(job: &Job, handling: Handling, report: &Report) -> &'static str {
+    match (handling, report) {
+        // The broker ignores the ack of a message that it has taken back.
+        (Handling::Lost, _) => "unsettled",
+        (Handling::SettledByHandler, Report::Handled(_) | Report::Requeued(None)) => "settled_by_handler",
+        (Handling::SettledByHandler, _) => "failed_after_settling",
+        (_, Report::Failed(failure)) => outcome_of_failure(job, failure.outcome),
+        (_, Report::Requeued(_)) => "returned",
+        (_, Report::Handled(DeliveryOutcome::LeftToListener)) => "ack_pending",
+        (Handling::Succeeded, Report::Handled(_)) => "handled",
+        (Handling::Bypassed(Bypass::Duplicate), Report::Handled(_)) => "duplicate",
+        (Handling::Bypassed(Bypass::Stored), Report::Handled(_)) => "stored",
+        (Handling::Bypassed(Bypass::Ignored), Report::Handled(_)) => "skipped",
+    }
+}
+
+fn outcome_of_failure(job: &Job, outcome: DeliveryOutcome) -> &'static str {
+    let is_duplicate = job.call.as_ref().is_some_and(|call| call.custody == Custody::Duplicate);
+    match outcome {
+        DeliveryOutcome::Stored if is_duplicate => "duplicate",
+        DeliveryOutcome::Redelivered | DeliveryOutcome::Stored => {
+            let Some(attempt) = &job.failed_attempt else { return "returned" };
+            match attempt.next.map(|next| next.cause) {
+                Some(CauseKind::Failure) => "retrying",
+                Some(CauseKind::Postponed) => "postponed",
+                Some(_) => "returned",
+                None => "dead_lettered",
+            }
+        }
+        DeliveryOutcome::DeadLettered => "dead_lettered",
+        DeliveryOutcome::Discarded => "discarded",
+        DeliveryOutcome::Settled | DeliveryOutcome::FailedAfterSettling => "failed_after_settling",
+        DeliveryOutcome::LeftToListener | DeliveryOutcome::Unsettled => "unsettled",
+    }
+}
+
+fn write(listener: &str, job: &Job, delivery: &Delivery, outcome: &str) {
+    let notes = job.notes.as_ref();
+    // The sender chooses the ids. Subscribers quote and escape a string, but not a `%` field.
+    tracing::debug!(
+        target: TARGET,
+        listener,
+        message_id = delivery.headers().jms_message_id(),
+        correlation_id = delivery.headers().correlation_id.as_deref(),
+        attempt = notes.and_then(|notes| notes.attempt).unwrap_or(delivery.delivery_count()),
+        duration_ms = job.started_at.elapsed().as_millis() as u64,
+        outcome,
+        dead_letter = notes.is_some_and(|notes| notes.is_dead_letter).then_some(true),
+        "attempt ended"
+    );
+}
