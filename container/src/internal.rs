@@ -18,4 +18,5 @@ pub use crate::service::dead_letters::model::CauseGroupInternals;
 pub use crate::service::handles::ServiceInternals;
 pub use crate::service::messages::summary::QueueSummaryInternals;
 pub use crate::service::model::QueuedMessageInternals;
+pub use crate::service::selection::SelectionInternals;
 pub use crate::settlement::DispositionInternals;

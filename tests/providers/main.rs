@@ -19,6 +19,7 @@ mod broker_crash;
 mod browser;
 mod close;
 mod concurrency;
+mod confirmed_actions;
 mod conformance;
 mod connect;
 mod consumer_crash;

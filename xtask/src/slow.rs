@@ -28,6 +28,8 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     // Further states of a service whose alerts CI tests.
     "backlog_behind_a_shared_rate_limit_is_silent",
     "lost_broker_fires_in_every_role",
+    // Waits for the collector in each round.
+    "dead_letters_collected_in_a_data_source",
     // Waits for the timeouts of statements.
     "timeouts_of_our_own_statements_add_no_sessions_during_a_long_lock",
     // Waits for RabbitMQ's heartbeat timeout.

@@ -6,14 +6,18 @@ use std::time::Duration;
 use anyhow::Result;
 use async_trait::async_trait;
 use corriere_container::internal::{QueueSummaryInternals, QueuedMessageInternals};
+use corriere_container::service::condition::Condition;
 use corriere_container::service::messages::{Catalog, CatalogProvider};
-use corriere_container::service::source::{Listing, Query, Source, row_ids};
+use corriere_container::service::source::{
+    Listing, ListingBuilder, MAX_EXAMINED_MESSAGES, MAX_PAGE_BYTES, Query, Source,
+};
 use corriere_container::service::{Backend, Count, Operation, QueueSummary, QueuedMessage, State};
 use corriere_core::{ConnectionFactory, Destination, Value, dead_letter};
-use corriere_postgres::{MessageRow, QueueCounts, Queues, Selection, StateCount};
+use corriere_postgres::{MessageRow, QueueCounts, Queues, RowId, Selection, StateCount};
 
-/// The most messages, and the most bytes of their payloads, that one page reads from the database.
+/// The most messages that one statement reads.
 const MAX_READ_MESSAGES: usize = 1_000;
+/// The most bytes of payloads that are read for one page, unless the query names the ids.
 const MAX_READ_BYTES: i64 = 8 << 20;
 
 inventory::submit!(CatalogProvider(open));
@@ -80,30 +84,45 @@ struct Rows {
     state: State,
 }
 
+/// The rows that may belong to a page. Only reading them can tell.
+struct Candidates {
+    positions: Vec<i64>,
+    /// The number of rows that the database has ruled out.
+    excluded: u64,
+    /// The position after which there are more candidates.
+    next: Option<i64>,
+}
+
 impl Rows {
-    /// Returns the ids that the database can select by itself, the number of messages that it has examined, and the id
-    /// after which the next page begins.
-    async fn find(&self, query: &Query, must_read: bool) -> Result<(Vec<i64>, i64, Option<i64>)> {
-        let after = i64::try_from(query.after).unwrap_or(i64::MAX);
-        let limit = if must_read { query.limit.min(MAX_READ_MESSAGES) } else { query.limit };
-        let mut ids = match query.row_ids() {
-            Some(ids) => signed(ids),
-            None if query.search.is_none() && !must_read => {
-                self.selection.ids(after, i32::try_from(limit)? + 1).await?
-            }
-            None => {
-                let max_bytes = if must_read { MAX_READ_BYTES } else { i64::MAX };
-                return Ok(self
-                    .selection
-                    .search(query.search.as_deref(), after, limit.try_into()?, max_bytes)
-                    .await?);
-            }
-        };
-        let has_more = ids.len() > limit;
-        ids.truncate(limit);
-        let next = if has_more { ids.last().copied() } else { None };
-        let examined = ids.len().try_into()?;
-        Ok((ids, examined, next))
+    /// Answers a count that has no condition, without reading any payload.
+    async fn count_all(&self, after: i64, limit: usize) -> Result<Listing> {
+        let (ids, next) = self.selection.ids(after, limit.try_into()?).await?;
+        Ok(Listing {
+            ids: ids.iter().map(RowId::to_string).collect(),
+            examined: ids.len() as u64,
+            next: next.map(i64::unsigned_abs),
+            ..Listing::default()
+        })
+    }
+
+    async fn candidates(&self, query: &Query, after: i64, limit: usize) -> Result<Candidates> {
+        if let Some(ids) = &query.ids {
+            let ids = ids.iter().filter_map(|id| RowId::parse(id));
+            let mut positions = Vec::from_iter(ids.map(|id| id.position).filter(|it| *it > after));
+            positions.sort_unstable();
+            positions.dedup();
+            return Ok(Candidates { positions, excluded: 0, next: None });
+        }
+
+        // The database looks only for a search text. It would miss an exact value that its sender
+        // has written with escapes.
+        let text = query.conditions.iter().find_map(|condition| match condition {
+            Condition::Search(text) => Some(text.as_str()),
+            _ => None,
+        });
+        let (positions, examined, next) =
+            self.selection.search(text, after, limit.try_into()?, MAX_READ_BYTES).await?;
+        Ok(Candidates { excluded: examined.unsigned_abs() - positions.len() as u64, positions, next })
     }
 }
 
@@ -122,37 +141,36 @@ impl Source for Rows {
     }
 
     async fn list(&self, query: &Query) -> Result<Listing> {
-        let must_read = !query.is_count || query.cause.is_some() || query.ids.is_some();
-        let (ids, examined, next) = self.find(query, must_read).await?;
-        let mut listing = Listing {
-            examined: examined.unsigned_abs(),
-            next: next.map(i64::unsigned_abs),
-            ..Listing::default()
-        };
-        if !must_read {
-            listing.ids = ids.iter().map(i64::to_string).collect();
-            return Ok(listing);
+        let after = i64::try_from(query.after).unwrap_or(i64::MAX);
+        let selects_all = query.conditions.is_empty() && query.cause.is_none() && query.ids.is_none();
+        if selects_all && query.is_count {
+            return self.count_all(after, query.limit).await;
         }
-        listing.messages = self.selection.read(&ids).await?.into_iter().map(describe).collect();
-        // The database has applied the search, unless the ids were given.
-        listing
-            .messages
-            .retain(|it| if query.ids.is_some() { query.selects(it) } else { query.has_cause_of(it) });
-        listing.ids = listing.messages.iter().map(|message| message.id.clone()).collect();
+
+        let limit = if selects_all { query.limit } else { MAX_EXAMINED_MESSAGES as usize };
+        let candidates = self.candidates(query, after, limit).await?;
+        let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
+        for positions in candidates.positions.chunks(MAX_READ_MESSAGES) {
+            for row in self.selection.read(positions).await? {
+                if !builder.examine(row.id.position.unsigned_abs(), describe(row)) {
+                    return Ok(builder.finish());
+                }
+            }
+        }
+
+        let mut listing = builder.finish();
+        listing.examined += candidates.excluded;
+        listing.next = candidates.next.map(i64::unsigned_abs);
         Ok(listing)
     }
 
     async fn apply(&self, operation: Operation, ids: &[String]) -> Result<u64> {
-        let ids = signed(row_ids(ids));
+        let ids = Vec::from_iter(ids.iter().filter_map(|id| RowId::parse(id)));
         if operation == Operation::RunNow {
             return Ok(self.selection.run_now(&ids).await?);
         }
         Ok(self.selection.delete(&ids).await?)
     }
-}
-
-fn signed(ids: Vec<u64>) -> Vec<i64> {
-    ids.into_iter().map(u64::cast_signed).collect()
 }
 
 fn describe(row: MessageRow) -> QueuedMessage {

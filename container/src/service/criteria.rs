@@ -9,6 +9,7 @@ use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
 use super::components::ServiceComponents;
+use super::condition::Condition;
 use super::error::{Result, ServiceError, unavailable};
 use super::messages::QueueSummary;
 use super::model::{Operation, Page, State};
@@ -16,7 +17,6 @@ use super::source::{Listing, Query, Source};
 
 const DEFAULT_PAGE_MESSAGES: usize = 100;
 const MAX_PAGE_MESSAGES: usize = 1_000;
-const MAX_SEARCH_BYTES: usize = 1_000;
 /// How long a listing that has found nothing continues with further sources.
 const MAX_LISTING_TIME: Duration = Duration::from_secs(3);
 /// The time limit of a count. The console's requests end after 30 s.
@@ -61,6 +61,8 @@ pub struct Counted {
     pub is_complete: bool,
     /// The ids of the messages, or `None` for dead letters that [cannot be listed](super::Causes::can_list).
     pub ids: Option<Vec<String>>,
+    /// The conditions that the messages are known to meet.
+    pub(super) conditions: Vec<Condition>,
 }
 
 /// The conditions of a selection.
@@ -68,7 +70,7 @@ pub struct Counted {
 pub(super) struct Criteria {
     pub(super) scope: Scope,
     pub(super) state: State,
-    pub(super) search: Option<String>,
+    pub(super) conditions: Vec<Condition>,
     pub(super) cause: Option<String>,
     pub(super) ids: Option<Vec<String>>,
     pub(super) limit: Option<u64>,
@@ -79,9 +81,11 @@ pub(super) struct Criteria {
 impl Criteria {
     pub(super) async fn list(&self, components: &ServiceComponents, cursor: Option<&str>) -> Result<Page> {
         let (after, first_key) = parse_cursor(cursor)?;
-        let limit = self
-            .limit
-            .map_or(DEFAULT_PAGE_MESSAGES, |limit| limit.clamp(1, MAX_PAGE_MESSAGES as u64) as usize);
+        let limit = match self.limit {
+            None => DEFAULT_PAGE_MESSAGES,
+            Some(0) => return Ok(Page::default()),
+            Some(limit) => limit.min(MAX_PAGE_MESSAGES as u64) as usize,
+        };
         let mut query = Query { limit, ..self.query()? };
         let sources = self.sources(components, Operation::List).await?;
         let started_at = Instant::now();
@@ -95,6 +99,7 @@ impl Criteria {
             let listing = read(components, source, &query).await?;
             page.examined += listing.examined;
             page.messages = listing.messages;
+            page.is_truncated |= listing.is_truncated && listing.next.is_none();
             if let Some(position) = listing.next {
                 page.next = Some(format!("{position}:{key}"));
                 break;
@@ -123,21 +128,13 @@ impl Criteria {
 
     /// Returns whether only reading the messages can tell which are selected.
     pub(super) fn needs_reading(&self) -> bool {
-        self.search.is_some() || (self.cause.is_some() && self.ids.is_some())
+        !self.conditions.is_empty() || (self.cause.is_some() && self.ids.is_some())
     }
 
     fn query(&self) -> Result<Query> {
-        if self
-            .search
-            .as_ref()
-            .is_some_and(|text| text.is_empty() || text.len() > MAX_SEARCH_BYTES || text.contains('\0'))
-        {
-            return Err(ServiceError::Invalid(format!(
-                "a search must have 1 to {MAX_SEARCH_BYTES} bytes, and no NUL"
-            )));
-        }
+        self.conditions.iter().try_for_each(Condition::check)?;
         Ok(Query {
-            search: self.search.clone(),
+            conditions: self.conditions.clone(),
             cause: self.cause.clone(),
             ids: self.ids.as_ref().map(|ids| HashSet::from_iter(ids.iter().cloned())),
             ..Query::default()

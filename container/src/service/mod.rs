@@ -11,10 +11,11 @@
 //! | `dead_letters` | The sources of the dead messages, and the retry |
 //! | `messages` | The queues, and the sources of the other states |
 //! | `instances` | The pauses, summaries and orders that the instances exchange |
-//! | `source`, `query_locks`, `model`, `error` | One search, one page, one time limit and one error |
+//! | `source`, `condition`, `query_locks`, `model`, `error` | One predicate, one page, one time limit and one error |
 
 mod action;
 mod components;
+pub mod condition;
 mod criteria;
 pub mod dead_letters;
 mod error;
@@ -26,7 +27,7 @@ mod lifecycle;
 pub mod messages;
 pub(crate) mod model;
 mod query_locks;
-mod selection;
+pub(crate) mod selection;
 pub mod source;
 
 pub use self::action::Action;

@@ -101,6 +101,8 @@ pub struct Page {
     /// The cursor of the next page, or `None` on the last. Start again after an action, which can move the remaining messages
     /// to earlier pages.
     pub next: Option<String>,
+    /// Whether the broker may have more messages than it shows. ActiveMQ shows the first 400.
+    pub is_truncated: bool,
 }
 
 /// A message that has not been handled.

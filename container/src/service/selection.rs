@@ -1,15 +1,24 @@
 //! The one way to choose messages, for reading and for every action.
 
+use std::collections::HashSet;
 use std::sync::Weak;
+
+use easy_ext::ext;
+use serde::Serialize;
 
 use super::action::Action;
 use super::components::ServiceComponents;
+use super::condition::Condition;
 use super::criteria::{Counted, Criteria, Scope};
 use super::dead_letters::{Causes, Edit};
 use super::error::{Result, ServiceError};
 use super::model::{Operation, Page, QueuedMessage, State};
 
-/// Some messages of a listener or a queue in one [`State`]. Its conditions add up, and without any it has all of them.
+/// Some messages of a listener or a queue in one [`State`].
+///
+/// A message is selected if it meets every condition, so the order of the conditions does not
+/// matter. The smallest [limit](Self::limit) applies last. A selection without conditions has all
+/// messages in its state.
 ///
 /// Everything works on PostgreSQL. Where another broker cannot do something, the error is [`ServiceError::Refused`] and says
 /// why. So that operators never hold up the service, each process runs one of their queries at a time on its databases,
@@ -19,7 +28,8 @@ use super::model::{Operation, Page, QueuedMessage, State};
 /// use corriere::service::{Service, ServiceError, State};
 ///
 /// async fn remove_flood(service: &Service) -> Result<(), ServiceError> {
-///     let flood = service.listener("on_email")?.messages(State::Waiting).search("acme.example");
+///     let waiting = service.listener("on_email")?.messages(State::Waiting);
+///     let flood = waiting.field("/customer", "shop-42");
 ///     let counted = flood.count().await?;
 ///     println!("deleting {} messages", counted.messages);
 ///     flood.only(counted).delete().await?;
@@ -40,7 +50,7 @@ impl Selection {
             criteria: Criteria {
                 scope,
                 state,
-                search: None,
+                conditions: Vec::new(),
                 cause: None,
                 ids: None,
                 limit: None,
@@ -49,51 +59,95 @@ impl Selection {
         }
     }
 
-    /// Keeps the messages that have `text` as their message id or their group, or in their payload, in the same case. The
-    /// text must have 1 to 1,000 bytes.
-    pub fn search(mut self, text: impl Into<String>) -> Self {
-        self.criteria.search = Some(text.into());
-        self
+    /// Keeps the messages whose group is exactly `group`.
+    pub fn group(self, group: impl Into<String>) -> Self {
+        self.matching(Condition::Group(group.into()))
+    }
+
+    /// Keeps the messages whose property `name` is exactly `text`. A property of another type is
+    /// compared as text, such as `"42"` or `"true"`.
+    pub fn property(self, name: impl Into<String>, text: impl Into<String>) -> Self {
+        self.matching(Condition::Property { name: name.into(), text: text.into() })
+    }
+
+    /// Keeps the messages whose JSON payload has exactly `value` at `pointer`.
+    ///
+    /// `pointer` is a JSON Pointer (RFC 6901), such as `/customer/id` or `/items/0/sku`. `value`
+    /// must serialise to a string, a number, a boolean or null. Otherwise each use of the selection
+    /// fails with [`ServiceError::Invalid`].
+    ///
+    /// Numbers are compared digit by digit, so `42` equals neither `42.0` nor `"42"`. A missing
+    /// field does not equal null. A payload that is not JSON never matches.
+    pub fn field(self, pointer: impl Into<String>, value: impl Serialize) -> Self {
+        // An empty text is not JSON, so a value that cannot be serialised is rejected later.
+        let json = serde_json::to_string(&value).unwrap_or_default();
+        self.matching(Condition::Field { pointer: pointer.into(), json })
+    }
+
+    /// Keeps the messages that have `text` anywhere in their payload, or as their message id or
+    /// their group. The search is case-sensitive. The text must have 1 to 1,000 bytes.
+    ///
+    /// A search for `shop-42` also finds `shop-420`. To delete one customer's messages, use
+    /// [`Self::field`], [`Self::property`] or [`Self::group`].
+    pub fn search(self, text: impl Into<String>) -> Self {
+        self.matching(Condition::Search(text.into()))
     }
 
     /// Keeps the messages whose last error has this [`cause`](super::CauseGroup::cause): its first line, with `#` in the
     /// place of each number or id.
     pub fn cause(mut self, cause: impl Into<String>) -> Self {
-        self.criteria.cause = Some(cause.into());
+        let cause = cause.into();
+        if self.criteria.cause.as_ref().is_some_and(|earlier| *earlier != cause) {
+            // No message has two causes.
+            self.criteria.ids = Some(Vec::new());
+        }
+        self.criteria.cause = Some(cause);
         self
     }
 
     /// Keeps the messages with these [`QueuedMessage::id`]s.
     pub fn ids(mut self, ids: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        self.criteria.ids = Some(ids.into_iter().map(Into::into).collect());
-        self
-    }
-
-    /// Keeps only the oldest `limit` messages, or makes a page this long. By default, a page has 100, and never more than 1,000.
-    /// Retries that wait in several places are ordered within the broker, the data source and each instance.
-    pub fn limit(mut self, limit: u64) -> Self {
-        self.criteria.limit = Some(limit);
-        self
-    }
-
-    /// Keeps only the messages that [`Self::count`] has found, so that an action touches nothing that has arrived since.
-    /// If dead letters cannot be listed, it keeps that many of the oldest.
-    pub fn only(self, counted: Counted) -> Self {
-        match counted.ids {
-            Some(ids) => {
-                let mut selection =
-                    Self::new(self.components, self.criteria.scope, self.criteria.state).ids(ids);
-                selection.criteria.is_counted = true;
-                selection
-            }
-            None => self.limit(counted.messages),
+        let mut ids = Vec::from_iter(ids.into_iter().map(Into::into));
+        if let Some(earlier) = &self.criteria.ids {
+            let earlier: HashSet<&String> = earlier.iter().collect();
+            ids.retain(|id| earlier.contains(id));
         }
+        self.criteria.ids = Some(ids);
+        self
     }
 
-    /// Returns the first page. A search examines up to 50,000 messages for it on PostgreSQL, and 10,000 elsewhere.
+    /// Keeps only the oldest `limit` of the messages that meet all conditions. Of several limits,
+    /// the smallest applies.
+    ///
+    /// For [`Self::list`], the limit is the length of a page. By default, a page has 100 messages,
+    /// and it never has more than 1,000. Retries that wait in several places are ordered within the
+    /// broker, the data source and each instance.
+    pub fn limit(mut self, limit: u64) -> Self {
+        self.criteria.limit = Some(self.criteria.limit.map_or(limit, |earlier| earlier.min(limit)));
+        self
+    }
+
+    /// Keeps only the messages that [`Self::count`] has found.
+    ///
+    /// An action then spares whatever has arrived since the count. That includes a message that has
+    /// replaced a counted one. If dead letters cannot be listed, this keeps the counted number of
+    /// the oldest letters.
+    pub fn only(mut self, counted: Counted) -> Self {
+        let Some(ids) = counted.ids else {
+            return self.limit(counted.messages);
+        };
+
+        // The count has checked these conditions, so an action need not read a flood a second time.
+        self.criteria.conditions.retain(|condition| !counted.conditions.contains(condition));
+        self.criteria.is_counted = true;
+        self.ids(ids)
+    }
+
+    /// Returns the first page. Up to 10,000 messages are examined for a page, or 50,000 in a
+    /// [search](Self::search) on PostgreSQL.
     ///
     /// # Errors
-    /// Fails if the listener or the queue is unknown, the search is invalid, the broker cannot list these messages, or the
+    /// Fails if the listener or the queue is unknown, a condition is invalid, the broker cannot list these messages, or the
     /// broker or the database does not answer within a minute.
     pub async fn list(&self) -> Result<Page> {
         self.criteria.list(&*ServiceComponents::of(&self.components)?, None).await
@@ -128,18 +182,23 @@ impl Selection {
     /// See [`Self::list`].
     pub async fn count(&self) -> Result<Counted> {
         let components = ServiceComponents::of(&self.components)?;
-        let Criteria { state, search, cause, ids, limit, .. } = &self.criteria;
-        if *state == State::Dead && search.is_none() && cause.is_none() && ids.is_none() {
+        let Criteria { state, conditions, cause, ids, limit, .. } = &self.criteria;
+        if *state == State::Dead && conditions.is_empty() && cause.is_none() && ids.is_none() {
             let listener = self.criteria.listener(&components).await?;
             if components.letters.listed(&listener).await?.is_err() {
                 let messages =
                     components.letters.causes(&listener).await?.messages.min(limit.unwrap_or(u64::MAX));
-                return Ok(Counted { messages, is_complete: true, ids: None });
+                return Ok(Counted { messages, is_complete: true, ids: None, conditions: Vec::new() });
             }
         }
         let sources = self.criteria.sources(&components, Operation::List).await?;
         let (ids, is_complete) = self.criteria.count(&components, &sources).await?;
-        Ok(Counted { messages: ids.len() as u64, is_complete, ids: Some(ids) })
+        Ok(Counted {
+            messages: ids.len() as u64,
+            is_complete,
+            ids: Some(ids),
+            conditions: conditions.clone(),
+        })
     }
 
     /// Counts all dead letters of the listener, groups them by cause, and says what can be done with them.
@@ -148,7 +207,8 @@ impl Selection {
     /// examines up to 200,000.
     ///
     /// # Errors
-    /// Returns [`ServiceError::Refused`] unless the state is [`State::Dead`]. See also [`Self::list`].
+    /// Returns [`ServiceError::Refused`] if the selection has a condition or a limit, or if its
+    /// state is not [`State::Dead`]. See also [`Self::list`].
     pub async fn causes(&self) -> Result<Causes> {
         let components = ServiceComponents::of(&self.components)?;
         components.letters.causes(&self.listener_of_letters(&components).await?).await
@@ -204,12 +264,27 @@ impl Selection {
     }
 
     async fn listener_of_letters(&self, components: &ServiceComponents) -> Result<String> {
-        let Criteria { scope, state, .. } = &self.criteria;
+        let Criteria { scope, state, conditions, cause, ids, limit, .. } = &self.criteria;
         if *state != State::Dead {
             return Err(ServiceError::Refused(format!(
                 "only dead letters are grouped by cause, and not the {state} messages of {scope}"
             )));
         }
+        if !conditions.is_empty() || cause.is_some() || ids.is_some() || limit.is_some() {
+            return Err(ServiceError::Refused(format!(
+                "`causes` groups all dead letters of {scope}, and takes no condition; use `count`"
+            )));
+        }
         self.criteria.listener(components).await
+    }
+}
+
+/// The methods of [`Selection`] that only Corriere's own crates call.
+#[ext(SelectionInternals)]
+pub impl Selection {
+    /// Keeps the messages that meet `condition`.
+    fn matching(mut self, condition: Condition) -> Self {
+        self.criteria.conditions.push(condition);
+        self
     }
 }

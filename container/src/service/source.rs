@@ -5,15 +5,16 @@ use std::fmt::Debug;
 
 use anyhow::Result;
 use async_trait::async_trait;
-use corriere_core::{Body, Message, dead_letter};
+use corriere_core::dead_letter;
 use serde::{Deserialize, Serialize};
 
+use super::condition::Condition;
 use super::model::{Operation, QueuedMessage};
 
 /// The size of the messages at which a page ends early.
 pub const MAX_PAGE_BYTES: usize = 32 << 20;
 /// The most messages that one page examines in this process.
-pub(super) const MAX_EXAMINED_MESSAGES: u64 = 10_000;
+pub const MAX_EXAMINED_MESSAGES: u64 = 10_000;
 /// The most messages that one page of a count, or of a search for ids, examines. A broker can only be browsed from the start,
 /// so these queries should need few pages.
 const MAX_SCANNED_MESSAGES: u64 = 100_000;
@@ -43,9 +44,10 @@ pub trait Source: Debug + Send + Sync {
 
 /// A request for a page. A message must meet all of its conditions.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Query {
-    /// A message id, a group, or a part of the payload. Never empty.
-    pub search: Option<String>,
+    /// The conditions on a message's content.
+    pub conditions: Vec<Condition>,
     /// The last error, with `#` in the place of each number or id.
     pub cause: Option<String>,
     /// The [`QueuedMessage::id`]s to choose from, or `None` for any.
@@ -60,23 +62,20 @@ pub struct Query {
 
 impl Query {
     /// Returns whether the last error of `message` has the query's cause. Returns `true` if the query names no cause.
-    #[must_use]
-    pub fn has_cause_of(&self, message: &QueuedMessage) -> bool {
+    fn has_cause_of(&self, message: &QueuedMessage) -> bool {
         let error = message.last_error.as_deref().unwrap_or_default();
         self.cause.as_ref().is_none_or(|cause| dead_letter::mask_ids(error) == *cause)
     }
 
     /// Returns whether `message` meets all conditions.
-    #[must_use]
-    pub fn selects(&self, message: &QueuedMessage) -> bool {
+    fn selects(&self, message: &QueuedMessage) -> bool {
         self.ids.as_ref().is_none_or(|ids| ids.contains(&message.id))
-            && self.search.as_ref().is_none_or(|text| is_found_by(&message.message, text))
+            && self.conditions.iter().all(|condition| condition.matches(&message.message))
             && self.has_cause_of(message)
     }
 
     /// Returns the selected ids above [`Self::after`] in ascending order, for a source whose ids are its positions.
-    #[must_use]
-    pub fn row_ids(&self) -> Option<Vec<u64>> {
+    pub(super) fn row_ids(&self) -> Option<Vec<u64>> {
         let mut ids = row_ids(self.ids.as_ref()?);
         ids.retain(|id| *id > self.after);
         ids.sort_unstable();
@@ -85,7 +84,7 @@ impl Query {
 }
 
 /// Returns those of `ids` that can be the ids of rows.
-pub fn row_ids<'a>(ids: impl IntoIterator<Item = &'a String>) -> Vec<u64> {
+pub(super) fn row_ids<'a>(ids: impl IntoIterator<Item = &'a String>) -> Vec<u64> {
     ids.into_iter().filter_map(|id| id.parse::<i64>().ok()?.try_into().ok()).collect()
 }
 
@@ -105,7 +104,8 @@ pub struct Listing {
 }
 
 /// Answers a query from messages that this process reads one by one.
-pub(super) struct ListingBuilder<'a> {
+#[derive(Debug)]
+pub struct ListingBuilder<'a> {
     query: &'a Query,
     listing: Listing,
     free_bytes: usize,
@@ -113,12 +113,14 @@ pub(super) struct ListingBuilder<'a> {
 }
 
 impl<'a> ListingBuilder<'a> {
-    pub(super) fn new(query: &'a Query, max_bytes: usize) -> Self {
+    /// Begins a page, which ends early when its messages have `max_bytes`.
+    #[must_use]
+    pub fn new(query: &'a Query, max_bytes: usize) -> Self {
         Self { query, listing: Listing::default(), free_bytes: max_bytes, last_position: query.after }
     }
 
     /// Examines the message at `position`. Returns `false` if the page is complete without it.
-    pub(super) fn examine(&mut self, position: u64, message: QueuedMessage) -> bool {
+    pub fn examine(&mut self, position: u64, message: QueuedMessage) -> bool {
         if position <= self.query.after {
             return true;
         }
@@ -146,7 +148,9 @@ impl<'a> ListingBuilder<'a> {
             || self.listing.examined >= max_examined
     }
 
-    pub(super) fn finish(self) -> Listing {
+    /// Returns the page.
+    #[must_use]
+    pub fn finish(self) -> Listing {
         self.listing
     }
 }
@@ -159,19 +163,6 @@ pub(super) fn select_by_ids(ids: &[String]) -> String {
 
 pub(super) fn selector_literal(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
-}
-
-/// Returns whether `text` is the id or the group of `message`, or a part of its payload.
-#[must_use]
-pub fn is_found_by(message: &Message, text: &str) -> bool {
-    let is_in_payload = match message.body() {
-        Body::Text(Some(payload)) => payload.contains(text),
-        Body::Bytes(payload) => String::from_utf8_lossy(payload.as_bytes()).contains(text),
-        _ => false,
-    };
-    is_in_payload
-        || message.group_id() == Some(text)
-        || message.headers().jms_message_id().as_deref() == Some(text)
 }
 
 /// What answers a query.

@@ -1,5 +1,7 @@
 //! Lets an operator search and change the messages of a queue.
 
+use std::fmt;
+
 use corriere_core::provider::ProviderError;
 use corriere_core::{DiscardReason, Message, Timestamp};
 use sqlx::FromRow;
@@ -21,11 +23,48 @@ pub struct Selection {
     pub state: &'static str,
 }
 
+/// The id by which an operator names a message.
+///
+/// A message that replaces another can inherit its position in the queue. The position alone would
+/// then let an action touch a message that the operator has never seen.
+#[derive(Clone, Copy, Debug)]
+pub struct RowId {
+    /// The column `id`, which orders the queue.
+    pub position: i64,
+    /// The column `revision`, if the message has inherited its position.
+    revision: Option<i64>,
+}
+
+impl RowId {
+    /// Parses the forms `17` and `17.20`.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let Some((position, revision)) = text.split_once('.') else {
+            return Some(Self { position: text.parse().ok()?, revision: None });
+        };
+        Some(Self { position: position.parse().ok()?, revision: Some(revision.parse().ok()?) })
+    }
+
+    fn from_row(row: &PgRow) -> Result<Self, Failure> {
+        let (position, revision) = FromRow::from_row(row)?;
+        Ok(Self { position, revision })
+    }
+}
+
+impl fmt::Display for RowId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.revision {
+            Some(revision) => write!(f, "{}.{revision}", self.position),
+            None => write!(f, "{}", self.position),
+        }
+    }
+}
+
 /// A stored message.
 #[derive(Debug)]
 pub struct MessageRow {
     /// The row's id.
-    pub id: i64,
+    pub id: RowId,
     /// The number of failed attempts.
     pub failures: u32,
     /// The error of the last failed attempt.
@@ -37,7 +76,7 @@ pub struct MessageRow {
 }
 
 impl Selection {
-    /// Returns the ids above `after` that match, the number of examined messages, and where to continue. It stops at
+    /// Returns the positions above `after` that match, the number of examined messages, and where to continue. It stops at
     /// `limit` matches, or when their payloads have `max_bytes`.
     pub async fn search(
         &self,
@@ -50,45 +89,64 @@ impl Selection {
         self.fetch(statement.bind(text).bind(after).bind(limit).bind(max_bytes)).await
     }
 
-    /// Returns the first `limit` ids above `after`, without reading any payload.
-    pub async fn ids(&self, after: i64, limit: i32) -> Result<Vec<i64>, ProviderError> {
+    /// Returns the first `limit` ids above `after`, and where to continue. It reads no payload.
+    pub async fn ids(&self, after: i64, limit: i32) -> Result<(Vec<RowId>, Option<i64>), ProviderError> {
         let statement = self.statement("SELECT corriere.queue_in_state($1, $2, $3, $4)");
-        let (ids,) = self.fetch(statement.bind(after).bind(limit)).await?;
-        Ok(ids)
+        let (positions,): (Vec<i64>,) = self.fetch(statement.bind(after).bind(limit)).await?;
+        let is_full = positions.len() >= limit.unsigned_abs() as usize;
+        let next = if is_full { positions.last().copied() } else { None };
+
+        let database = &self.queues.instance().database;
+        let statement = database.statement("SELECT * FROM corriere.queue_revisions($1)");
+        Ok((self.fetch_all(statement.bind(positions), RowId::from_row).await?, next))
     }
 
-    /// Returns the messages among `ids` that are still in the queue.
-    pub async fn read(&self, ids: &[i64]) -> Result<Vec<MessageRow>, ProviderError> {
+    /// Returns the messages at `positions` that are still in the queue.
+    pub async fn read(&self, positions: &[i64]) -> Result<Vec<MessageRow>, ProviderError> {
         let statement = self.statement(
-            "SELECT id, failures, last_error, (extract(epoch FROM due_at) * 1000)::bigint, headers, body \
+            "SELECT id, CASE WHEN revision > id THEN revision END, failures, last_error, \
+             (extract(epoch FROM due_at) * 1000)::bigint, headers, body \
              FROM corriere.queue_read($3), corriere.queue_held_up(now()) AS held_up \
              WHERE queue = $1 AND corriere.queue_shown_state(state, delayed_as, due_at, consumer = ANY (held_up)) = $2",
         );
-        let rows = self.queues.instance().database.fetch_all(statement.bind(ids)).await;
-        rows.and_then(|rows| rows.iter().map(message_row).collect())
-            .map_err(|failure| self.queues.error(failure))
+        self.fetch_all(statement.bind(positions), message_row).await
     }
 
     /// Ends the delays of the messages among `ids` that are not about to run, and returns their number.
-    pub async fn run_now(&self, ids: &[i64]) -> Result<u64, ProviderError> {
-        let (count,): (i64,) =
-            self.fetch(self.statement("SELECT corriere.queue_run_now($1, $2, $3)").bind(ids)).await?;
+    pub async fn run_now(&self, ids: &[RowId]) -> Result<u64, ProviderError> {
+        let count = self.change("SELECT corriere.queue_run_now($1, $2, $3, $4)", ids).await?;
         self.queues.instance().announce_returns();
         Ok(count.unsigned_abs())
     }
 
     /// Deletes the messages among `ids` that are not about to run, and returns their number.
-    pub async fn delete(&self, ids: &[i64]) -> Result<u64, ProviderError> {
-        let (count,): (i64,) =
-            self.fetch(self.statement("SELECT corriere.queue_delete($1, $2, $3)").bind(ids)).await?;
+    pub async fn delete(&self, ids: &[RowId]) -> Result<u64, ProviderError> {
+        let count = self.change("SELECT corriere.queue_delete($1, $2, $3, $4)", ids).await?;
         report_discarded(DiscardReason::Purged, &self.queue, count);
         // The groups of the deleted messages can continue.
         self.queues.instance().announce_returns();
         Ok(count.unsigned_abs())
     }
 
+    /// Calls a routine that changes the messages with `ids`, and returns their number.
+    async fn change(&self, sql: &'static str, ids: &[RowId]) -> Result<i64, ProviderError> {
+        let positions = Vec::from_iter(ids.iter().map(|id| id.position));
+        let revisions = Vec::from_iter(ids.iter().filter_map(|id| id.revision));
+        let (count,) = self.fetch(self.statement(sql).bind(positions).bind(revisions)).await?;
+        Ok(count)
+    }
+
     fn statement(&self, sql: &'static str) -> Statement {
         self.queues.instance().database.statement(sql).bind(&self.queue).bind(self.state)
+    }
+
+    async fn fetch_all<T>(
+        &self,
+        statement: Statement,
+        convert: fn(&PgRow) -> Result<T, Failure>,
+    ) -> Result<Vec<T>, ProviderError> {
+        let rows = self.queues.instance().database.fetch_all(statement).await;
+        rows.and_then(|rows| rows.iter().map(convert).collect()).map_err(|failure| self.queues.error(failure))
     }
 
     async fn fetch<T: for<'r> FromRow<'r, PgRow>>(&self, statement: Statement) -> Result<T, ProviderError> {
@@ -98,10 +156,16 @@ impl Selection {
 }
 
 fn message_row(row: &PgRow) -> Result<MessageRow, Failure> {
-    let (id, failures, last_error, due_ms): (i64, i32, Option<String>, Option<i64>) = FromRow::from_row(row)?;
+    let (position, revision, failures, last_error, due_ms): (
+        i64,
+        Option<i64>,
+        i32,
+        Option<String>,
+        Option<i64>,
+    ) = FromRow::from_row(row)?;
     let stored = stored(row)?;
     Ok(MessageRow {
-        id,
+        id: RowId { position, revision },
         failures: failures.unsigned_abs(),
         last_error,
         due_at: due_ms.map(|millis| Timestamp(millis.unsigned_abs())),

@@ -14,6 +14,7 @@ use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
 use corriere_tests::databases::Database;
 use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::log_capture::LogCapture;
+use serde_json::json;
 use sqlx::{AnyPool, AssertSqlSafe, Executor};
 
 use super::brokers::with_database_url;
@@ -366,5 +367,32 @@ async fn shared_limit_needs_a_data_source() {
         let error =
             Application::without_config().listeners([listener]).start().await.unwrap_err().to_string();
         assert!(error.contains("[data_sources.NAME]"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn instance_refuses_a_condition_of_a_newer_release() {
+    let directory = tempfile::tempdir().unwrap();
+    let service = Deployment::new(format!("sqlite:{}/service.db", directory.path().display()));
+    let worker = service.start(&[]).await;
+    let recipient = worker.service().instances().await.unwrap().remove(0).id;
+    let pool: AnyPool = worker.bean("db").unwrap();
+
+    for (condition, expected) in [("group", "result"), ("pattern", "refused")] {
+        let query =
+            json!({ "conditions": [{ condition: "shop-42" }], "after": 0, "limit": 1, "is_count": true });
+        let command = json!({ "select_retries": { "listener": "work", "query": query } });
+        let order = json!({ "id": condition, "recipient": recipient, "command": command });
+        let insert = sqlx::query("INSERT INTO corriere_service VALUES ('order', ?, 1, ?, ?)");
+        insert.bind(condition).bind(order.to_string()).bind(i64::MAX).execute(&pool).await.unwrap();
+
+        let select = "SELECT 1 FROM corriere_service WHERE kind = 'reply' AND name = ? AND instr(content, ?)";
+        let reply = || sqlx::query(select).bind(condition).bind(expected).fetch_optional(&pool);
+        or_timeout(async {
+            while reply().await.unwrap().is_none() {
+                tokio::time::sleep(secs(1) / 20).await;
+            }
+        })
+        .await;
     }
 }

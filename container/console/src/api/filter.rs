@@ -5,7 +5,7 @@
 use std::fmt::{self, Write};
 use std::time::{Duration, Instant};
 
-use corriere_container::service::source::is_found_by;
+use corriere_container::service::condition::Condition;
 use corriere_container::service::{Counted, QueuedMessage, Selection, State};
 use corriere_core::Message;
 use serde::Deserialize;
@@ -117,7 +117,7 @@ impl<'a> Selected<'a> {
             ViewedPage { messages: Vec::new(), views: Vec::new(), examined: page.examined, next: page.next };
         for queued in page.messages {
             let view = viewer.view(&queued.message).await;
-            if self.search_in_views.as_ref().is_none_or(|text| is_found_by(&view, text)) {
+            if self.search_in_views.as_ref().is_none_or(|text| Condition::Search(text.clone()).matches(&view)) {
                 viewed.messages.push(queued);
                 viewed.views.push(view);
             }

@@ -258,7 +258,7 @@ impl Member {
         stop: &CancellationToken,
     ) -> Result<Option<Value>> {
         let Some(store) = &self.store else { return Ok(None) };
-        Order::new(instance.to_owned(), command).send(&**store, report, stop).await
+        Order::new(instance.to_owned(), &command).send(&**store, report, stop).await
     }
 
     /// Reads the pauses, and applies those that have begun or ended.
@@ -330,8 +330,14 @@ impl Member {
 
     async fn carry_out(self: Arc<Self>, store: Arc<dyn ServiceStore>, order: Order, stop: CancellationToken) {
         let (progress, reported) = watch::channel(Value::Null);
-        let work = self.execute(order.command, progress, stop);
-        if let Err(error) = orders::answer(&*store, &order.id, reported, work).await {
+        let answered = match serde_json::from_value(order.command) {
+            Ok(command) => {
+                let work = self.execute(command, progress, stop);
+                orders::answer(&*store, &order.id, reported, work).await
+            }
+            Err(_) => orders::refuse(&*store, &order.id).await,
+        };
+        if let Err(error) = answered {
             tracing::warn!(%error, "cannot answer another instance");
         }
     }
@@ -350,7 +356,7 @@ impl Member {
                 Some(retries) => retries.execute(&listener, request, progress, stop).await,
                 None => Value::Null,
             },
-            Command::ListRetries { listener, query } => {
+            Command::SelectRetries { listener, query } => {
                 let Ok(container) = self.listeners.get(&listener) else { return Value::Null };
                 json!(local_retries::list(&container, &query).await)
             }

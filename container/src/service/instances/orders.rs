@@ -6,10 +6,10 @@
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use corriere_core::ConnectionId;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -26,7 +26,8 @@ pub(super) struct Order {
     pub(super) id: String,
     /// The id of the instance that is to carry it out.
     pub(super) recipient: String,
-    pub(super) command: Command,
+    /// The [`Command`]. It is decoded later, so that another release can refuse an unknown one.
+    pub(super) command: Value,
 }
 
 /// What an instance can be asked to do. `listener` is the id in that instance, whose release may have renamed it.
@@ -38,7 +39,7 @@ pub(in crate::service) enum Command {
     /// Retries dead letters. The request, the progress and the answer are those of the [`RetryExecutor`](super::RetryExecutor).
     RetryDeadLetters { listener: String, request: Value },
     /// Lists the retries in the instance's memory. The answer is an `EncodedListing`.
-    ListRetries { listener: String, query: Query },
+    SelectRetries { listener: String, query: Query },
     /// Applies `operation` to retries in the instance's memory. The answer is the number that were changed.
     ChangeRetries { listener: String, operation: Operation, ids: Vec<String> },
     /// Stops an action. The answer says whether the instance knows the action.
@@ -50,11 +51,13 @@ pub(in crate::service) enum Command {
 enum Reply {
     Progress(Value),
     Result(Value),
+    /// The recipient does not understand the command.
+    Refused,
 }
 
 impl Order {
-    pub(super) fn new(recipient: String, command: Command) -> Self {
-        Self { id: ConnectionId::unique().to_string(), recipient, command }
+    pub(super) fn new(recipient: String, command: &Command) -> Self {
+        Self { id: ConnectionId::unique().to_string(), recipient, command: json!(command) }
     }
 
     /// Sends the order and returns the recipient's result, also after `stop` has been cancelled. Returns `None` if the
@@ -91,6 +94,10 @@ impl Order {
                 match serde_json::from_str(&reply)? {
                     Reply::Progress(progress) => report(progress),
                     Reply::Result(result) => return Ok(Some(result)),
+                    Reply::Refused => bail!(
+                        "the instance that runs the listener has another release of Corriere, and \
+                         cannot carry out this request; try again after the deployment"
+                    ),
                 }
             }
         };
@@ -99,6 +106,11 @@ impl Order {
         _ = store.remove(EntryKind::Order, &self.id).await;
         result
     }
+}
+
+/// Answers the order `id` with a refusal.
+pub(super) async fn refuse(store: &dyn ServiceStore, id: &str) -> Result<()> {
+    store.put(EntryKind::Reply, id, &serde_json::to_string(&Reply::Refused)?, Some(LIFETIME)).await
 }
 
 /// Runs `work` for the order `id` unless that has been answered before, and publishes its progress and its result.

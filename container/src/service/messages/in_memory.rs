@@ -54,7 +54,7 @@ impl Source for InMemory {
     }
 
     async fn list(&self, query: &Query) -> Result<Listing> {
-        let command = Command::ListRetries { listener: self.listener.clone(), query: query.clone() };
+        let command = Command::SelectRetries { listener: self.listener.clone(), query: query.clone() };
         let listing: Option<EncodedListing> = self.member.ask(&self.instance_id, command).await?;
         Ok(listing.unwrap_or_default().decode(&self.instance_name))
     }

@@ -168,6 +168,15 @@ BEGIN
     );
 END $$;
 
+-- Returns those of `p_ids` that still exist. A message that has inherited its id from the one that
+-- it replaced also has its revision, which tells the two apart.
+CREATE OR REPLACE FUNCTION corriere.queue_revisions(p_ids bigint[])
+RETURNS TABLE (row_id bigint, row_revision bigint) LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN QUERY SELECT id, CASE WHEN revision > id THEN revision END FROM corriere.queue_messages
+    WHERE id = ANY (p_ids) ORDER BY id;
+END $$;
+
 -- Finds up to `p_limit` messages or `p_max_bytes` that have `p_search` as their id or group, or in their payload. It examines
 -- up to 50,000 or 256 MiB. `next` is the last id that it has examined, if there are more.
 CREATE OR REPLACE FUNCTION corriere.queue_search(
@@ -209,7 +218,8 @@ END $$;
 
 -- Locks and returns those of `p_ids` that are still in the queue and the shown state, and that no consumer is about to
 -- start. A consumer that waits for a retry learns of the change from its next poll, for which the margin leaves time.
-CREATE OR REPLACE FUNCTION corriere.queue_changeable(p_queue text, p_state text, p_ids bigint[])
+-- A message that has inherited its id is spared, unless its revision is among `p_revisions`.
+CREATE OR REPLACE FUNCTION corriere.queue_changeable(p_queue text, p_state text, p_ids bigint[], p_revisions bigint[])
 RETURNS bigint[] LANGUAGE plpgsql SET lock_timeout = '3s' AS $$
 DECLARE
     v_margin timestamptz;
@@ -225,6 +235,7 @@ BEGIN
         SELECT id, state, due_at FROM corriere.queue_messages
         WHERE id = ANY (p_ids) AND queue = p_queue
             AND corriere.queue_shown_state(state, delayed_as, due_at, consumer = ANY (v_held_up)) = p_state
+            AND ((revision > id) IS NOT TRUE OR revision = ANY (p_revisions))
             AND (consumer IS NULL OR consumer = ANY (v_held_up) OR due_at > v_margin)
         FOR UPDATE SKIP LOCKED
     ) AS message;
@@ -236,18 +247,20 @@ BEGIN
 END $$;
 
 -- Ends the delays of messages, and returns their number. A message that is due already keeps its place.
-CREATE OR REPLACE FUNCTION corriere.queue_run_now(p_queue text, p_state text, p_ids bigint[]) RETURNS bigint LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_run_now(p_queue text, p_state text, p_ids bigint[], p_revisions bigint[])
+RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
-    v_ids bigint[] := corriere.queue_changeable(p_queue, p_state, p_ids);
+    v_ids bigint[] := corriere.queue_changeable(p_queue, p_state, p_ids, p_revisions);
 BEGIN
     UPDATE corriere.queue_messages SET due_at = now() WHERE id = ANY (v_ids) AND due_at > now();
     RETURN cardinality(v_ids);
 END $$;
 
 -- Deletes messages, lets their groups continue, and returns their number.
-CREATE OR REPLACE FUNCTION corriere.queue_delete(p_queue text, p_state text, p_ids bigint[]) RETURNS bigint LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_delete(p_queue text, p_state text, p_ids bigint[], p_revisions bigint[])
+RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
-    v_ids bigint[] := corriere.queue_changeable(p_queue, p_state, p_ids);
+    v_ids bigint[] := corriere.queue_changeable(p_queue, p_state, p_ids, p_revisions);
     v_groups bigint[];
 BEGIN
     WITH deleted AS (DELETE FROM corriere.queue_messages WHERE id = ANY (v_ids) RETURNING group_key)

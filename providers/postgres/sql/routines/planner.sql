@@ -7,7 +7,7 @@ BEGIN
         'exists', 'fan_out', 'replace', 'drop_replaced', 'acknowledge', 'scheduled', 'cancel', 'end_delays', 'check_consumer',
         'settle', 'claim', 'unpark', 'contents', 'read', 'remove', 'purge', 'end_consumer', 'poll', 'publish_due',
         'sweep', 'recover', 'enlist', 'add_receipt', 'drop_replaced_retries',
-        'held_up', 'names', 'count', 'in_state', 'search', 'run_now', 'delete', 'demand'
+        'held_up', 'names', 'count', 'in_state', 'revisions', 'search', 'run_now', 'delete', 'demand'
     ] LOOP
         EXECUTE 'ALTER FUNCTION corriere.queue_' || v_function || ' SET plan_cache_mode = force_generic_plan '
             'SET enable_seqscan = off SET enable_bitmapscan = off SET enable_hashjoin = off SET enable_mergejoin = off '
