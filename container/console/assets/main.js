@@ -8,7 +8,7 @@ import { listenerListPage, listenerPage } from "./pages/listeners.js";
 import { messageListPage, messagePage } from "./pages/messages.js";
 import { outboxPage } from "./pages/outbox.js";
 import { sagaListPage, sagaPage } from "./pages/sagas.js";
-import { session, sum, withCode } from "./parts.js";
+import { session, sum } from "./parts.js";
 import { server, signIn } from "./shared/api.js";
 import { h } from "./shared/dom.js";
 import { duration } from "./shared/format.js";
@@ -45,7 +45,6 @@ startConsole({
     const { read_only, may_send, is_shared, instance, now } = overview;
     Object.assign(session, { isReadOnly: read_only, maySend: may_send, isShared: is_shared, instance, skew: now - Date.now() });
     showActions(overview.actions);
-    overview.problems = overview.problems.map(withCode);
   },
   identity: ({ service, instance, uptime_seconds, operator, has_token, read_only, version }) => [
     h("div.service", service),

@@ -4,16 +4,15 @@ import { path } from "./shared/api.js";
 import { h, svg } from "./shared/dom.js";
 import { dateTime, duration, number } from "./shared/format.js";
 import { pager } from "./shared/table.js";
-import { announceChange, badge, button, empty, link, notice } from "./shared/widgets.js";
+import { announceChange, badge, button, empty, link, notice, withCode } from "./shared/widgets.js";
+
+export { withCode };
 
 /** What the latest overview has said. `skew` is the lead of the service's clock over the browser's, in milliseconds. */
 export const session = { isReadOnly: false, maySend: false, isShared: false, instance: "", skew: 0 };
 
 export const sum = (items, value) => items.reduce((total, it) => total + value(it), 0);
 export const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
-
-/** Shows a text of the API, in which a pair of backticks encloses code. */
-export const withCode = (text) => text.split(/`([^`\n]*)`/).map((part, index) => (index % 2 === 1 ? h("code", part || '""') : part));
 
 /** Turns a message of the API into a sentence. */
 export const sentence = (text) => withCode(`${capitalize(text)}.`);

@@ -6,7 +6,7 @@
 import { get, signIn, signOut } from "./api.js";
 import { h, patch } from "./dom.js";
 import { compact } from "./format.js";
-import { closeDialogs, form, heading, link, notice } from "./widgets.js";
+import { closeDialogs, form, heading, link, notice, withCode } from "./widgets.js";
 
 const REFRESH_MILLIS = 2000;
 
@@ -79,7 +79,7 @@ async function openPage() {
       if (!signal.aborted && error.status === 401 && (site.canSignIn?.(error.response) ?? true)) showSignIn();
       problems = [error.message];
     }
-    if (!signal.aborted) patch(element("problems"), problems.map((problem) => notice("danger", null, problem)));
+    if (!signal.aborted) patch(element("problems"), problems.map((problem) => notice("danger", null, withCode(problem))));
   }
 
   addEventListener("datachange", () => update(true), { signal });

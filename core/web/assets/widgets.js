@@ -13,6 +13,9 @@ export const notice = (tone, title, text) => h(`div.notice.${tone}`, title && h(
 export const card = (title, tools, ...content) => h("section.card", h("header", h("h2", title), tools), content);
 export const tile = (label, value, note) => h("div.tile", h("span", label), h("strong", value), h("small", note));
 
+/** Shows a text of the API, in which a pair of backticks encloses code. */
+export const withCode = (text) => text.split(/`([^`\n]*)`/).map((part, index) => (index % 2 === 1 ? h("code", part || '""') : part));
+
 export function heading(title, subtitle, ...actions) {
   return h("header.heading", h("div", h("h1", title), h("p", subtitle)), h("div.actions", actions));
 }
@@ -41,7 +44,7 @@ export function button(label, action, style = "plain") {
       currentTarget.disabled = result instanceof Promise;
       await result;
     } catch (error) {
-      toast(error.message, "danger");
+      toast(withCode(error.message), "danger");
     }
     currentTarget.disabled = false;
   }
@@ -62,7 +65,7 @@ export function form(content, buttons, submit) {
     try {
       await submit(Object.fromEntries(new FormData(event.target)));
     } catch (error) {
-      failure.replaceChildren(notice("danger", null, error.message));
+      failure.replaceChildren(notice("danger", null, withCode(error.message)));
     }
     event.submitter.disabled = false;
   }
