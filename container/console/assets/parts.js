@@ -1,5 +1,6 @@
 // What several pages of the service's console use.
 
+import { searchLocation, withTyped } from "./conditions.js";
 import { path } from "./shared/api.js";
 import { h, svg } from "./shared/dom.js";
 import { dateTime, duration, number } from "./shared/format.js";
@@ -123,12 +124,14 @@ export function sparkline(values) {
 /** Fills a page that has nothing to show, and says what would appear. */
 export const blank = (title, ...text) => h("section.card.blank", h("h2", title), h("p", text));
 
-export function searchForm(value) {
-  const input = h("input.search", { type: "search", required: true, value, placeholder: "ID, group or text in the payload", "aria-label": "Search messages" });
+/** Creates the search box. A search keeps the exact conditions of `filter`. */
+export function searchForm(filter = {}) {
+  const input = h("input.search", { type: "search", required: true, value: filter.search, placeholder: "ID, group or text in the payload", "aria-label": "Search messages" });
   function onsubmit(event) {
     event.preventDefault();
-    if (input.value === value) announceChange();
-    else location.hash = `#/${path("messages", "search", input.value)}`;
+    const target = searchLocation(withTyped(filter, input.value));
+    if (target === location.hash) announceChange();
+    else location.hash = target;
   }
   return h("form.actions", { onsubmit }, input, h("button", "Search"));
 }

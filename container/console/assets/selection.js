@@ -1,7 +1,9 @@
 // Shows messages in any state, and acts on one or on many. A `place` has the `state`, either the `listener` or the `queue`,
-// and what can be done there. A `filter` can add a `search` or a `cause`.
+// and what can be done there. A `filter` can add a `search`, `conditions` or a `cause`. A place
+// on the search page has the `filter` to which a clicked value is added.
 
 import { nounOf, track } from "./actions.js";
+import { conditionList, hasConditions, linkValues, valueLink } from "./conditions.js";
 import { action, capitalize, errorText, relativeTime, session, withCode } from "./parts.js";
 import { exchange, get, path, request, withQuery } from "./shared/api.js";
 import { h } from "./shared/dom.js";
@@ -15,10 +17,13 @@ export const queuePlace = (queue, state) => ({ state, queue: queue.name, ...queu
 
 const scope = ({ listener, queue }) => ({ listener, queue });
 const url = (place, ...rest) => path("messages", place.state, ...rest);
+const parameters = (place, query) => ({ ...scope(place), ...query, conditions: JSON.stringify(query.conditions) });
 const begin = async (place, operation, body) => track(await request("POST", url(place, operation), { ...scope(place), ...body }));
 
 /** Reads a page. `query` is a filter with an optional `cursor`. */
-export const readPage = (place, query) => get(url(place), { ...scope(place), ...query });
+export const readPage = (place, query) => get(url(place), parameters(place, query));
+/** Counts the messages that an action would touch. `query` is a filter with an optional `limit`. */
+export const readCount = (place, query) => get(url(place, "count"), parameters(place, query));
 
 const DIALOGS = {
   "run-now": { title: "Run", confirm: "Run them now", lead: "This ends the delays of ", tail: "They keep their attempts." },
@@ -26,30 +31,46 @@ const DIALOGS = {
   delete: { title: "Delete", confirm: "Delete permanently", lead: "This deletes ", tail: "It cannot be undone.", style: "destructive" },
 };
 
+/** Warns that free text is no exact condition, and demands a confirmation of its own. */
+function freeTextWarning(search) {
+  const example = ["This also deletes messages with a value such as ", h("code", `${search}0`), ", in any field. "];
+  const advice = "To match exactly, cancel, open a message and click the value.";
+  return [
+    notice("warning", "The text can be a part of another value", [example, advice]),
+    field("I understand that longer values match too", "is_understood", { type: "checkbox", required: true }),
+  ];
+}
+
 /** Counts the selected messages, and asks before an action on them. */
 async function confirmMany(place, operation, filter) {
   const { title, confirm, lead, tail, style } = DIALOGS[operation];
-  const { count, is_complete, ids } = await get(url(place, "count"), { ...scope(place), ...filter });
+  const { count, is_complete, ids } = await readCount(place, filter);
+  if (count === 0 && !is_complete) return toast("Found none, but not every message could be searched.", "warning");
   if (count === 0) return toast(`There are no such ${nounOf(place.state)}s now.`, "warning");
+
   const isDestructive = operation === "delete";
+  // A retry of a cause or of all letters repeats its filter, so it also reaches uncounted letters.
+  const isByIds = ids != null && (operation !== "retry" || hasConditions(filter));
+  const reachesUncounted = !is_complete && !isByIds && !isDestructive;
   const spared = place.state === "waiting" ? "Retries and reminders stay, also those that are due. So does whatever arrives" : "Whatever arrives";
   ask({
     title: `${title} ${nounOf(place.state)}s`,
     content: [
-      h("p", lead, h("strong", plural(count, nounOf(place.state))), " of ", h("code", place.listener ?? place.queue), filter.search && [" that contain ", h("code", filter.search)], ". ", tail),
-      isDestructive && h("p", spared, place.state === "waiting" ? " from now on." : " from now on stays."),
-      !is_complete && h("p", isDestructive ? "These are the oldest. There may be more, so repeat this afterwards." : "There may be more, which this also reaches."),
+      h("p", lead, h("strong", plural(count, nounOf(place.state))), " of ", h("code", place.listener ?? place.queue), ". ", tail),
+      conditionList(filter),
+      operation !== "retry" && h("p", spared, place.state === "waiting" ? " from now on." : " from now on stays."),
+      !is_complete && h("p", reachesUncounted ? "There may be more, which this also reaches." : "The count is incomplete. There may be more, so repeat this afterwards."),
       ids == null && h("p", "The broker cannot list them, so the count can include the letters of other listeners. Those stay."),
       filter.cause != null && notice("danger", "Cause", withCode(filter.cause)),
+      isDestructive && filter.search != null && freeTextWarning(filter.search),
       field("Limit to the oldest (optional)", "limit", { type: "number", min: 1, placeholder: "No limit" }),
     ],
     confirm,
     style,
     submit(values) {
-      const limit = Math.min(Number(values.limit) || Infinity, is_complete || isDestructive ? count : Infinity);
-      // Only what has been counted may be deleted. A retry repeats its filter instead, because it may go to another instance.
-      if (ids != null && (isDestructive || (is_complete && filter.search))) return begin(place, operation, { ids: ids.slice(0, limit) });
-      return begin(place, operation, { ...filter, all: filter.search == null && filter.cause == null, limit: limit < Infinity ? limit : null });
+      const limit = Math.min(Number(values.limit) || Infinity, reachesUncounted ? Infinity : count);
+      if (isByIds) return begin(place, operation, { ids: ids.slice(0, limit) });
+      return begin(place, operation, { ...filter, all: !hasConditions(filter) && filter.cause == null, limit: limit < Infinity ? limit : null });
     },
   });
 }
@@ -110,6 +131,8 @@ async function inspect(place, id) {
   // A redacted or decoded body must not replace the stored one.
   const editable = found.is_body_verbatim ? found.message : { ...found.message, body: "empty" };
   const edit = () => askForEdit(editable, "You can still change its properties.", (changes) => begin(place, "retry-edited", { id, ...changes }));
+  const group = found.conditions.find((it) => it.group != null);
+
   showMessage(found.message, {
     title: capitalize(nounOf(place.state)),
     actions: [messageButtons(place, found, "primary"), isDead && [session.maySend && button("Edit", edit), button("Download", () => download(place, id))]],
@@ -117,9 +140,17 @@ async function inspect(place, id) {
       found.last_error && notice("danger", isDead ? "Cause" : "Last error", withCode(found.last_error)),
       !found.is_body_verbatim && h("p.hint", "The body is shown redacted, or decoded with its schema. The listener gets the stored one."),
       isDead && h("p.hint", "To reproduce it in a test, download it and call ", h("code", `app.replay("${place.listener}-dead-letter.json").await`), "."),
+      found.conditions.length > 0 && h("p.hint", "Click an underlined value to find the messages that have exactly that value."),
     ],
-    details: [["Due", dateTime(found.due_at)], ["Failed", dateTime(found.failed_at)], ["Attempts", found.attempts], ["Waits in", found.instance]],
+    details: [
+      ["Group", group ? valueLink(found.group, group, place.filter) : found.group],
+      ["Due", dateTime(found.due_at)],
+      ["Failed", dateTime(found.failed_at)],
+      ["Attempts", found.attempts],
+      ["Waits in", found.instance],
+    ],
   });
+  linkValues(document.querySelector("dialog:last-of-type"), found.conditions, place.filter);
 }
 
 /** Leaves out the columns that none of `rows` has a value for. */

@@ -22,6 +22,7 @@ mod error;
 mod extension;
 mod graph;
 mod instances;
+mod matching;
 mod meters;
 mod redactor;
 mod routes;

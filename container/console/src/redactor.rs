@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Body, Message};
-use serde_json::Value;
+use serde::Deserialize;
+use serde_json::Deserializer;
+use serde_json::value::RawValue;
 
 pub(crate) const MASK: &str = "[redacted]";
 
@@ -61,38 +63,45 @@ fn mask_body(names: &[String], body: &mut Body) {
     if matches!(body, Body::Empty) {
         return;
     }
-    let Some(Ok(mut value)) = bytes_of(body).map(serde_json::from_slice::<Value>) else {
-        *body = Body::text(MASK);
-        return;
-    };
-    if mask_fields(names, &mut value) {
-        *body = Body::text(value.to_string());
+    let json = text_of(body).unwrap_or_default();
+    match mask_fields(names, json) {
+        Ok(masked) if masked == json => {}
+        Ok(masked) => *body = Body::text(masked),
+        Err(_) => *body = Body::text(MASK),
     }
 }
 
-/// Masks the fields of `value` that have one of `names`, and returns whether there were any. The JSON parser has limited the
-/// depth of the recursion.
-fn mask_fields(names: &[String], value: &mut Value) -> bool {
-    let mut has_masked = false;
-    match value {
-        Value::Object(fields) => {
-            for (name, field) in fields {
-                if is_listed(names, name) {
-                    *field = MASK.into();
-                    has_masked = true;
-                } else {
-                    has_masked |= mask_fields(names, field);
-                }
-            }
+/// Masks the fields of `json` that have one of `names`. The rest is copied as text, because
+/// `serde_json::Value` would round large numbers and overlook a field that is repeated.
+fn mask_fields(names: &[String], json: &str) -> serde_json::Result<String> {
+    serde_json::from_str::<&RawValue>(json)?;
+
+    let mut masked = String::new();
+    let mut copied = 0;
+    let mut rest = json;
+    while let Some(quote) = rest.find('"') {
+        let (string, after_string) = split_first_value(&rest[quote..])?;
+        rest = after_string;
+
+        if let Some(value) = rest.trim_start().strip_prefix(':').map(str::trim_start)
+            && is_listed(names, &serde_json::from_str::<String>(string)?)
+        {
+            masked.extend([&json[copied..json.len() - value.len()], "\"", MASK, "\""]);
+            (_, rest) = split_first_value(value)?;
+            copied = json.len() - rest.len();
         }
-        Value::Array(items) => {
-            for item in items {
-                has_masked |= mask_fields(names, item);
-            }
-        }
-        _ => {}
     }
-    has_masked
+    Ok(masked + &json[copied..])
+}
+
+/// Splits `text` after the JSON value with which it begins.
+fn split_first_value(text: &str) -> serde_json::Result<(&str, &str)> {
+    let value = <&RawValue>::deserialize(&mut Deserializer::from_str(text))?;
+    Ok(text.split_at(value.get().len()))
+}
+
+pub(crate) fn text_of(body: &Body) -> Option<&str> {
+    str::from_utf8(bytes_of(body)?).ok()
 }
 
 pub(crate) fn bytes_of(body: &Body) -> Option<&[u8]> {

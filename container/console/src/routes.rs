@@ -34,6 +34,7 @@ const FILES: &[Asset] = embed!(
     "../assets",
     [
         "actions.js",
+        "conditions.js",
         "diagram.js",
         "main.js",
         "pages/dead-letters.js",

@@ -9,16 +9,17 @@ use corriere_templates::MessageConverter;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
+use crate::matching::View;
 use crate::redactor::{MASK, Redactor, bytes_of};
 
-/// The number of messages that one request of a search examines, if it has to look at their views.
-pub(crate) const SEARCHED_VIEWS: u64 = 1_000;
 const PREVIEW_BYTES: usize = 200;
 /// How many bytes of a prefix that several messages share a preview keeps: once at the start, and once before the first
 /// difference.
 const SHARED_BYTES: usize = 20;
 /// How long one request waits for a schema registry in all.
 const SCHEMA_TIMEOUT: Duration = Duration::from_secs(3);
+/// The length of the Schema Registry's framing: a marker and the schema's id.
+const FRAME_BYTES: usize = 5;
 
 /// Presents the messages of one request.
 pub(crate) struct Viewer<'a> {
@@ -38,10 +39,17 @@ impl<'a> Viewer<'a> {
     }
 
     pub(crate) async fn view(&self, message: &Message) -> Message {
+        self.examine(message).await.shown
+    }
+
+    /// Like [`Self::view`], but the result can also be matched against conditions.
+    pub(crate) async fn examine(&self, message: &Message) -> View {
         if self.is_verbatim() {
-            return message.clone();
+            return View::new(message.clone(), message.clone(), false);
         }
-        let body = match self.decode(message).await {
+
+        let lacks_schema = !self.fetch_schema(message).await;
+        let body = match self.decode(message) {
             Some(decoded) => decoded,
             // The undecodable body is masked, because a redactor that expects JSON would leave the strings in it readable.
             None if !self.redactors.is_empty() && is_framed(message.body()) => Body::text(MASK),
@@ -51,21 +59,37 @@ impl<'a> Viewer<'a> {
         let mut view = Message::new(body);
         view.headers_mut().clone_from(message.headers());
         view.properties_mut_unchecked().clone_from(message.properties());
+
+        let unredacted = view.clone();
         for redactor in self.redactors {
             redactor.apply(&mut view);
         }
-        view
+        View::new(view, unredacted, lacks_schema)
+    }
+
+    /// Returns `false` if `message` needs a schema that the registry does not deliver in time.
+    async fn fetch_schema(&self, message: &Message) -> bool {
+        match self.converter.as_ref().and_then(|converter| converter.schemas()) {
+            Some(schemas) if is_framed(message.body()) => {
+                matches!(timeout_at(self.deadline, schemas.fetch(message)).await, Ok(Ok(())))
+            }
+            _ => true,
+        }
     }
 
     /// Returns the body as JSON, if only its schema makes it readable.
-    async fn decode(&self, message: &Message) -> Option<Body> {
+    fn decode(&self, message: &Message) -> Option<Body> {
         let converter = self.converter.as_ref()?;
-        let schemas = converter.schemas()?;
-        if !is_framed(message.body()) {
+        if converter.schemas().is_none() || !is_framed(message.body()) {
             return None;
         }
-        timeout_at(self.deadline, schemas.fetch(message)).await.ok()?.ok()?;
         let value: Value = converter.decode(message).ok()?;
+
+        // Framed JSON is shown as it was written, because `Value` has rounded its large numbers.
+        let payload = bytes_of(message.body())?.get(FRAME_BYTES..).unwrap_or_default();
+        if serde_json::from_slice::<Value>(payload).is_ok_and(|written| written == value) {
+            return Some(Body::text(String::from_utf8_lossy(payload).into_owned()));
+        }
         Some(Body::text(value.to_string()))
     }
 }

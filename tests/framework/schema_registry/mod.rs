@@ -174,6 +174,37 @@ async fn console_shows_and_searches_an_avro_letter_as_json() {
     assert_eq!(serde_json::from_str::<Order>(shown).unwrap(), order());
 }
 
+/// Starts a console, and a stopped listener for which `message` waits.
+async fn console_with(url: &str, message: &Message) -> (Application, AdminClient) {
+    let listener = ListenerDef::new("idle", async |_: Order| {}).queue("orders");
+    let builder = builder(url, "").listeners([listener]).set("listener_containers.default.auto_start", false);
+    let app = with_console(builder).start().await.unwrap();
+    send(&app, "orders", message).await;
+    let client = AdminClient::console(&app);
+    (app, client)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn console_says_that_a_search_without_the_registry_is_incomplete() {
+    let (_app, client) = console_with("http://127.0.0.1:1", &framed(1, &[2])).await;
+    for path in ["messages/waiting", "messages/waiting/count"] {
+        assert_eq!(client.get(&format!("{path}?listener=idle&search=Paid"))["is_complete"], false, "{path}");
+    }
+    let delete = |request| client.call("POST messages/waiting/delete", request).0;
+    assert_eq!(delete(r#"{"listener": "idle", "search": "Paid"}"#), 409);
+    assert_eq!(delete(r#"{"listener": "idle", "conditions": [{"group": "ada"}]}"#), 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn console_keeps_the_digits_of_framed_json() {
+    let registry = StandIn::start();
+    let id =
+        registry.state().add("orders-value", serde_json::json!({ "schemaType": "JSON", "schema": "{}" }));
+    let payload = r#"{"id":36893488147419103233}"#;
+    let (_app, client) = console_with(&registry.url, &framed(id, payload.as_bytes())).await;
+    assert_eq!(client.get("messages/waiting?listener=idle")["messages"][0]["preview"], payload);
+}
+
 #[corriere::test]
 async fn test_kit_needs_no_registry_and_still_checks_what_is_sent(app: TestApp) {
     let registry = StandIn::start();

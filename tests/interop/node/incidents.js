@@ -12,6 +12,7 @@ const send = (queue, orders, fields = {}, delaySeconds = 0) => post(`${base}/sen
 const breakDown = (system) => writeFileSync(`${directory}/${system}.broken`, "");
 const repair = (system) => rmSync(`${directory}/${system}.broken`);
 const tile = (page, name) => page.locator(".tile", { hasText: name });
+const value = (name) => dialog().getByRole("link", { name, exact: true }).first();
 
 /** Returns the orders for which the workers have done `work`. */
 function done(work) {
@@ -190,22 +191,106 @@ async function runAllRetries(page) {
   await expectDone("webhooks", [...range(2000, 6), ...range(2100, 295)]);
 }
 
+async function runOnlyCountedReminders(page) {
+  const before = done("invoices");
+  await send("invoices", range(3100, 3), {}, 30 * 24 * 3600);
+  await open("Messages");
+  await row("queue://invoices").getByRole("link", { name: "3", exact: true }).click();
+  await click("Run all now");
+  await see("3 scheduled messages", dialog());
+
+  // Two of the counted reminders go, so that their number alone would reach the new reminders.
+  const colleague = await page.context().browser().newPage();
+  await colleague.goto(consoleLink);
+  await colleague.goto(page.url());
+  for (const order of [3100, 3101]) {
+    const reminder = colleague.getByRole("row").filter({ hasText: `"order":${order}` });
+    await click("Run now", reminder);
+    await reminder.waitFor({ state: "detached" });
+  }
+  await colleague.close();
+  await send("invoices", range(3200, 4), {}, 30 * 24 * 3600);
+
+  await click("Run them now");
+  assert.equal(await page.getByText(/^Released \d scheduled/).textContent(), "Released 1 scheduled message");
+  await click("Dismiss");
+  await expectDone("invoices", [...before, ...range(3100, 3)]);
+}
+
 async function removeFloodOfOneCustomer(page) {
   const before = done("payments");
   const envelope = { about: "a payment that the shop's checkout has asked for, in version 3 of the schema" };
   await pause(page, "take_payment");
-  await send("payments", range(10_000, 50), { ...envelope, customer: "ada" });
-  await send("payments", range(20_000, 2000), { ...envelope, customer: "acme" });
-  await send("payments", range(10_050, 50), { ...envelope, customer: "bob" });
-  await search(page, "acme");
+  await send("payments", range(10_000, 50), { ...envelope, customer: "shop-4" });
+  await send("payments", range(20_000, 2000), { ...envelope, customer: "shop-42" });
+  await send("payments", range(10_050, 50), { ...envelope, customer: "shop-420" });
+  await search(page, "shop-42");
+  await see("Found 2,050 messages");
   await check("web-flood-search", '"order":20024');
   await checkOnPhone("web-flood-search", page.getByRole("button", { name: "Delete all matches" }));
+
+  await click("Delete all matches");
+  await check("web-flood-by-text", "2,050 waiting messages");
+  await checkOnPhone("web-flood-by-text", page.getByLabel("longer values"));
+  await click("Delete permanently");
+  await click("Cancel");
+
+  await click(/"order":20000/);
+  await value('"shop-42"').click();
+  await see("Found 2,000 messages");
+  await page.reload();
+  await check("web-flood-exact", "Found 2,000 messages");
   await click("Delete all matches");
   await check("web-flood", "2,000 waiting messages");
+  await checkOnPhone("web-flood", dialog().getByText("/customer"));
   await click("Delete permanently");
   await see("Deleted 2,000 waiting messages");
   await resume("take_payment");
   await expectDone("payments", [...before, ...range(10_000, 100)]);
+}
+
+async function narrowDownDeadLetters(page) {
+  // The two accounts are the same floating-point number.
+  const [account, neighbour] = ["36893488147419103233", "36893488147419103234"];
+  const letters = [[account, "ada", "eu"], [account, "ada", "eu-2"], [account, "adam", "eu"], [neighbour, "ada", "eu"]];
+  const [url, token] = consoleLink.split("#token=");
+  const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" };
+  for (const [number, group, region] of letters) {
+    const payload = `{"card":"expired","from/to":[{},{"account":${number},"bank":"Banca Blu"}]}`;
+    const body = `{"destination":"payments","payload":${payload},"group":"${group}","properties":{"region":"${region}"}}`;
+    assert.ok((await fetch(`${url}/api/v1/send`, { method: "POST", headers, body })).ok);
+  }
+  await open("Dead letters");
+  await see("6 dead letters", card("take_payment"));
+  await follow("Browse");
+
+  await click(new RegExp(account.slice(-8)));
+  await check("web-values", "Click an underlined value");
+  await checkOnPhone("web-values", value(account));
+  await value(account).click();
+  await see("Found 3 among");
+  for (const [text, tally] of [["ada", "Found 2 among"], ["eu", "Found 1 among"]]) {
+    await row(/ada(?!m)/).locator("button.preview").first().click();
+    await value(text).click();
+    await see(tally);
+  }
+  await check("web-conditions", "Dead letters of take_payment");
+  await checkOnPhone("web-conditions", page.getByRole("link", { name: /^Remove.*account/ }));
+  await follow(/^Remove.*account/);
+  await see("Found 2 among");
+
+  await search(page, `  "account": ${account},`);
+  await see("Found 3 among");
+  await search(page, `"account": ${neighbour}`);
+  await see("Found 1 among");
+  await search(page, '"bank": "Banca"');
+  await check("web-no-equals", "Found 0 among");
+  await checkOnPhone("web-no-equals", page.getByRole("link", { name: /as text/ }));
+  await follow(/as text/);
+  await click("Delete all matches");
+  await page.getByLabel("longer values").check();
+  await click("Delete permanently");
+  await see("Deleted 4 dead letters");
 }
 
 async function explainLimitedQueue(page) {
@@ -261,5 +346,6 @@ async function purgeWhileOthersComeDue(page) {
 
 drive([
   seeBothWorkers, outage, longRetry, stuckWorker, runawayBacklog, findOrder, cancelReminder, findLettersOfRemovedListener,
-  runAllRetries, removeFloodOfOneCustomer, explainLimitedQueue, purgeWhileOthersComeDue,
+  runAllRetries, runOnlyCountedReminders, removeFloodOfOneCustomer, narrowDownDeadLetters,
+  explainLimitedQueue, purgeWhileOthersComeDue,
 ]);

@@ -100,7 +100,9 @@ async function watchFlow(page) {
   await click("Search");
   await see("onerror", card("Waiting in queue://receipts"));
   await isInert(card("Dead letters of charge_order"));
-  await check("search", "Found 26 among");
+  await check("search", "Found 31 messages");
+  await click("Show more");
+  await see("Found 31 among");
   await open("Listeners");
   await click("Resume");
   await waitFor("listeners/mail_receipt", (it) => it.state === "running");

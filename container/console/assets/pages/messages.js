@@ -1,8 +1,9 @@
 // The queues and their messages by state. The timer refreshes the counts, but messages are read only on request.
 
-import { addAmounts, allInstances, amount, blank, capitalize, listenerLink, listenerWithHold, pagedList, searchForm, sentence } from "../parts.js";
+import { adviceOnNoMatch, conditionList, filterOf } from "../conditions.js";
+import { addAmounts, allInstances, amount, blank, capitalize, listenerLink, listenerWithHold, pagedList, searchForm, sentence, sum } from "../parts.js";
 import { runningTable } from "../running.js";
-import { bulkButtons, deadPlace, messageTable, queuePlace, readPage } from "../selection.js";
+import { bulkButtons, deadPlace, messageTable, queuePlace, readCount, readPage } from "../selection.js";
 import { sendButton } from "../send.js";
 import { get, path } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
@@ -14,6 +15,10 @@ import { unclaimedQueues } from "./dead-letters.js";
 const STATES = ["waiting", "scheduled", "retrying", "running"];
 /** How long a search keeps reading one place without a result, before it asks whether to go on. */
 const SEARCH_MILLIS = 3000;
+const PAGE_ROWS = 25;
+/** Where the search page stops counting the matches in one place. An action counts them all. */
+const MAX_COUNTED = 10_000;
+const INCOMPLETE = "the search is incomplete, because the broker shows only its first messages or the schema registry did not answer";
 
 const queueLink = (label, queue, state) => link(label, "messages", state, queue.name);
 const post = (queue, state, operation, id) => request("POST", path("messages", state, operation), { queue: queue.name, id });
@@ -116,7 +121,7 @@ function queuePage(state, name) {
 }
 
 /** Returns everything that can hold a message, each with the reason if it cannot be searched. */
-async function placesToSearch(search) {
+async function placesToSearch(filter) {
   const [queues, summaries] = await Promise.all([get("messages"), get("causes")]);
   const ofQueue = (queue, state) => ({
     ...queuePlace(queue, state),
@@ -126,60 +131,94 @@ async function placesToSearch(search) {
   const ofListener = ({ listener }) => ({ ...deadPlace(listener), title: `Dead letters of ${listener}` });
   const live = queues.filter((it) => !it.is_dead_letter_queue).flatMap((queue) => STATES.map((state) => ofQueue(queue, state)));
   const unclaimed = unclaimedQueues(queues, summaries).map((queue) => ofQueue(queue, "waiting"));
-  return [...live, ...summaries.map(ofListener), ...unclaimed].map((place) => ({ ...place, search, rows: [], examined: 0, isOpen: !place.obstacle }));
+  return [...live, ...summaries.map(ofListener), ...unclaimed].map((place) => ({ ...place, filter, rows: [], examined: 0, isOpen: !place.obstacle }));
 }
 
 async function searchFurther(place) {
   const [deadline, before] = [Date.now() + SEARCH_MILLIS, place.rows.length];
   try {
     while (place.isOpen && place.rows.length === before && Date.now() < deadline) {
-      const { messages, examined, next } = await readPage(place, { search: place.search, cursor: place.next });
+      const { messages, examined, next, is_complete } = await readPage(place, { ...place.filter, limit: PAGE_ROWS, cursor: place.next });
       Object.assign(place, { rows: place.rows.concat(messages), examined: place.examined + examined, next, isOpen: next != null });
+      if (!is_complete) place.obstacle = INCOMPLETE;
     }
   } catch (error) {
     Object.assign(place, { obstacle: error.message, isOpen: false });
   }
 }
 
-function searchPage(text, signal) {
+/** Counts the matches of a place that has more than a page of them. */
+async function countMatches(place) {
+  if (!place.isOpen || place.rows.length < PAGE_ROWS || place.counted) return;
+  // If the count fails, the rows remain as a lower bound.
+  const counted = await readCount(place, { ...place.filter, limit: MAX_COUNTED }).catch(() => null);
+  if (counted) place.counted = { count: counted.count, is_complete: counted.is_complete && counted.count < MAX_COUNTED };
+}
+
+/** Returns the number of matches. A count can be below the rows, because it spares due retries. */
+function matchesIn({ rows, isOpen, counted }) {
+  return isOpen && counted?.count >= rows.length ? counted : { count: rows.length, is_complete: !isOpen };
+}
+
+function tally(places) {
+  const count = sum(places, (it) => matchesIn(it).count);
+  if (places.some((it) => !matchesIn(it).is_complete || it.obstacle === INCOMPLETE)) return `Found ${plural(count, "message")} so far`;
+  if (places.some((it) => it.isOpen)) return `Found ${plural(count, "message")}`;
+  return `Found ${number(count)} among ${plural(sum(places, (it) => it.examined), "message")}`;
+}
+
+function searchPage(filter, signal) {
   const results = h("div.stack", empty("Searching…"));
   let current;
 
   /** Searches the next part of each place, one at a time so that the database stays free for the listeners. */
-  async function proceed(places) {
-    for (const place of places.filter((it) => it.isOpen)) {
+  async function proceed(places, chosen = places) {
+    for (const place of chosen.filter((it) => it.isOpen)) {
       if (signal.aborted || places !== current) return;
       render(places, true);
       await searchFurther(place);
+      if (places === current) render(places, true);
+      await countMatches(place);
     }
     if (places === current) render(places, false);
   }
 
+  function resultCard(place, isSearching) {
+    const { title, rows, isOpen } = place;
+    const tools = h("div.actions", (isOpen || rows.length > 1) && bulkButtons(place, filter, " all matches"));
+    const more = !isSearching && button("Show more", () => proceed(current, [place]));
+    const footer = isOpen && h("footer", h("span", `Showing ${number(rows.length)} of ${amount(matchesIn(place))}`), more);
+    return card([title, " ", badge(amount(matchesIn(place)))], tools, messageTable(place, rows), footer);
+  }
+
   function render(places, isSearching) {
-    const [found, open, skipped] = [places.filter((it) => it.rows.length > 0), places.filter((it) => it.isOpen), places.filter((it) => it.obstacle)];
-    const examined = places.reduce((total, it) => total + it.examined, 0);
-    const tally = `Found ${number(found.flatMap((it) => it.rows).length)} among ${plural(examined, "message")}`;
-    const gaps = skipped.length > 0 && " Some places could not be searched; see below.";
+    const found = places.filter((it) => it.rows.length > 0);
+    const open = places.filter((it) => !matchesIn(it).is_complete);
+    const skipped = places.filter((it) => it.obstacle);
+    const advice = found.length === 0 && adviceOnNoMatch(filter);
+    const gaps = skipped.length > 0 && " Some places could not be searched completely; see below.";
     const rest = open.length > 0 ? `There are more to search: ${open.map((it) => it.title).join("; ")}.` : "A message that has been handled is not kept.";
     const obstacles = [...Map.groupBy(skipped, (it) => it.obstacle)].map(([reason, all]) => explain(reason, all.map((it) => it.title)));
+    const further = open.length > 0 && button("Search further", () => proceed(places, open), "primary");
+
     patch(
       results,
-      isSearching ? card("Searching…") : card(tally, open.length > 0 && button("Search further", () => proceed(places), "primary"), h("p.padded.muted", rest, gaps)),
-      found.map((it) => card(it.title, h("div.actions", (it.isOpen || it.rows.length > 1) && bulkButtons(it, { search: text }, " all matches")), messageTable(it, it.rows))),
+      isSearching ? card("Searching…") : card(tally(places), further, h("p.padded.muted", rest, gaps), advice && h("p.padded", advice)),
+      found.map((it) => resultCard(it, isSearching)),
       skipped.length > 0 && card("Not searched", null, h("div.padded", obstacles)),
     );
   }
 
   return {
-    content: [heading("Search", link("← All queues", "messages"), searchForm(text)), results],
+    content: [heading("Search", link("← All queues", "messages"), searchForm(filter)), conditionList(filter, { isRemovable: true }), results],
     async reload() {
-      current = await placesToSearch(text);
+      current = await placesToSearch(filter);
       await proceed(current);
     },
   };
 }
 
-/** The location is `STATE/QUEUE` or `search/TEXT`. */
-export function messagePage({ names: [kind, name = ""], signal }) {
-  return STATES.includes(kind) ? queuePage(kind, name) : searchPage(name, signal);
+/** The location is `STATE/QUEUE` or `search/TEXT/CONDITION/…`. */
+export function messagePage({ names: [kind, name = "", ...rest], signal }) {
+  return STATES.includes(kind) ? queuePage(kind, name) : searchPage(filterOf([name, ...rest]), signal);
 }

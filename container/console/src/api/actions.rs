@@ -90,22 +90,24 @@ async fn act(
     operation: Operation,
     action_of: fn(Selection) -> Action,
 ) -> ActionResponse {
-    let has_condition = filter.search.is_some() || filter.cause.is_some() || filter.ids.is_some();
-    if filter.all == has_condition || filter.cursor.is_some() {
+    if filter.all == filter.has_condition() || filter.cursor.is_some() {
         return Err(ApiError::bad_request(
-            "expected either `\"all\": true`, or any of `search`, `cause` and `ids`",
+            "expected either `\"all\": true`, or any of `conditions`, `search`, `cause` and `ids`",
         ));
     }
     let selected = Selected::new(&service, &path, filter).await?;
     let (selection, has_searched_all) = selected.resolve().await?;
     if !has_searched_all {
         return Err(ApiError::conflict(
-            "there are too many messages to search in one request; count them, and pass the `ids`",
+            "not every message could be searched in this request; count the matches, and pass the `ids`",
         ));
     }
     let limit = selected.filter.limit.map(|limit| format!("up to {limit} of ")).unwrap_or_default();
-    let message_ids =
-        if operation == Operation::Delete { message_ids(&selected).await } else { String::new() };
+    let message_ids = if operation == Operation::Delete {
+        message_ids(&selected.filter, &selection).await
+    } else {
+        String::new()
+    };
     let action = action_of(selection);
     caller.audit(format!("{operation} {limit}{selected}{message_ids} (action {})", action.id()));
     begin(&service, caller, action).await
@@ -113,11 +115,11 @@ async fn act(
 
 /// Returns the message ids of a small selection, for the audit trail. The handlers' log names messages by these ids, whereas
 /// the id of a row means nothing once the row is deleted.
-async fn message_ids(selected: &Selected<'_>) -> String {
-    if selected.filter.ids.as_ref().is_none_or(|ids| ids.len() > MAX_AUDITED_MESSAGES) {
+async fn message_ids(filter: &Filter, selection: &Selection) -> String {
+    if filter.ids.as_ref().is_none_or(|ids| ids.len() > MAX_AUDITED_MESSAGES) {
         return String::new();
     }
-    let messages = selected.selection.list().await.map(|page| page.messages).unwrap_or_default();
+    let messages = selection.list().await.map(|page| page.messages).unwrap_or_default();
     let ids = Vec::from_iter(messages.iter().filter_map(|queued| queued.message.headers().jms_message_id()));
     format!("; message ids: {}", ids.join(", "))
 }

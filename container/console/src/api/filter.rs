@@ -5,17 +5,23 @@
 use std::fmt::{self, Write};
 use std::time::{Duration, Instant};
 
+use corriere_container::internal::SelectionInternals;
 use corriere_container::service::condition::Condition;
 use corriere_container::service::{Counted, QueuedMessage, Selection, State};
 use corriere_core::Message;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer, de};
+use serde_json::Value;
 
 use crate::error::{ApiError, ApiResult};
 use crate::service::Service;
-use crate::view::{SEARCHED_VIEWS, Viewer};
+use crate::view::Viewer;
 
 /// The time limit of a count whose search must decode or redact each message.
 const MAX_VIEWING_TIME: Duration = Duration::from_secs(12);
+/// The number of messages that one page examines, if it has to look at their views.
+const SEARCHED_VIEWS: u64 = 1_000;
+/// Each condition can read every payload again, so their number needs a bound.
+const MAX_CONDITIONS: usize = 16;
 
 #[derive(Deserialize)]
 pub(super) struct StatePath {
@@ -33,11 +39,33 @@ pub(super) struct Filter {
     #[serde(default)]
     pub(super) all: bool,
     pub(super) search: Option<String>,
+    #[serde(default, deserialize_with = "array_or_json_text")]
+    pub(super) conditions: Vec<Condition>,
     pub(super) cause: Option<String>,
     pub(super) ids: Option<Vec<String>>,
     pub(super) limit: Option<u64>,
     /// The cursor at which a listing continues. An action rejects it.
     pub(super) cursor: Option<String>,
+}
+
+impl Filter {
+    pub(super) fn has_condition(&self) -> bool {
+        !self.content_conditions().is_empty() || self.cause.is_some() || self.ids.is_some()
+    }
+
+    /// Returns `search` and `conditions` as one list.
+    fn content_conditions(&self) -> Vec<Condition> {
+        self.search.iter().cloned().map(Condition::Search).chain(self.conditions.clone()).collect()
+    }
+}
+
+/// Reads the conditions also from text, because a query string cannot hold an array.
+fn array_or_json_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Condition>, D::Error> {
+    let conditions = match Value::deserialize(deserializer)? {
+        Value::String(text) => serde_json::from_str(&text),
+        array => serde_json::from_value(array),
+    };
+    conditions.map_err(de::Error::custom)
 }
 
 /// The messages that a request has selected.
@@ -47,11 +75,12 @@ pub(super) struct Selected<'a> {
     pub(super) state: State,
     /// The listener whose converter shows the payloads.
     pub(super) listener: Option<String>,
-    /// The selection with all conditions of the filter except `search_in_views`.
+    /// The selection without `view_conditions`. If there are any, it also lacks the limit, which
+    /// must apply after them.
     pub(super) selection: Selection,
-    /// The search text, if it must be matched against the messages as the operator sees them. A search of the stored bytes
-    /// would miss decoded values, and confirm a guess at a redacted value.
-    search_in_views: Option<String>,
+    /// The conditions that must be matched against the messages as the operator sees them. On the
+    /// stored bytes, they would miss decoded values, and confirm a guess at a redacted value.
+    view_conditions: Vec<Condition>,
 }
 
 /// A page as the operator sees it.
@@ -61,6 +90,10 @@ pub(super) struct ViewedPage {
     pub(super) views: Vec<Message>,
     pub(super) examined: u64,
     pub(super) next: Option<String>,
+    /// `false` if the broker hides messages, or a condition needed a schema that was unavailable.
+    pub(super) is_complete: bool,
+    /// How many of the listed messages must be read to reach each of `messages`.
+    positions: Vec<u64>,
 }
 
 impl<'a> Selected<'a> {
@@ -80,23 +113,35 @@ impl<'a> Selected<'a> {
             }
             _ => return Err(ApiError::bad_request("expected either `listener` or `queue`")),
         };
-        let mut search_in_views = None;
-        match &filter.search {
-            Some(text) if text.is_empty() || service.viewer(listener.as_deref()).is_verbatim() => {
-                selection = selection.search(text);
-            }
-            text => search_in_views.clone_from(text),
+
+        if filter.conditions.len() > MAX_CONDITIONS {
+            return Err(ApiError::bad_request(format!(
+                "a selection can have up to {MAX_CONDITIONS} conditions"
+            )));
         }
+        let is_verbatim = service.viewer(listener.as_deref()).is_verbatim();
+        let mut view_conditions = Vec::new();
+        for condition in filter.content_conditions() {
+            condition.check()?;
+            if is_verbatim {
+                selection = selection.matching(condition);
+            } else {
+                view_conditions.push(condition);
+            }
+        }
+
         if let Some(cause) = &filter.cause {
             selection = selection.cause(cause);
         }
         if let Some(ids) = &filter.ids {
             selection = selection.ids(ids);
         }
-        if let Some(limit) = filter.limit {
+        if let Some(limit) = filter.limit
+            && view_conditions.is_empty()
+        {
             selection = selection.limit(limit);
         }
-        Ok(Self { service, filter, state, listener, selection, search_in_views })
+        Ok(Self { service, filter, state, listener, selection, view_conditions })
     }
 
     pub(super) fn viewer(&self) -> Viewer<'a> {
@@ -104,22 +149,40 @@ impl<'a> Selected<'a> {
     }
 
     pub(super) async fn page(&self, cursor: Option<&str>) -> ApiResult<ViewedPage> {
-        let mut selection = self.selection.clone();
-        if self.search_in_views.is_some() {
-            selection = selection.limit(SEARCHED_VIEWS);
+        let limit = self.filter.limit.unwrap_or(u64::MAX).clamp(1, SEARCHED_VIEWS) as usize;
+        let page = self.read(cursor, SEARCHED_VIEWS).await?;
+        match page.positions.get(limit) {
+            // Only a listing returns a cursor, so a second listing ends before the surplus match.
+            Some(surplus) => self.read(cursor, surplus - 1).await,
+            None => Ok(page),
         }
+    }
+
+    /// Lists up to `length` messages, and keeps those that meet `view_conditions`.
+    async fn read(&self, cursor: Option<&str>, length: u64) -> ApiResult<ViewedPage> {
+        let selection = self.selection.clone().limit(length);
         let page = match cursor {
             Some(cursor) => selection.list_after(cursor).await?,
             None => selection.list().await?,
         };
+
         let viewer = self.viewer();
-        let mut viewed =
-            ViewedPage { messages: Vec::new(), views: Vec::new(), examined: page.examined, next: page.next };
-        for queued in page.messages {
-            let view = viewer.view(&queued.message).await;
-            if self.search_in_views.as_ref().is_none_or(|text| Condition::Search(text.clone()).matches(&view)) {
+        let mut viewed = ViewedPage {
+            messages: Vec::new(),
+            views: Vec::new(),
+            examined: page.examined,
+            next: page.next,
+            is_complete: !page.is_truncated,
+            positions: Vec::new(),
+        };
+        for (position, queued) in (1..).zip(page.messages) {
+            let view = viewer.examine(&queued.message).await;
+            if self.view_conditions.iter().all(|condition| view.meets(condition)) {
                 viewed.messages.push(queued);
-                viewed.views.push(view);
+                viewed.views.push(view.shown);
+                viewed.positions.push(position);
+            } else if view.could_meet_with_schema(&self.view_conditions) {
+                viewed.is_complete = false;
             }
         }
         Ok(viewed)
@@ -134,19 +197,23 @@ impl<'a> Selected<'a> {
 
     /// Returns the selection with all conditions, and whether the search has reached every message.
     pub(super) async fn resolve(&self) -> ApiResult<(Selection, bool)> {
-        if self.search_in_views.is_none() {
+        if self.view_conditions.is_empty() {
             return Ok((self.selection.clone(), true));
         }
         let started_at = Instant::now();
         let mut ids = Vec::new();
         let mut cursor = None;
+        let mut is_complete = true;
         loop {
-            let page = self.page(cursor.as_deref()).await?;
+            let page = self.read(cursor.as_deref(), SEARCHED_VIEWS).await?;
+            is_complete &= page.is_complete;
             ids.extend(page.messages.into_iter().map(|message| message.id));
             cursor = page.next;
             if cursor.is_none() || started_at.elapsed() >= MAX_VIEWING_TIME {
+                // With any limit, an action counts first, which spares the retries and reminders
+                // that a browsed queue has listed.
                 let limit = self.filter.limit.unwrap_or(u64::MAX);
-                return Ok((self.selection.clone().ids(ids).limit(limit), cursor.is_none()));
+                return Ok((self.selection.clone().ids(ids).limit(limit), is_complete && cursor.is_none()));
             }
         }
     }
@@ -155,14 +222,14 @@ impl<'a> Selected<'a> {
 impl fmt::Display for Selected<'_> {
     /// Describes the messages for the audit trail.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Filter { listener, queue, search, cause, ids, .. } = &self.filter;
+        let Filter { listener, queue, cause, ids, .. } = &self.filter;
         write!(f, "the {} messages of ", self.state)?;
         if listener.is_some() {
             f.write_str("listener ")?;
         }
         write!(f, "`{}`", listener.as_ref().or(queue.as_ref()).map_or("", String::as_str))?;
-        if let Some(search) = search {
-            write!(f, " that contain `{search:.200}`")?;
+        for (index, condition) in self.filter.content_conditions().iter().enumerate() {
+            write!(f, "{} {condition}", if index > 0 { " and" } else { "" })?;
         }
         if let Some(cause) = cause {
             write!(f, " with the cause `{cause:.500}`")?;

@@ -58,7 +58,12 @@ pub(super) async fn list(
     for ((queued, view), preview) in page.messages.iter().zip(&page.views).zip(previews(&page.views)) {
         messages.push(describe_message(queued, view, preview.as_deref()));
     }
-    Ok(Json(json!({ "messages": messages, "examined": page.examined, "next": page.next })))
+    Ok(Json(json!({
+        "messages": messages,
+        "examined": page.examined,
+        "next": page.next,
+        "is_complete": page.is_complete,
+    })))
 }
 
 /// Counts the selected messages. The response has their ids, so that a following action can be sent to any instance, and
@@ -81,10 +86,14 @@ pub(super) async fn show(
     let selected = Selected::new(&service, &path, one.filter()).await?;
     let queued = selected.selection.get(&one.id).await?;
     caller.audit_as(AuditKind::Read, format!("view {selected}"));
-    let view = selected.viewer().view(&queued.message).await;
+    let examined = selected.viewer().examine(&queued.message).await;
+    let conditions = examined.exact_conditions();
+    let view = examined.shown;
+
     let preview = previews(std::slice::from_ref(&view)).pop().flatten();
     let mut described = describe_message(&queued, &view, preview.as_deref());
     described["is_body_verbatim"] = json!(view.body() == queued.message.body());
+    described["conditions"] = json!(conditions);
     described["message"] = json!(MessageData::from(&view));
     Ok(Json(described))
 }
