@@ -1,10 +1,10 @@
 // Shows the progress and the results of the actions on messages, on whichever page is open.
 
-import { action, errorText, withCode } from "./parts.js";
+import { action, errorText } from "./parts.js";
 import { path, request } from "./shared/api.js";
 import { h, patch } from "./shared/dom.js";
 import { number, plural } from "./shared/format.js";
-import { announceChange, button } from "./shared/widgets.js";
+import { announceChange, button, withCode } from "./shared/widgets.js";
 
 const SUCCESS_MILLIS = 8000;
 /** How long an action stays on display although the answering instance does not know it. It may have only just begun. */

@@ -7,8 +7,6 @@ import { dateTime, duration, number } from "./shared/format.js";
 import { pager } from "./shared/table.js";
 import { announceChange, badge, button, empty, link, notice, withCode } from "./shared/widgets.js";
 
-export { withCode };
-
 /** What the latest overview has said. `skew` is the lead of the service's clock over the browser's, in milliseconds. */
 export const session = { isReadOnly: false, maySend: false, isShared: false, instance: "", skew: 0 };
 

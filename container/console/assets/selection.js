@@ -4,13 +4,13 @@
 
 import { nounOf, track } from "./actions.js";
 import { conditionList, hasConditions, linkValues, valueLink } from "./conditions.js";
-import { action, capitalize, errorText, relativeTime, session, withCode } from "./parts.js";
+import { action, capitalize, errorText, relativeTime, session } from "./parts.js";
 import { exchange, get, path, request, withQuery } from "./shared/api.js";
 import { h } from "./shared/dom.js";
 import { dateTime, plural } from "./shared/format.js";
 import { askForEdit, showMessage } from "./shared/message.js";
 import { actionColumn, column, table } from "./shared/table.js";
-import { announceChange, ask, button, closeDialogs, code, field, notice, toast } from "./shared/widgets.js";
+import { announceChange, ask, button, closeDialogs, code, field, notice, toast, withCode } from "./shared/widgets.js";
 
 export const deadPlace = (listener) => ({ state: "dead", listener, can_list: true, can_retry: true, can_delete: true });
 export const queuePlace = (queue, state) => ({ state, queue: queue.name, ...queue[state] });

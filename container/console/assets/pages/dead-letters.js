@@ -1,13 +1,13 @@
 // The dead letters, grouped by listener and cause. The groups are counts that the service caches, so the timer refreshes
 // them. Letters are read only on request.
 
-import { allInstances, amount, blank, errorText, listenerLink, listenerWithHold, pagedList, relativeTime, searchForm, sentence, sum, withCode } from "../parts.js";
+import { allInstances, amount, blank, errorText, listenerLink, listenerWithHold, pagedList, relativeTime, searchForm, sentence, sum } from "../parts.js";
 import { bulkButtons, deadPlace, messageTable, readPage } from "../selection.js";
 import { get } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
 import { plural } from "../shared/format.js";
 import { actionColumn, column, table } from "../shared/table.js";
-import { announceChange, badge, button, card, empty, heading, link, notice } from "../shared/widgets.js";
+import { announceChange, badge, button, card, empty, heading, link, notice, withCode } from "../shared/widgets.js";
 
 const letters = (it) => `${amount(it)} dead ${it.count === 1 ? "letter" : "letters"}`;
 

@@ -2,7 +2,7 @@
 
 import {
   action, allInstances, amount, blank, errorText, holdLabel, holdNote, listenerLink, listenerState, messageId, outcomeBadge, relativeTime, reviewNote,
-  sentence, serviceScope, session, sparkline, stateBadge, sum, thisProcess, withCode,
+  sentence, serviceScope, session, sparkline, stateBadge, sum, thisProcess,
 } from "../parts.js";
 import { runningTable } from "../running.js";
 import { sendButton } from "../send.js";
@@ -11,7 +11,7 @@ import { chartPair } from "../shared/charts.js";
 import { h, patch } from "../shared/dom.js";
 import { duration, latency, number, plural, rate } from "../shared/format.js";
 import { actionColumn, column, liveTable, numberColumn } from "../shared/table.js";
-import { announceChange, card, code, facts, heading, link, tile, toast } from "../shared/widgets.js";
+import { announceChange, card, code, facts, heading, link, tile, toast, withCode } from "../shared/widgets.js";
 
 const PAGE_ROWS = 8;
 const HISTORY_MILLIS = 15 * 60_000;

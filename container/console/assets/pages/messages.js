@@ -156,8 +156,10 @@ async function countMatches(place) {
 }
 
 /** Returns the number of matches. A count can be below the rows, because it spares due retries. */
-function matchesIn({ rows, isOpen, counted }) {
-  return isOpen && counted?.count >= rows.length ? counted : { count: rows.length, is_complete: !isOpen };
+function matchesIn({ rows, isOpen, counted, obstacle }) {
+  if (isOpen && counted?.count >= rows.length) return counted;
+  const wasCutShort = obstacle && rows.length > 0;
+  return { count: rows.length, is_complete: !isOpen && !wasCutShort };
 }
 
 function tally(places) {
@@ -193,7 +195,7 @@ function searchPage(filter, signal) {
 
   function render(places, isSearching) {
     const found = places.filter((it) => it.rows.length > 0);
-    const open = places.filter((it) => !matchesIn(it).is_complete);
+    const open = places.filter((it) => it.isOpen && !matchesIn(it).is_complete);
     const skipped = places.filter((it) => it.obstacle);
     const advice = found.length === 0 && adviceOnNoMatch(filter);
     const gaps = skipped.length > 0 && " Some places could not be searched completely; see below.";
@@ -205,7 +207,7 @@ function searchPage(filter, signal) {
       results,
       isSearching ? card("Searching…") : card(tally(places), further, h("p.padded.muted", rest, gaps), advice && h("p.padded", advice)),
       found.map((it) => resultCard(it, isSearching)),
-      skipped.length > 0 && card("Not searched", null, h("div.padded", obstacles)),
+      skipped.length > 0 && card("Not searched completely", null, h("div.padded", obstacles)),
     );
   }
 

@@ -1,12 +1,12 @@
 // The outbox of each data source.
 
-import { action, allInstances, blank, errorText, withCode } from "../parts.js";
+import { action, allInstances, blank, errorText } from "../parts.js";
 import { get, path, request } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
 import { duration, latency, number } from "../shared/format.js";
 import { showMessage } from "../shared/message.js";
 import { actionColumn, column, numberColumn, table } from "../shared/table.js";
-import { announceChange, ask, badge, button, card, empty, heading, notice, tile, toast } from "../shared/widgets.js";
+import { announceChange, ask, badge, button, card, empty, heading, notice, tile, toast, withCode } from "../shared/widgets.js";
 
 function rowTable(name, rows) {
   const url = (row, ...operation) => path("outbox", name, "rows", row.id, ...operation);

@@ -1,11 +1,11 @@
 // The instances of the application's sagas: their counts, a list, and the history of one instance.
 
-import { action, allInstances, blank, capitalize, relativeTime, withCode } from "../parts.js";
+import { action, allInstances, blank, capitalize, relativeTime } from "../parts.js";
 import { get, path, request } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
 import { dateTime, duration, highlight } from "../shared/format.js";
 import { column, liveTable, numberColumn, table } from "../shared/table.js";
-import { announceChange, ask, badge, button, card, code, empty, facts, heading, link, toast } from "../shared/widgets.js";
+import { announceChange, ask, badge, button, card, code, empty, facts, heading, link, toast, withCode } from "../shared/widgets.js";
 
 const TONES = { running: "success", waiting: "warning", early: "warning", failing: "danger", failed: "danger", rejected: "danger" };
 const ORDER = ["failing", "waiting", "running", "completed", "aborted"];

@@ -152,7 +152,8 @@ impl<'a> Selected<'a> {
         let limit = self.filter.limit.unwrap_or(u64::MAX).clamp(1, SEARCHED_VIEWS) as usize;
         let page = self.read(cursor, SEARCHED_VIEWS).await?;
         match page.positions.get(limit) {
-            // Only a listing returns a cursor, so a second listing ends before the surplus match.
+            // There are too many matches. A listing that ends before the first extra match yields
+            // the right cursor.
             Some(surplus) => self.read(cursor, surplus - 1).await,
             None => Ok(page),
         }
@@ -210,8 +211,8 @@ impl<'a> Selected<'a> {
             ids.extend(page.messages.into_iter().map(|message| message.id));
             cursor = page.next;
             if cursor.is_none() || started_at.elapsed() >= MAX_VIEWING_TIME {
-                // With any limit, an action counts first, which spares the retries and reminders
-                // that a browsed queue has listed.
+                // A limit is always set, because the action then counts first. That count excludes
+                // the retries and reminders that a browsed queue has listed.
                 let limit = self.filter.limit.unwrap_or(u64::MAX);
                 return Ok((self.selection.clone().ids(ids).limit(limit), is_complete && cursor.is_none()));
             }
