@@ -54,7 +54,7 @@ impl Job {
         );
         match (self.is_json, number % 2) {
             (false, _) => payload + " and more",
-            (true, 0) => payload.replace('ë', r"\u00eb"),
+            (true, 0) => payload.replace("ë-4", r"\u00eb-\u0034"),
             (true, _) => payload,
         }
     }
@@ -194,7 +194,8 @@ impl Run {
         // A retry would hold back its group.
         let has_group = self.state != State::Retrying && self.random.one_in(3);
         // PostgreSQL lists a replaced message of a group until a worker reaches it.
-        let has_key = !self.has_failures() && !has_group && !self.random.one_in(4);
+        let stays_listed = has_group && self.state == State::Waiting && self.place == Place::Table;
+        let has_key = !self.has_failures() && !stays_listed && !self.random.one_in(4);
         self.sent += 1;
         Job {
             number: self.sent,
@@ -459,5 +460,29 @@ async fn condition_that_cannot_be_applied_is_rejected() {
     }
     let error = dead().group("shop-42").causes().await.unwrap_err();
     assert!(matches!(error, ServiceError::Refused(_)), "{error}");
+    app.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn postgres_finds_an_exact_value_without_sending_the_backlog() {
+    let url = shared_postgres().create("confirmed_backlog");
+    let builder = application_builder(&format!("connection_factories.default.url = '{url}'"));
+    let app = builder.listeners([listener(State::Waiting).queue("jobs")]).start().await.unwrap();
+    let template = app.template().unwrap();
+
+    // These are more bytes than one page reads.
+    for _ in 0..20 {
+        template.to("jobs").send(&Message::from_text("x".repeat(500_000))).await.unwrap();
+    }
+    for shop in ["shop-420", "shop-42"] {
+        template.to("jobs").group(shop).convert_and_send(&json!({ "shop": shop })).await.unwrap();
+    }
+
+    let waiting = || app.service().listener("jobs").unwrap().messages(State::Waiting);
+    for selection in [waiting().field("/shop", "shop-42"), waiting().group("shop-42")] {
+        let page = selection.list().await.unwrap();
+        assert_eq!((page.messages.len(), page.examined), (1, 22));
+    }
     app.stop().await;
 }

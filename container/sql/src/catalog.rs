@@ -13,10 +13,10 @@ use corriere_container::service::source::{
 };
 use corriere_container::service::{Backend, Count, Operation, QueueSummary, QueuedMessage, State};
 use corriere_core::{ConnectionFactory, Destination, Value, dead_letter};
-use corriere_postgres::{MessageRow, QueueCounts, Queues, RowId, Selection, StateCount};
+use corriere_postgres::{MessageRow, Prefilter, QueueCounts, Queues, RowId, Selection, StateCount};
 
 /// The most messages that one statement reads.
-const MAX_READ_MESSAGES: usize = 1_000;
+const MAX_READ_MESSAGES: usize = 250;
 /// The most bytes of payloads that are read for one page, unless the query names the ids.
 const MAX_READ_BYTES: i64 = 8 << 20;
 
@@ -114,14 +114,9 @@ impl Rows {
             return Ok(Candidates { positions, excluded: 0, next: None });
         }
 
-        // The database looks only for a search text. It would miss an exact value that its sender
-        // has written with escapes.
-        let text = query.conditions.iter().find_map(|condition| match condition {
-            Condition::Search(text) => Some(text.as_str()),
-            _ => None,
-        });
+        let prefilter = query.conditions.iter().filter_map(prefilter).max_by_key(|it| it.text.len());
         let (positions, examined, next) =
-            self.selection.search(text, after, limit.try_into()?, MAX_READ_BYTES).await?;
+            self.selection.search(prefilter, after, limit.try_into()?, MAX_READ_BYTES).await?;
         Ok(Candidates { excluded: examined.unsigned_abs() - positions.len() as u64, positions, next })
     }
 }
@@ -147,10 +142,13 @@ impl Source for Rows {
             return self.count_all(after, query.limit).await;
         }
 
-        let limit = if selects_all { query.limit } else { MAX_EXAMINED_MESSAGES as usize };
+        // If each candidate is expected to match, there is no need to read beyond the page.
+        let all_match = query.cause.is_none() && matches!(*query.conditions, [] | [Condition::Search(_)]);
+        let limit = if all_match { query.limit } else { MAX_EXAMINED_MESSAGES as usize };
         let candidates = self.candidates(query, after, limit).await?;
+
         let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
-        for positions in candidates.positions.chunks(MAX_READ_MESSAGES) {
+        for positions in candidates.positions.chunks(limit.clamp(1, MAX_READ_MESSAGES)) {
             for row in self.selection.read(positions).await? {
                 if !builder.examine(row.id.position.unsigned_abs(), describe(row)) {
                     return Ok(builder.finish());
@@ -170,6 +168,23 @@ impl Source for Rows {
             return Ok(self.selection.run_now(&ids).await?);
         }
         Ok(self.selection.delete(&ids).await?)
+    }
+}
+
+/// Returns a test for the database that every message passes if it meets `condition`. Without it,
+/// reaching a flood would mean reading the whole backlog in front of the flood.
+fn prefilter(condition: &Condition) -> Option<Prefilter<'_>> {
+    let is_plain = |character: char| character.is_ascii_alphanumeric() || "-_.:@".contains(character);
+    match condition {
+        Condition::Search(text) => Some(Prefilter { text, may_be_escaped: false }),
+        Condition::Group(text) if text.chars().all(is_plain) => {
+            Some(Prefilter { text, may_be_escaped: false })
+        }
+        Condition::Field { json, .. } if !json.contains('\\') => {
+            let text = json.split(|it| !is_plain(it)).max_by_key(|part| part.len())?;
+            Some(Prefilter { text, may_be_escaped: true })
+        }
+        _ => None,
     }
 }
 

@@ -46,7 +46,7 @@ pub use self::migrations::SCHEMA;
 pub use self::queues::{Connection, QueueError, Queues};
 use self::record::Outgoing;
 pub use self::record::Placement;
-pub use self::selection::{MessageRow, RowId, Selection};
+pub use self::selection::{MessageRow, Prefilter, RowId, Selection};
 use self::settings::{SCHEMES, Settings};
 
 register_driver!(SCHEMES[0], |address| Settings::of(address).map(PostgresDriver));

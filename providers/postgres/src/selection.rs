@@ -60,6 +60,15 @@ impl fmt::Display for RowId {
     }
 }
 
+/// What the database looks for, so that it need not send every message.
+#[derive(Clone, Copy, Debug)]
+pub struct Prefilter<'a> {
+    /// A message id, a group, or a part of the payload.
+    pub text: &'a str,
+    /// Whether a payload with JSON's `\u00` escapes passes too, because they could spell the text.
+    pub may_be_escaped: bool,
+}
+
 /// A stored message.
 #[derive(Debug)]
 pub struct MessageRow {
@@ -80,13 +89,15 @@ impl Selection {
     /// `limit` matches, or when their payloads have `max_bytes`.
     pub async fn search(
         &self,
-        text: Option<&str>,
+        prefilter: Option<Prefilter<'_>>,
         after: i64,
         limit: i32,
         max_bytes: i64,
     ) -> Result<(Vec<i64>, i64, Option<i64>), ProviderError> {
-        let statement = self.statement("SELECT * FROM corriere.queue_search($1, $2, $3, $4, $5, $6)");
-        self.fetch(statement.bind(text).bind(after).bind(limit).bind(max_bytes)).await
+        let statement = self.statement("SELECT * FROM corriere.queue_search($1, $2, $3, $4, $5, $6, $7)");
+        let statement =
+            statement.bind(prefilter.map(|it| it.text)).bind(prefilter.is_some_and(|it| it.may_be_escaped));
+        self.fetch(statement.bind(after).bind(limit).bind(max_bytes)).await
     }
 
     /// Returns the first `limit` ids above `after`, and where to continue. It reads no payload.

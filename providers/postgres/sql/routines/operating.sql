@@ -168,8 +168,8 @@ BEGIN
     );
 END $$;
 
--- Returns those of `p_ids` that still exist. A message that has inherited its id from the one that
--- it replaced also has its revision, which tells the two apart.
+-- Returns those of `p_ids` that still exist. A replacement can inherit an id, but it gets a new
+-- revision. Only such a message has a `row_revision`.
 CREATE OR REPLACE FUNCTION corriere.queue_revisions(p_ids bigint[])
 RETURNS TABLE (row_id bigint, row_revision bigint) LANGUAGE plpgsql AS $$
 BEGIN
@@ -179,15 +179,17 @@ END $$;
 
 -- Finds up to `p_limit` messages or `p_max_bytes` that have `p_search` as their id or group, or in their payload. It examines
 -- up to 50,000 or 256 MiB. `next` is the last id that it has examined, if there are more.
+-- With `p_may_be_escaped`, it also finds the payloads in which JSON's escapes could hide the text.
 CREATE OR REPLACE FUNCTION corriere.queue_search(
-    p_queue text, p_state text, p_search text, p_after bigint, p_limit integer, p_max_bytes bigint,
-    OUT ids bigint[], OUT examined bigint, OUT next bigint
+    p_queue text, p_state text, p_search text, p_may_be_escaped boolean, p_after bigint,
+    p_limit integer, p_max_bytes bigint, OUT ids bigint[], OUT examined bigint, OUT next bigint
 ) LANGUAGE plpgsql AS $$
 DECLARE
     v_count integer := CASE WHEN p_search IS NULL THEN p_limit ELSE 50000 END;
     v_ids bigint[] := corriere.queue_in_state(p_queue, p_state, p_after, v_count + 1);
     v_header text := to_json(p_search);
     v_bytes bytea := convert_to(p_search, 'UTF8');
+    v_escape bytea := convert_to(E'\\u00', 'UTF8');
     -- The headers have a group in an escaped form, unless it is plain ASCII.
     v_group_key bigint := ('x' || encode(sha256(v_bytes), 'hex'))::bit(64)::bigint | 1;
     v_message record;
@@ -208,6 +210,7 @@ BEGIN
         v_headers := CASE WHEN strpos(v_message.headers, v_header) > 0 THEN corriere.json_or_null(convert_to(v_message.headers, 'UTF8')) END;
         IF p_search IS NULL OR p_search IN (v_headers ->> 'jms-message-id', v_headers ->> 'JMSXGroupID')
             OR v_message.group_key = v_group_key OR position(v_bytes IN v_message.body) > 0
+            OR (p_may_be_escaped AND position(v_escape IN v_message.body) > 0)
         THEN
             ids := ids || v_message.id;
             v_found_bytes := v_found_bytes + octet_length(v_message.body);
