@@ -19,4 +19,4 @@
 
 pub use corriere_broker::{Broker, DestinationStats, OperationCounts, QueueCursor, QueueHandle, all};
 pub use corriere_broker_host::BrokerAccess;
-pub use corriere_store::LifetimeStats;
+pub use corriere_broker_store::LifetimeStats;

@@ -26,13 +26,13 @@ mod linked {
     #[cfg(feature = "activemq")]
     use corriere_activemq as _;
     #[cfg(feature = "broker-amqp")]
-    use corriere_amqp as _;
+    use corriere_broker_amqp as _;
     #[cfg(feature = "broker-http")]
-    use corriere_http as _;
+    use corriere_broker_http as _;
     #[cfg(feature = "kafka")]
     use corriere_kafka as _;
     #[cfg(feature = "broker-mqtt")]
-    use corriere_mqtt as _;
+    use corriere_broker_mqtt as _;
     #[cfg(feature = "nats")]
     use corriere_nats as _;
     #[cfg(feature = "opentelemetry")]
@@ -42,7 +42,7 @@ mod linked {
     #[cfg(feature = "schema-registry")]
     use corriere_schema_registry as _;
     #[cfg(feature = "broker-stomp")]
-    use corriere_stomp as _;
+    use corriere_broker_stomp as _;
     #[cfg(feature = "broker-xmpp")]
-    use corriere_xmpp as _;
+    use corriere_broker_xmpp as _;
 }

@@ -56,7 +56,7 @@ jobs:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: cargo check --locked -p corriere --features testing,activemq,postgres,mysql,sqlite
       - name: Test the file operations, and the journal on a real disk
-        run: cargo test --locked --no-fail-fast -p corriere-store -p corriere-simulation -p corriere-journal --lib -- fs::tests simulated_and_real store::tests::threads
+        run: cargo test --locked --no-fail-fast -p corriere-broker-store -p corriere-broker-simulation -p corriere-broker-journal --lib -- fs::tests simulated_and_real store::tests::threads
       - name: Run an example's fault tests
         run: cargo test --locked --example orders
       - run: cargo run --locked --example order_pipeline -- --data data

@@ -9,7 +9,7 @@ use corriere_core::provider::{
     ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, ProviderScheme,
 };
 use corriere_core::{Clock, Destination, DestinationKind, Message, RedeliveryPolicy, Xid};
-use corriere_store::{Backup, BackupError, LifetimeStats, MessageStore, StoreError, SubscriptionName};
+use corriere_broker_store::{Backup, BackupError, LifetimeStats, MessageStore, StoreError, SubscriptionName};
 use easy_ext::ext;
 use tokio::runtime::Handle;
 

@@ -2,8 +2,8 @@
 
 use corriere_core::Destination;
 use corriere_core::provider::{Command, ProviderError};
-use corriere_store::job_id::JOB_QUEUE_PREFIX;
-pub(crate) use corriere_store::job_id::is_job_queue;
+use corriere_broker_store::job_id::JOB_QUEUE_PREFIX;
+pub(crate) use corriere_broker_store::job_id::is_job_queue;
 
 const PREFIX: &str = "$corriere.";
 /// Percent-encodings of the characters that have a special meaning in a queue name.

@@ -208,7 +208,7 @@ async fn connection_factory_can_be_created_before_the_broker_starts() {
     let broker = corriere_broker::Broker::start(
         "started-later",
         crate::support::broker_config(),
-        std::sync::Arc::new(corriere_store::MemoryStore),
+        std::sync::Arc::new(corriere_broker_store::MemoryStore),
         corriere_core::Clock::system(),
     )
     .unwrap();

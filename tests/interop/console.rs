@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use corriere::prelude::*;
-use corriere_admin::model::MemberInfo;
+use corriere_broker_admin::model::MemberInfo;
 use corriere_broker_host::config::ReplicationConfig;
 use corriere_broker_host::{Cluster, MemberError, MemberState};
 use corriere_container::internal::ApplicationBuilderInternals;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, Xid};
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_store::MessageStore;
-use corriere_store::fs::Disk;
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_store::MessageStore;
+use corriere_broker_store::fs::Disk;
 use corriere_tests::admin_client::admin_application;
 use corriere_tests::client_helpers::{queue, send_text};
 use serde_json::Value;

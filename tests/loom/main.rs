@@ -11,6 +11,6 @@ mod journal;
 mod sync;
 
 // The write queue imports its payload types from this crate and this module.
-extern crate self as corriere_store;
+extern crate self as corriere_broker_store;
 use journal as submission;
 use journal::{Completion, Durability, StoreError, StoreTransaction};

@@ -2,7 +2,7 @@
 
 use corriere_broker::machine::{AdminRequest, Batch, Effects, Input};
 use corriere_core::provider::Command;
-use corriere_store::StoreOperation;
+use corriere_broker_store::StoreOperation;
 use corriere_tests::model::id_of;
 
 /// Appends a description of each effect to `log`. Success responses to client requests are omitted.

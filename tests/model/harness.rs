@@ -21,7 +21,7 @@ use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryOverrides,
     RedeliveryPolicy, SessionId, SubscriptionId, Timestamp, TransactionId, Xid,
 };
-use corriere_store::{Attempt, AttemptSlot, DispatchMark, Recovered, StoreTransaction, StoredId};
+use corriere_broker_store::{Attempt, AttemptSlot, DispatchMark, Recovered, StoreTransaction, StoredId};
 use corriere_tests::model::{CheckResult, Model, Violation};
 
 use crate::describe;

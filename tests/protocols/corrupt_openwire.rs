@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use corriere_activemq::{Structure, WireFormat};
-use corriere_net::driver::Limits;
+use corriere_broker_net::driver::Limits;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

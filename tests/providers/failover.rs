@@ -13,7 +13,7 @@ use corriere_core::AcknowledgeMode::{Auto, Individual, Transacted};
 use corriere_core::internal::ConsumerInternals;
 use corriere_core::provider::ProviderError;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, JmsError, Message, SendOptions, Session};
-use corriere_store::MemoryStore;
+use corriere_broker_store::MemoryStore;
 use corriere_tests::fault_proxy::FaultProxy;
 use futures_util::FutureExt;
 

@@ -12,8 +12,8 @@ use corriere_core::{
     AcknowledgeMode, Clock, Connection, ConnectionFactory, Consumer, Delivery, Destination, Message, Release,
     Session,
 };
-use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
-use corriere_store::{MemoryStore, MessageStore};
+use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_broker_store::{MemoryStore, MessageStore};
 use corriere_tests::artemis::Artemis;
 use corriere_tests::broker_helpers::assert_conserved;
 use corriere_tests::databases::Database;

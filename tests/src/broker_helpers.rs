@@ -12,7 +12,7 @@ use corriere_core::{
     AcknowledgeMode, Clock, Connection, ConnectionFactory, Consumer, Destination, RedeliveryPolicy, Session,
     Timestamp,
 };
-use corriere_store::{MemoryStore, MessageStore};
+use corriere_broker_store::{MemoryStore, MessageStore};
 
 use crate::client_helpers::{DeliverySummary, eventually, receive_available, send_text};
 

@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn crate_may_depend_on_a_higher_layer_only_as_a_dev_dependency() {
-        for name in ["corriere-broker", "corriere-macros", "corriere-openwire"] {
+        for name in ["corriere-broker", "corriere-macros", "corriere-broker-openwire"] {
             let mut package = package(name);
             package.dependencies.insert(0, dependency(FACADE, "corriere-container"));
             assert_eq!(violations(&package), [format!("`{name}` must not depend on `corriere-container`")]);
@@ -217,8 +217,8 @@ mod tests {
     fn framework_may_not_depend_on_the_broker_even_optionally() {
         for name in ["corriere-container", "corriere-sql", "corriere-nats", "corriere-activemq"] {
             let mut package = package(name);
-            package.dependencies.push(dependency(FACADE, "corriere-store"));
-            assert_eq!(violations(&package), [format!("`{name}` must not depend on `corriere-store`")]);
+            package.dependencies.push(dependency(FACADE, "corriere-broker-store"));
+            assert_eq!(violations(&package), [format!("`{name}` must not depend on `corriere-broker-store`")]);
         }
     }
 
@@ -228,8 +228,8 @@ mod tests {
         package.dependencies.extend([
             dependency(FACADE, "corriere-kafka"),
             dependency(FACADE, "corriere-sql"),
-            dependency("corriere-admin", "axum"),
-            dependency("corriere-net", "tokio"),
+            dependency("corriere-broker-admin", "axum"),
+            dependency("corriere-broker-net", "tokio"),
         ]);
         assert_eq!(violations(&package).len(), 4);
     }

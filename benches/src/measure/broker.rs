@@ -8,8 +8,8 @@ use corriere::broker::Broker;
 use corriere::core::{Clock, Connection, ConnectionFactory, Destination};
 use corriere_broker::BrokerConfig;
 use corriere_broker::internal::BrokerInternals;
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_store::fs::Disk;
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_store::fs::Disk;
 
 pub(super) const NAME: &str = "bench";
 

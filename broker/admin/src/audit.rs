@@ -7,7 +7,7 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
 use corriere_core::text::Escaped;
-use corriere_net::security::Principal;
+use corriere_broker_net::security::Principal;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::{Map, Value};

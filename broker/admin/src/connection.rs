@@ -7,7 +7,7 @@ use corriere_broker::Broker;
 use corriere_core::internal::ConnectionFactoryConnectionInternals;
 use corriere_core::provider::{ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError};
 use corriere_core::{Clock, Connection, ConnectionFactory};
-use corriere_net::{Client, Registration};
+use corriere_broker_net::{Client, Registration};
 
 use crate::error::ApiResult;
 

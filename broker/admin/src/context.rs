@@ -14,8 +14,8 @@ use corriere_core::provider::{Provider, RemotePeer};
 use corriere_core::quota::Account;
 use corriere_core::time::Moment;
 use corriere_core::{ConnectionFactory, Destination, DestinationKind, Timestamp};
-use corriere_net::security::{AccessDenied, Permission, Principal};
-use corriere_net::{Client, Network};
+use corriere_broker_net::security::{AccessDenied, Permission, Principal};
+use corriere_broker_net::{Client, Network};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 

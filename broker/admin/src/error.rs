@@ -8,8 +8,8 @@ use axum::response::{IntoResponse, Response};
 use corriere_broker::QueueError;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DestinationError, MessageError, SelectorError};
-use corriere_net::BindError;
-use corriere_net::security::AccessDenied;
+use corriere_broker_net::BindError;
+use corriere_broker_net::security::AccessDenied;
 
 use crate::model::{ErrorResponse, InvalidMessage};
 

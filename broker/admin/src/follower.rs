@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Json, Router};
-use corriere_net::tls::ServerTls;
+use corriere_broker_net::tls::ServerTls;
 
 use crate::error::ApiError;
 use crate::model::Health;

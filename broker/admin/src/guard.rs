@@ -8,8 +8,8 @@ use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use corriere_net::security::{AuthenticationError, ClientCertificate};
-use corriere_net::web;
+use corriere_broker_net::security::{AuthenticationError, ClientCertificate};
+use corriere_broker_net::web;
 use corriere_web::{header, is_cross_origin};
 
 use crate::audit::AuditRecord;

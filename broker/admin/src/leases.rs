@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use axum::http::StatusCode;
 use corriere_core::{Destination, Session};
-use corriere_net::security::{Permission, Principal};
+use corriere_broker_net::security::{Permission, Principal};
 use parking_lot::Mutex;
 
 use crate::connection::CallerConnection;

@@ -5,9 +5,9 @@
 //! the request and response types for clients of the API.
 //!
 //! ```no_run
-//! use corriere_admin::{AdminOptions, AdminServer};
+//! use corriere_broker_admin::{AdminOptions, AdminServer};
 //!
-//! async fn serve(broker: corriere_broker::Broker) -> Result<AdminServer, corriere_admin::StartError> {
+//! async fn serve(broker: corriere_broker::Broker) -> Result<AdminServer, corriere_broker_admin::StartError> {
 //!     let server = AdminServer::start(&"127.0.0.1:8161".parse()?, broker, AdminOptions::default()).await?;
 //!     println!("the console is at {}", server.url());
 //!     Ok(server)

@@ -9,7 +9,7 @@ use corriere_broker::{Broker, ScheduleGuard};
 use corriere_config::internal::LocationInternals;
 use corriere_config::{ConfigErrors, Document};
 use corriere_container::application::Error;
-use corriere_net::{BrokerContext, Listener, Network, Protocols};
+use corriere_broker_net::{BrokerContext, Listener, Network, Protocols};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::bind_error::invalid_address;
@@ -53,7 +53,7 @@ impl Acceptors {
     ) -> Result<Self, Error> {
         let config = &table.network;
         if table.listen.is_some() {
-            corriere_net::raise_descriptor_limit();
+            corriere_broker_net::raise_descriptor_limit();
         }
         let network = network::build(table)?;
         if table.update_cluster_clients {

@@ -7,14 +7,14 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
-use corriere_admin::model::MemberInfo;
-use corriere_admin::{AdminAddress, AdminOptions, AdminServer, ManagedApplication, StartError};
+use corriere_broker_admin::model::MemberInfo;
+use corriere_broker_admin::{AdminAddress, AdminOptions, AdminServer, ManagedApplication, StartError};
 use corriere_broker::Broker;
 use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::{ConfigError, Setting};
 use corriere_container::application::Application;
 use corriere_container::observability::Health;
-use corriere_net::Network;
+use corriere_broker_net::Network;
 
 use crate::bind_error::invalid_address;
 use crate::cluster::Cluster;
@@ -111,11 +111,11 @@ struct Started {
 #[async_trait]
 impl ManagedApplication for ApplicationView {
     #[cfg(feature = "bridge")]
-    fn bridges(&self) -> Vec<corriere_admin::BridgeMetrics> {
+    fn bridges(&self) -> Vec<corriere_broker_admin::BridgeMetrics> {
         let bridges = self.started.get().map(|started| started.broker.all_bridges()).unwrap_or_default();
         bridges
             .into_iter()
-            .map(|(component, bridge)| corriere_admin::BridgeMetrics {
+            .map(|(component, bridge)| corriere_broker_admin::BridgeMetrics {
                 name: component.strip_prefix("bridges.").unwrap_or(&component).to_owned(),
                 is_up: bridge.problem().is_none(),
                 forwarded: bridge.forwarded(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use corriere_bridge::BridgeStatus;
+use corriere_broker_bridge::BridgeStatus;
 
 /// The sum of any number of bridges.
 #[derive(Clone, Debug, Default)]

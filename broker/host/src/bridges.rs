@@ -1,6 +1,6 @@
 //! The bridges that connect the embedded broker to other brokers.
 
-use corriere_bridge::{Bridge, BridgeOptions, BridgeStatus, Peer};
+use corriere_broker_bridge::{Bridge, BridgeOptions, BridgeStatus, Peer};
 use corriere_config::internal::{ConfigErrorInternals, LocationErrorInternals};
 use corriere_config::{ConfigError, ConfigErrors};
 use corriere_container::extension::check_address;

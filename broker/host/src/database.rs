@@ -1,7 +1,7 @@
 //! Opens the SQL message store of the embedded broker.
 
-use corriere_journal::JournalOptions;
-use corriere_sql_store::{DataSource, SqlStore, SqlStoreError, SqlStoreOptions};
+use corriere_broker_journal::JournalOptions;
+use corriere_broker_sql_store::{DataSource, SqlStore, SqlStoreError, SqlStoreOptions};
 
 use crate::config::EmbeddedBrokerConfig;
 use crate::standby::Standby;

@@ -10,9 +10,9 @@ use corriere_config::{ConfigError, ConfigErrors};
 use corriere_container::application::{Application, Error};
 use corriere_container::extension::{RunningExtension, Startup};
 use corriere_container::internal::HealthInternals;
-use corriere_journal::{JournalStore, OpenError};
-use corriere_store::fs::Disk;
-use corriere_store::{MemoryStore, MessageStore};
+use corriere_broker_journal::{JournalStore, OpenError};
+use corriere_broker_store::fs::Disk;
+use corriere_broker_store::{MemoryStore, MessageStore};
 use futures_util::future::BoxFuture;
 
 use crate::acceptors::Acceptors;

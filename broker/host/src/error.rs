@@ -23,7 +23,7 @@ pub enum BrokerError {
         /// The location of the configuration key that sets the data directory.
         location: Location,
         /// The underlying error.
-        source: Box<corriere_journal::OpenError>,
+        source: Box<corriere_broker_journal::OpenError>,
     },
     /// The SQL message store could not be opened.
     #[cfg(feature = "sql")]
@@ -32,7 +32,7 @@ pub enum BrokerError {
         /// The location of the configuration key that sets the database URL.
         location: Location,
         /// The underlying error.
-        source: Box<corriere_sql_store::SqlStoreError>,
+        source: Box<corriere_broker_sql_store::SqlStoreError>,
     },
     /// A listen address could not be bound.
     #[cfg(feature = "openwire")]
@@ -42,7 +42,7 @@ pub enum BrokerError {
         location: Location,
         /// The bind error. It is not exposed through `Error::source`, because its message may contain a
         /// secret from an environment variable.
-        error: Box<corriere_net::BindError>,
+        error: Box<corriere_broker_net::BindError>,
     },
     /// The broker failed at runtime and has stopped.
     #[error("the embedded broker failed: {0}")]

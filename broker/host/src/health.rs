@@ -10,7 +10,7 @@ pub(crate) struct BrokerHealth {
     pub(crate) broker: Broker,
     /// The configured bridges, with their component names.
     #[cfg(feature = "bridge")]
-    pub(crate) bridges: Vec<(String, corriere_bridge::BridgeStatus)>,
+    pub(crate) bridges: Vec<(String, corriere_broker_bridge::BridgeStatus)>,
     #[cfg(feature = "discovery")]
     pub(crate) discovered_bridges:
         std::sync::Arc<parking_lot::Mutex<crate::bridge_totals::DiscoveredBridges>>,
@@ -21,7 +21,7 @@ pub(crate) struct BrokerHealth {
 #[cfg(feature = "bridge")]
 impl BrokerHealth {
     /// Returns the configured and the discovered bridges, with their component names.
-    pub(crate) fn all_bridges(&self) -> Vec<(String, corriere_bridge::BridgeStatus)> {
+    pub(crate) fn all_bridges(&self) -> Vec<(String, corriere_broker_bridge::BridgeStatus)> {
         let bridges = self.bridges.iter().cloned();
         #[cfg(feature = "discovery")]
         let bridges = bridges.chain(self.discovered_bridges.lock().statuses.clone());

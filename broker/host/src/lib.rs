@@ -41,12 +41,12 @@ mod tests;
 
 pub use cluster::{Cluster, MemberError, MemberState};
 #[cfg(feature = "openwire")]
-pub use corriere_net::BindError;
+pub use corriere_broker_net::BindError;
 // The acceptor that every broker with a listen address has. Its crate registers it.
 #[cfg(feature = "openwire")]
-use corriere_openwire as _;
+use corriere_broker_openwire as _;
 #[cfg(feature = "sql")]
-pub use corriere_sql_store::SqlStoreError;
+pub use corriere_broker_sql_store::SqlStoreError;
 pub use error::BrokerError;
 pub use extension::BrokerAccess;
 pub use settings::{broker_settings, journal_options};

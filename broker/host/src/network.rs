@@ -4,14 +4,14 @@ use corriere_config::ConfigError;
 #[cfg(any(feature = "security", feature = "tls"))]
 use corriere_config::internal::ConfigErrorInternals;
 #[cfg(feature = "security")]
-use corriere_net::security::{ExternalLogin, Rule, Security, SecurityOptions, User, Users};
+use corriere_broker_net::security::{ExternalLogin, Rule, Security, SecurityOptions, User, Users};
 #[cfg(feature = "ldap")]
-use corriere_net::security::{Ldap, LdapOptions};
+use corriere_broker_net::security::{Ldap, LdapOptions};
 #[cfg(feature = "oidc")]
-use corriere_net::security::{Oidc, OidcOptions};
+use corriere_broker_net::security::{Oidc, OidcOptions};
 #[cfg(feature = "tls")]
-use corriere_net::tls::ServerTls;
-use corriere_net::{Network, NetworkOptions};
+use corriere_broker_net::tls::ServerTls;
+use corriere_broker_net::{Network, NetworkOptions};
 
 use crate::config::EmbeddedBrokerConfig;
 #[cfg(any(feature = "security", feature = "tls"))]

@@ -7,7 +7,7 @@ use corriere_broker::internal::BrokerInternals;
 use corriere_config::Document;
 #[cfg(feature = "security")]
 use corriere_config::internal::DocumentInternals;
-use corriere_net::Network;
+use corriere_broker_net::Network;
 use tokio_util::task::AbortOnDropHandle;
 
 #[cfg(feature = "security")]

@@ -6,7 +6,7 @@ use corriere_broker::{
     BrokerConfig, DeadLetterStrategy, DestinationLimits, DestinationPolicy, ForwardRule, FullPolicy,
 };
 use corriere_core::virtual_topics::VirtualTopics;
-use corriere_journal::JournalOptions;
+use corriere_broker_journal::JournalOptions;
 
 use crate::config::{
     DeadLetterConfig, EmbeddedBrokerConfig, ForwardConfig, FullPolicyConfig, PolicyConfig, VirtualTopicConfig,

@@ -7,9 +7,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use corriere_container::application::{Application, Error};
 use corriere_container::internal::ApplicationBuilderInternals;
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_simulation::{Fault, Operation, SimFileSystem};
-use corriere_store::MessageStore;
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_simulation::{Fault, Operation, SimFileSystem};
+use corriere_broker_store::MessageStore;
 use tempfile::TempDir;
 
 use crate::config::ReplicationConfig;

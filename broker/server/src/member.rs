@@ -10,14 +10,14 @@ use anyhow::{Result, bail};
 use async_trait::async_trait;
 use corriere::config::Document;
 use corriere::{Application, ApplicationBuilder};
-use corriere_admin::model::MemberInfo;
+use corriere_broker_admin::model::MemberInfo;
 use corriere_broker_host::config::ReplicationConfig;
 use corriere_broker_host::{Cluster, MemberError, MemberState};
 use corriere_container::internal::ApplicationBuilderInternals;
-use corriere_journal::JournalOptions;
-use corriere_replication::{Condition, Error, Node, Options, ReplicatedStore, Tls};
-use corriere_store::MessageStore;
-use corriere_store::fs::Disk;
+use corriere_broker_journal::JournalOptions;
+use corriere_broker_replication::{Condition, Error, Node, Options, ReplicatedStore, Tls};
+use corriere_broker_store::MessageStore;
+use corriere_broker_store::fs::Disk;
 
 use crate::server::Server;
 
@@ -120,7 +120,7 @@ impl Cluster for Member {
 
     fn members(&self) -> Vec<MemberInfo> {
         let members = self.node.get().map(|node| node.status().members).unwrap_or_default();
-        let describe = |it: corriere_replication::MemberStatus| {
+        let describe = |it: corriere_broker_replication::MemberStatus| {
             let mut info = MemberInfo::default();
             info.name = it.name;
             info.address = it.address;

@@ -7,7 +7,7 @@ use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::SUSPENDED;
 use corriere_core::{Message, Value};
-use corriere_store::{Recipient, StoreError, StoredId};
+use corriere_broker_store::{Recipient, StoreError, StoredId};
 use easy_ext::ext;
 use tokio::sync::oneshot;
 

@@ -9,7 +9,7 @@ use corriere_core::error::QueueError;
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Account;
 use corriere_core::{Destination, Message};
-use corriere_store::{LifetimeStats, Recipient};
+use corriere_broker_store::{LifetimeStats, Recipient};
 use easy_ext::ext;
 
 use super::browse::{PendingMessage, QueueCursor};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_core::internal::MessageInternals;
 use corriere_core::{Destination, Message};
-use corriere_store::StoreError;
+use corriere_broker_store::StoreError;
 use tokio::sync::oneshot;
 
 use crate::runtime::BrokerRuntime;

@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 
 use corriere_core::TransactionId;
 use corriere_core::collections::LookupMap;
-use corriere_store::{Attempt, AttemptSlot};
+use corriere_broker_store::{Attempt, AttemptSlot};
 
 use super::clients::{Consumer, Unacked};
 use super::destinations::Destinations;

@@ -12,7 +12,7 @@ use corriere_core::collections::LookupMap;
 use corriere_core::message::{self, Headers, Priority};
 use corriere_core::quota::Charge;
 use corriere_core::{Destination, Message, Timestamp};
-use corriere_store::{RecoveredMessage, StoredId, job_id, readdress};
+use corriere_broker_store::{RecoveredMessage, StoredId, job_id, readdress};
 use hashlink::DefaultHashBuilder;
 
 use super::accounts::{Debit, Terms};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
-use corriere_store::StoredId;
+use corriere_broker_store::StoredId;
 
 use super::admission::{DuplicateKey, SendRequest};
 use super::cache::RoutedMessage;

@@ -2,7 +2,7 @@
 
 use corriere_core::message::Priority;
 use corriere_core::{ProducerId, SubscriptionId, TransactionId};
-use corriere_store::StoredId;
+use corriere_broker_store::StoredId;
 
 /// Key of a connection. The runtime assigns keys starting at 1 and never reuses them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

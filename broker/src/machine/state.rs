@@ -2,7 +2,7 @@
 
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, MessageId, Timestamp, TransactionId};
-use corriere_store::{LifetimeStats, Recipient, SubscriptionName};
+use corriere_broker_store::{LifetimeStats, Recipient, SubscriptionName};
 
 use super::accounts::SpaceAccount;
 use super::admission::{Admission, DuplicateDetector, DuplicateIds};

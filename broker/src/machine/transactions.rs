@@ -13,7 +13,7 @@ use corriere_core::provider::{ProviderError, RollbackReason};
 use corriere_core::quota::{Account, Charge, Resource};
 use corriere_core::xa::XaCode;
 use corriere_core::{ConnectionId, MessageId, Timestamp, TransactionId};
-use corriere_store::{StoreOperation, StoreTransaction, StoredId};
+use corriere_broker_store::{StoreOperation, StoreTransaction, StoredId};
 
 use super::cache::{MessageCache, MessageRef, RoutedMessage, SpillState};
 use super::destinations::{Destinations, RetainedMessages};

@@ -5,7 +5,7 @@
 use std::sync::{Arc, Weak};
 
 use corriere_core::Timestamp;
-use corriere_store::StoredId;
+use corriere_broker_store::StoredId;
 use tokio::sync::oneshot;
 
 use super::BrokerRuntime;

@@ -4,7 +4,7 @@
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Event, ProviderError};
 use corriere_core::text::Escaped;
-use corriere_store::Completion;
+use corriere_broker_store::Completion;
 
 use super::BrokerRuntime;
 use super::recorder::Updates;

@@ -28,7 +28,7 @@ use corriere_core::provider::{Command, ConnectOptions, DeliverySink, ProviderErr
 use corriere_core::quota::Ledger;
 use corriere_core::time::Moment;
 use corriere_core::{Clock, Destination, Message};
-use corriere_store::{
+use corriere_broker_store::{
     Backup, BackupError, CompletionHint, DiskUsage, LoadCallback, MessageStore, OpenedStore, ScanCallback,
     ScanRange, ScrubStatus, StoreError, StoreEvent, StoredId,
 };

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use corriere_core::SubscriptionId;
 use corriere_core::provider::{AcceptorCommand, Command, DeliverySink, Dispatch, Event};
-use corriere_store::DispatchMark;
+use corriere_broker_store::DispatchMark;
 
 use super::work::Work;
 use crate::machine::{ConnectionKey, ConsumerKey, SlotUpdate};

@@ -12,9 +12,9 @@ use std::{io, thread};
 
 use corriere_core::collections::LookupMap;
 use corriere_core::{Destination, Message};
-use corriere_store::codec::message::{decode_message, encode_message};
-use corriere_store::fs::{DataFile, Disk, FileSystem, OpenMode};
-use corriere_store::{DiskUsage, LoadCallback, MessageStore, StoreError, StoredId};
+use corriere_broker_store::codec::message::{decode_message, encode_message};
+use corriere_broker_store::fs::{DataFile, Disk, FileSystem, OpenMode};
+use corriere_broker_store::{DiskUsage, LoadCallback, MessageStore, StoreError, StoredId};
 use parking_lot::Mutex;
 
 use crate::machine::SpillRequest;
@@ -333,7 +333,7 @@ mod tests {
         let store = SpillStore::start(directory.path(), 8 * LIMIT_BYTES_PER_ENTRY).unwrap();
         let shared = Arc::new(Message::from_bytes(vec![7; 20_000]));
         let copy =
-            |id| corriere_store::readdress(&shared, Destination::queue(&format!("q{id}")).ok().as_ref());
+            |id| corriere_broker_store::readdress(&shared, Destination::queue(&format!("q{id}")).ok().as_ref());
         for id in 0..3 {
             let (sender, result) = mpsc::channel();
             let request = SpillRequest { id: StoredId(id), message: copy(id), shared: Arc::clone(&shared) };

@@ -8,7 +8,7 @@ use corriere_core::Timestamp;
 use corriere_core::collections::LookupMap;
 use corriere_core::provider::{AcceptorCommand, Command, ConnectOptions, DeliverySink, Event, ProviderError};
 use corriere_core::time::Moment;
-use corriere_store::{StoreError, WriteBatch};
+use corriere_broker_store::{StoreError, WriteBatch};
 use hashlink::LinkedHashMap;
 
 use super::effect_queue::EffectQueue;

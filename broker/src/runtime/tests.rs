@@ -13,7 +13,7 @@ use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
     Timestamp,
 };
-use corriere_store::MemoryStore;
+use corriere_broker_store::MemoryStore;
 
 use super::*;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use corriere_core::provider::RemotePeer;
 use corriere_core::{ConnectionId, Destination, Selector, Timestamp, Xid};
-use corriere_store::{DiskUsage, ScrubStatus};
+use corriere_broker_store::{DiskUsage, ScrubStatus};
 
 use self::stats::DestinationStats;
 use self::traffic::MessageCounter;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::{Destination, Selector};
-use corriere_store::LifetimeStats;
+use corriere_broker_store::LifetimeStats;
 
 use super::stats::DestinationStats;
 

@@ -47,7 +47,7 @@ use std::sync::{Arc, OnceLock};
 
 use corriere_container::config::{ConfigValue, Document};
 use corriere_core::{Clock, Timestamp};
-use corriere_simulation::SimFileSystem;
+use corriere_broker_simulation::SimFileSystem;
 #[cfg(feature = "sql")]
 use corriere_sql::harness::default_queues;
 use tempfile::TempDir;

@@ -1,7 +1,7 @@
 //! Simulated crashes and restarts of a test application.
 
 use corriere_broker::Broker;
-use corriere_simulation::CrashMode;
+use corriere_broker_simulation::CrashMode;
 
 use super::observer::OutcomeRecorder;
 use super::running_app::RunningTestApp;

@@ -10,8 +10,8 @@ use corriere_broker::{Broker, BrokerConfig};
 use corriere_broker_host::config::EmbeddedBrokerConfig;
 use corriere_broker_host::{broker_settings, journal_options};
 use corriere_core::{Clock, ConnectionFactory};
-use corriere_journal::JournalStore;
-use corriere_simulation::SimFileSystem;
+use corriere_broker_journal::JournalStore;
+use corriere_broker_simulation::SimFileSystem;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 

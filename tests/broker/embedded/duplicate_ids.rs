@@ -6,7 +6,7 @@ use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Message, SendOptions};
-use corriere_simulation::SimFileSystem;
+use corriere_broker_simulation::SimFileSystem;
 
 use crate::support::{counting_journal, orders, with_timeout};
 

@@ -15,8 +15,8 @@ use corriere_core::provider::{
     AckKind, Command, DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError, Receipt,
 };
 use corriere_core::{Clock, DeliveryMode};
-use corriere_simulation::FakeStore;
-use corriere_store::{MemoryStore, MessageStore, StoreError};
+use corriere_broker_simulation::FakeStore;
+use corriere_broker_store::{MemoryStore, MessageStore, StoreError};
 
 use crate::support::*;
 

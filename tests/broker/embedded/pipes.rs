@@ -6,9 +6,9 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use corriere_journal::{JournalOptions, JournalStore, inspect};
-use corriere_store::MessageStore;
-use corriere_store::fs::{Disk, FileSystem, OpenMode};
+use corriere_broker_journal::{JournalOptions, JournalStore, inspect};
+use corriere_broker_store::MessageStore;
+use corriere_broker_store::fs::{Disk, FileSystem, OpenMode};
 
 /// The test's time limit. It is long enough to be exceeded only if the test hangs.
 const TIMEOUT: Duration = Duration::from_secs(120);

@@ -11,8 +11,8 @@ use corriere_core::{
     AcknowledgeMode, Clock, Connection, ConnectionFactory, Destination, JmsError, Message, Priority,
     Schedule, SendOptions, Session,
 };
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_simulation::{FakeStore, SimFileSystem};
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_simulation::{FakeStore, SimFileSystem};
 
 use crate::support::{connect_sender, counting_journal, message, orders, send, start, with_timeout};
 

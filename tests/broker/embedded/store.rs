@@ -14,8 +14,8 @@ use corriere_core::{
     Clock, DeliveryMode, Destination, DestinationKind, Message, ProducerId, SessionId, SubscriptionId,
     Timestamp, TransactionId,
 };
-use corriere_simulation::FakeStore;
-use corriere_store::{Attempt, AttemptSlot, Completion, MessageStore, StoreError, StoreEvent, StoredId};
+use corriere_broker_simulation::FakeStore;
+use corriere_broker_store::{Attempt, AttemptSlot, Completion, MessageStore, StoreError, StoreEvent, StoredId};
 
 use crate::support::*;
 

@@ -15,9 +15,9 @@ use corriere_core::provider::{
 use corriere_core::{
     Clock, ConnectionId, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
 };
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_simulation::{FakeStore, SimFileSystem};
-use corriere_store::MemoryStore;
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_simulation::{FakeStore, SimFileSystem};
+use corriere_broker_store::MemoryStore;
 use tokio::sync::Notify;
 
 pub(crate) const DONE: Result<Confirmation, ProviderError> = Ok(Confirmation::Done);

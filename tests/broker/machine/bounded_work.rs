@@ -10,7 +10,7 @@ use corriere_core::provider::{AckKind, Command, Confirmation, Credit, ProviderEr
 use corriere_core::{
     Destination, Message, MessageError, Priority, Schedule, Selector, SessionId, SubscriptionId,
 };
-use corriere_store::{
+use corriere_broker_store::{
     DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription,
     StoreError, StoredId, SubscriptionName,
 };

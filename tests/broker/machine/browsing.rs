@@ -6,7 +6,7 @@ use corriere_broker::BrokerConfig;
 use corriere_broker::machine::Input;
 use corriere_core::provider::{AckKind, AcknowledgeMode, Command, Confirmation, ProviderError};
 use corriere_core::{Destination, SessionId, TransactionId};
-use corriere_store::StoreError;
+use corriere_broker_store::StoreError;
 
 use super::harness::*;
 
@@ -302,6 +302,6 @@ fn broker_rejects_a_browser_ack_that_refers_to_an_unknown_transaction() {
     assert!(matches!(harness.call(connection, ack), Err(ProviderError::NotFound { .. })));
 }
 
-fn sequence_of_stored(harness: &Harness, stored: corriere_store::StoredId) -> u64 {
+fn sequence_of_stored(harness: &Harness, stored: corriere_broker_store::StoredId) -> u64 {
     harness.stored_message(stored).unwrap().headers().message_id.as_ref().unwrap().sequence
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::Input;
 use corriere_core::{Schedule, Timestamp};
-use corriere_store::StoreOperation;
+use corriere_broker_store::StoreOperation;
 
 use super::harness::*;
 

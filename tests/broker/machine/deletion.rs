@@ -5,7 +5,7 @@ use std::time::Duration;
 use corriere_broker::machine::Input;
 use corriere_core::Destination;
 use corriere_core::provider::{AckKind, Command, ProviderError};
-use corriere_store::StoreError;
+use corriere_broker_store::StoreError;
 
 use super::harness::*;
 

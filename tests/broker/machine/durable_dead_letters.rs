@@ -6,7 +6,7 @@ use std::time::Duration;
 use corriere_broker::machine::{ConnectionKey, Input};
 use corriere_core::provider::{Command, Subscribe, SubscriptionKind};
 use corriere_core::{Destination, SubscriptionId};
-use corriere_store::{StoreError, StoreOperation};
+use corriere_broker_store::{StoreError, StoreOperation};
 
 use super::harness::*;
 

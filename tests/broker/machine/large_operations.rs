@@ -11,7 +11,7 @@ use corriere_core::provider::{
     AcceptorCommand, AccessCheck, AckKind, Cause, Command, Confirmation, Credit, ProviderError, SendMessage,
 };
 use corriere_core::{Destination, ProducerId, SessionId, SubscriptionId, TransactionId, Xid};
-use corriere_store::StoreOperation;
+use corriere_broker_store::StoreOperation;
 
 use super::harness::*;
 

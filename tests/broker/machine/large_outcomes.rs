@@ -3,7 +3,7 @@
 use corriere_broker::machine::{ConnectionKey, Input};
 use corriere_core::provider::{AckKind, Command, Confirmation, Credit, ProviderError};
 use corriere_core::{TransactionId, Xid};
-use corriere_store::{StoreError, StoreOperation};
+use corriere_broker_store::{StoreError, StoreOperation};
 
 use super::harness::*;
 

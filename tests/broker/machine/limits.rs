@@ -9,7 +9,7 @@ use corriere_core::provider::{
     AcceptorCommand, AckKind, Command, Confirmation, Event, MAX_PREFETCH_BYTES, ProviderError, SendMessage,
 };
 use corriere_core::{Destination, DestinationPattern, Message, ProducerId, TransactionId};
-use corriere_store::{StoreError, StoreOperation};
+use corriere_broker_store::{StoreError, StoreOperation};
 
 use super::harness::*;
 use super::spill::complete_spill;

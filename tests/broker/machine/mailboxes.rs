@@ -16,7 +16,7 @@ use corriere_core::provider::{
 use corriere_core::{
     Body, DeliveryMode, Destination, DiscardReason, Message, SessionId, SubscriptionId, Value,
 };
-use corriere_store::{
+use corriere_broker_store::{
     EnqueueReason, Fact, LifetimeStats, Recipient, Recovered, RecoveredSubscription, ScanRange, StoreError,
     StoreOperation, StoredId,
 };

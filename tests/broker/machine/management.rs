@@ -7,7 +7,7 @@ use corriere_broker::{BrokerConfig, DestinationStats, OperationCounts};
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::{AckKind, Cause, Command};
 use corriere_core::{Destination, Message};
-use corriere_store::{EnqueueReason, StoreError, StoreOperation};
+use corriere_broker_store::{EnqueueReason, StoreError, StoreOperation};
 
 use super::harness::*;
 

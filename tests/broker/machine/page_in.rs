@@ -8,7 +8,7 @@ use corriere_core::provider::{
     AcknowledgeMode, Command, Credit, Cursor, Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{ConnectionId, Priority, SessionId, SubscriptionId, Timestamp};
-use corriere_store::{
+use corriere_broker_store::{
     DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, StoreError, StoredId,
 };
 

@@ -15,7 +15,7 @@ use corriere_core::{
     ConnectionId, Destination, DestinationKind, Message, MessageId, ProducerId, Schedule, Selector,
     SessionId, SubscriptionId, TransactionId, Xid,
 };
-use corriere_store::{
+use corriere_broker_store::{
     DeliveryState, PreparedTransaction, Recovered, RecoveredMessage, StoreOperation, StoredId,
     SubscriptionName,
 };

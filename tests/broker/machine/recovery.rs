@@ -9,8 +9,8 @@ use corriere_broker::machine::{Input, Machine};
 use corriere_core::message::Priority;
 use corriere_core::provider::{AckKind, Cause, CauseKind, Command, Confirmation, Credit};
 use corriere_core::{MessageId, Timestamp};
-use corriere_store::internal::LifetimeStatsInternals;
-use corriere_store::{
+use corriere_broker_store::internal::LifetimeStatsInternals;
+use corriere_broker_store::{
     Addressee, Attempt, AttemptSlot, DeliveryState, LifetimeStats, Recovered, RecoveredMessage,
     RecoveredQueue, StoreOperation, StoredId,
 };
@@ -54,7 +54,7 @@ fn recover_with(messages: Vec<RecoveredMessage>) -> Harness {
         harness.operations.push(StoreOperation::Append {
             stored,
             recipients: [Addressee::queue(orders.clone())].into(),
-            reason: corriere_store::EnqueueReason::Sent,
+            reason: corriere_broker_store::EnqueueReason::Sent,
             message: std::sync::Arc::new(message(&orders, stored.0)),
             transaction: None,
             delivery_time: None,
@@ -255,7 +255,7 @@ fn duplicate_message_is_dropped_without_an_error() {
     let sent = harness.send(connection, first.clone());
     let concurrent = harness.send(connection, first.clone());
     assert_eq!(harness.pending_batches.len(), 1);
-    harness.complete_batch(Err(corriere_store::StoreError::Io("no".to_owned())));
+    harness.complete_batch(Err(corriere_broker_store::StoreError::Io("no".to_owned())));
     assert!(harness.outcome(sent).unwrap().is_err() && harness.outcome(concurrent).unwrap().is_err());
     let retry = harness.send(connection, first.clone());
     harness.complete_batch(Ok(()));
@@ -288,7 +288,7 @@ fn retry_of_a_failed_send_is_not_rejected_as_a_duplicate() {
     };
     harness.store_paused = true;
     let rejected = harness.send(connection, message_for(1));
-    harness.complete_batch(Err(corriere_store::StoreError::Io("no".to_owned())));
+    harness.complete_batch(Err(corriere_broker_store::StoreError::Io("no".to_owned())));
     assert!(harness.outcome(rejected).unwrap().is_err());
     harness.store_paused = false;
     for sequence in [2, 1, 1, 2] {

@@ -8,7 +8,7 @@ use corriere_core::provider::{AckKind, Command, Confirmation, Credit, Subscripti
 use corriere_core::{
     DeliveryMode, Destination, DestinationPattern, Message, Schedule, SubscriptionId, TransactionId,
 };
-use corriere_store::StoreError;
+use corriere_broker_store::StoreError;
 
 use super::harness::*;
 

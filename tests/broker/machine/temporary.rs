@@ -12,7 +12,7 @@ use corriere_core::{
     ConnectionId, Destination, DestinationKind, ProducerId, SessionId, SubscriptionId, Timestamp,
     TransactionId, Xid,
 };
-use corriere_store::StoreError;
+use corriere_broker_store::StoreError;
 
 use super::harness::*;
 

@@ -6,7 +6,7 @@ use corriere_broker::BrokerConfig;
 use corriere_broker::machine::Input;
 use corriere_core::provider::{AckKind, Command, Confirmation, ProviderError};
 use corriere_core::{ProducerId, SessionId, TransactionId};
-use corriere_store::StoreError;
+use corriere_broker_store::StoreError;
 
 use super::harness::*;
 

@@ -6,7 +6,7 @@ use corriere_core::message::Priority;
 use corriere_core::provider::{AckKind, Command, Confirmation, ProviderError};
 use corriere_core::xa::XaCode;
 use corriere_core::{DestinationPattern, RedeliveryOverrides, TransactionId, Xid};
-use corriere_store::{
+use corriere_broker_store::{
     Addressee, Attempt, AttemptSlot, DeliveryState, LifetimeStats, PreparedTransaction, Recovered,
     RecoveredMessage, RecoveredQueue, StoreError, StoreOperation, StoredId,
 };
@@ -238,7 +238,7 @@ fn messages_acked_in_a_prepared_xa_transaction_stay_locked_after_a_restart() {
             harness.operations.push(StoreOperation::Append {
                 stored: StoredId(stored),
                 recipients: [Addressee::queue(orders.clone())].into(),
-                reason: corriere_store::EnqueueReason::Sent,
+                reason: corriere_broker_store::EnqueueReason::Sent,
                 message: std::sync::Arc::new(if stored == 3 {
                     original.clone()
                 } else {
@@ -257,10 +257,10 @@ fn messages_acked_in_a_prepared_xa_transaction_stay_locked_after_a_restart() {
         assert!(matches!(resend, Err(ProviderError::InDoubt { .. })), "{resend:?}");
         let operation = if commits {
             harness.call_ok(connection, Command::Commit { transaction: branch(1), one_phase: false });
-            StoreOperation::Commit(corriere_store::StoreTransaction::Xa(xid(1)))
+            StoreOperation::Commit(corriere_broker_store::StoreTransaction::Xa(xid(1)))
         } else {
             harness.call_ok(connection, Command::Rollback { transaction: branch(1), cause: None });
-            StoreOperation::Rollback(corriere_store::StoreTransaction::Xa(xid(1)))
+            StoreOperation::Rollback(corriere_broker_store::StoreTransaction::Xa(xid(1)))
         };
         let written =
             harness.operations.iter().any(|written| format!("{written:?}") == format!("{operation:?}"));
@@ -311,7 +311,7 @@ fn rollback_of_a_recovered_branch_applies_the_redelivery_limit_of_the_queue() {
     harness.operations.push(StoreOperation::Append {
         stored: StoredId(1),
         recipients: [Addressee::queue(orders.clone())].into(),
-        reason: corriere_store::EnqueueReason::Sent,
+        reason: corriere_broker_store::EnqueueReason::Sent,
         message: std::sync::Arc::new(message(&orders, 1)),
         transaction: None,
         delivery_time: None,

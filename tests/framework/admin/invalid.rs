@@ -1,7 +1,7 @@
 //! Tests that the admin API rejects malformed requests and invalid settings.
 
 use corriere::broker::BrokerAccess;
-use corriere_admin::model::ErrorResponse;
+use corriere_broker_admin::model::ErrorResponse;
 use corriere_tests::admin_client::admin_application;
 use corriere_tests::application_helpers::application_builder;
 

@@ -9,7 +9,7 @@ use corriere::broker::BrokerAccess;
 use corriere::config::Document;
 use corriere_broker::internal::BrokerInternals;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, Message, SendOptions, Session};
-use corriere_net::security::{User, Users};
+use corriere_broker_net::security::{User, Users};
 use corriere_tests::admin_client::AdminClient;
 use corriere_tests::client_helpers::{next, or_timeout, queue, send_text, text, wait_until};
 use corriere_tests::log_capture::LogCapture;

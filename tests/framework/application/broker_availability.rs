@@ -7,7 +7,7 @@ use corriere::core::{Clock, Connection, ConnectionFactory};
 use corriere::prelude::*;
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
-use corriere_store::MemoryStore;
+use corriere_broker_store::MemoryStore;
 use corriere_tests::log_capture::LogCapture;
 use tokio::time::timeout;
 

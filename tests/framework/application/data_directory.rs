@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use corriere::prelude::*;
-use corriere_store::fs::{Disk, FileSystem};
+use corriere_broker_store::fs::{Disk, FileSystem};
 
 use crate::{application, startup_errors};
 

@@ -8,8 +8,8 @@ use corriere::core::{AcknowledgeMode, Clock, ConnectionFactory, Destination, Ses
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, DestinationPolicy, FullPolicy};
 use corriere_core::DestinationPattern;
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_simulation::{CrashMode, SimFileSystem};
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_simulation::{CrashMode, SimFileSystem};
 use corriere_tests::client_helpers::{eventually, next, queue, send_text, text, wait_until};
 
 struct Fixture {

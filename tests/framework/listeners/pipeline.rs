@@ -21,7 +21,7 @@ use corriere_core::provider::{
     Capabilities, Capability, Command, Confirmation, Confirmer, ProviderConnection, ProviderError,
     ProviderScheme, Receipt,
 };
-use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_tests::client_helpers::run_other_tasks;
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 use tokio::sync::watch;

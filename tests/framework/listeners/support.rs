@@ -16,7 +16,7 @@ use corriere_broker::internal::{BrokerInternals, DestinationStatsInternals};
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener_container::{ContainerSettings, DeliveryObserver, DeliveryReport};
-use corriere_store::MemoryStore;
+use corriere_broker_store::MemoryStore;
 use corriere_templates::{JsonConverter, MessageConverter};
 use corriere_tests::client_helpers::receive_available;
 use tokio::sync::{Semaphore, watch};

@@ -7,7 +7,7 @@ use corriere::ApplicationBuilder;
 use corriere::broker::Broker;
 use corriere::core::Clock;
 use corriere::prelude::*;
-use corriere_store::MemoryStore;
+use corriere_broker_store::MemoryStore;
 use corriere_tests::broker_helpers::{broker_config, start_unique_broker, vm_factory, wait_for_stats};
 use corriere_tests::client_helpers::{or_timeout, queue};
 use sqlx::{AnyConnection, AnyPool, AssertSqlSafe, Executor};

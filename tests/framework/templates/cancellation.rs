@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use corriere_core::client::with_session;
 use corriere_core::{AcknowledgeMode, JmsError};
-use corriere_simulation::FakeStore;
+use corriere_broker_simulation::FakeStore;
 use corriere_templates::{JmsTemplate, ReceiveTimeout};
 
 use crate::templates::support::{Fixture, or_timeout, wait_until};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_core::{AcknowledgeMode, Clock, Message, with_session};
-use corriere_simulation::FakeStore;
-use corriere_store::MemoryStore;
+use corriere_broker_simulation::FakeStore;
+use corriere_broker_store::MemoryStore;
 use corriere_templates::{JmsTemplate, TemplateError};
 use corriere_tests::client_helpers::queue;
 use futures_util::FutureExt;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use corriere_broker::DestinationStats;
 use corriere_core::ConnectionFactory;
-use corriere_store::{MemoryStore, MessageStore};
+use corriere_broker_store::{MemoryStore, MessageStore};
 use corriere_templates::{JmsTemplate, JmsTemplateBuilder, ReceiveTimeout};
 use corriere_tests::client_helpers::queue;
 

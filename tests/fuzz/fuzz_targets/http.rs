@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| corriere_http::fuzz(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| corriere_broker_http::fuzz(data));

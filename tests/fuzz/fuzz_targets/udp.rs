@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| corriere_openwire::acceptor::fuzz_udp(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| corriere_broker_openwire::acceptor::fuzz_udp(data));

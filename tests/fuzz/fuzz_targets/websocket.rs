@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| corriere_net::fuzz_websocket(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| corriere_broker_net::fuzz_websocket(data));

@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 
 use bytes::Bytes;
-use corriere_net::tls::ServerTls;
+use corriere_broker_net::tls::ServerTls;
 use corriere_tests::certificates::Certificates;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::trace::v1::ResourceSpans;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::{Input, Machine};
 use corriere_core::Timestamp;
-use corriere_store::{EnqueueReason, StoreError, StoreOperation, StoreTransaction};
+use corriere_broker_store::{EnqueueReason, StoreError, StoreOperation, StoreTransaction};
 use corriere_tests::model::{CheckResult, Violation};
 
 use super::Harness;
@@ -53,7 +53,7 @@ impl Harness {
         let attempts: Vec<_> = self.slots.values().copied().collect();
         let marked: Vec<_> = std::mem::take(&mut self.marks)
             .into_values()
-            .flat_map(corriere_store::DispatchMark::ids)
+            .flat_map(corriere_broker_store::DispatchMark::ids)
             .collect();
         let recovered = self.model.restart(surviving_batches, &attempts, &marked, self.now)?;
         self.log.push(format!("    {recovered:?}"));

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::io;
 
-use corriere_net::Stream;
+use corriere_broker_net::Stream;
 use corriere_tests::client_helpers::or_timeout;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;

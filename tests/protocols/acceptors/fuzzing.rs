@@ -36,14 +36,14 @@ fn span(random: &mut Random, length: usize, max_span: usize) -> std::ops::Range<
 
 #[test]
 fn decoders_do_not_panic_on_mutated_input() {
-    run("ajax", corriere_http::fuzz_ajax);
-    run("mqtt", corriere_mqtt::fuzz);
+    run("ajax", corriere_broker_http::fuzz_ajax);
+    run("mqtt", corriere_broker_mqtt::fuzz);
     run("openwire", corriere_activemq::fuzz);
-    run("discovery", corriere_discovery::fuzz);
-    run("udp", corriere_openwire::acceptor::fuzz_udp);
-    run("stomp", corriere_stomp::fuzz);
-    run("websocket", corriere_net::fuzz_websocket);
-    run("xmpp", corriere_xmpp::fuzz);
-    run("http", corriere_http::fuzz);
-    run("wsn", corriere_http::fuzz_wsn);
+    run("discovery", corriere_broker_discovery::fuzz);
+    run("udp", corriere_broker_openwire::acceptor::fuzz_udp);
+    run("stomp", corriere_broker_stomp::fuzz);
+    run("websocket", corriere_broker_net::fuzz_websocket);
+    run("xmpp", corriere_broker_xmpp::fuzz);
+    run("http", corriere_broker_http::fuzz);
+    run("wsn", corriere_broker_http::fuzz_wsn);
 }

@@ -5,8 +5,8 @@ use corriere::broker::BrokerAccess;
 use corriere::config::Document;
 use corriere_core::ConnectionFactory;
 use corriere_core::provider::TlsFiles;
-use corriere_net::security::{Security, SecurityOptions, User, Users};
-use corriere_net::{Network, NetworkOptions, Protocols};
+use corriere_broker_net::security::{Security, SecurityOptions, User, Users};
+use corriere_broker_net::{Network, NetworkOptions, Protocols};
 use corriere_tests::certificates::Certificates;
 
 use crate::acceptors::clients::{Peer, socket};
@@ -94,7 +94,7 @@ async fn stomp_websocket_and_http_clients_can_connect_over_tls() {
     let open = async |index: usize| {
         let trusted = TlsFiles { ca: Some(files.path("ca").into()), ..TlsFiles::default() };
         let socket = socket(&app.listen_urls()[index]).await;
-        Peer::new(corriere_net::tls::connect(socket, "127.0.0.1", trusted).await.unwrap())
+        Peer::new(corriere_broker_net::tls::connect(socket, "127.0.0.1", trusted).await.unwrap())
     };
     for [stomp, websocket, http] in [[0, 1, 2], [3; 3]] {
         open(stomp).await.exchange("CONNECT", "").await.expect("CONNECTED", "");

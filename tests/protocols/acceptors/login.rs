@@ -12,8 +12,8 @@ use corriere::config::Document;
 use corriere::prelude::ListenerDef;
 use corriere_core::provider::TlsFiles;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Message};
-use corriere_net::Stream;
-use corriere_net::tls::ServerTls;
+use corriere_broker_net::Stream;
+use corriere_broker_net::tls::ServerTls;
 use corriere_tests::admin_client::admin_application;
 use corriere_tests::certificates::Certificates;
 use corriere_tests::client_helpers::{next, or_timeout, queue, send_text, text, wait_until};
@@ -366,7 +366,7 @@ async fn client_certificate_logs_in_on_every_protocol_and_supplies_groups() {
     let stream = async |url: &str, name: Option<&str>| {
         let certificate = name.map(|name| files.path(name).into());
         let tls = TlsFiles { ca: Some(ca.as_str().into()), certificate, private_key: None };
-        corriere_net::tls::connect(socket(url).await, "127.0.0.1", tls).await.unwrap()
+        corriere_broker_net::tls::connect(socket(url).await, "127.0.0.1", tls).await.unwrap()
     };
 
     for (name, options, expected) in [

@@ -2,8 +2,8 @@
 
 use corriere_broker::BrokerConfig;
 use corriere_core::quota::{Quotas, Resource};
-use corriere_net::security::{Security, SecurityOptions, User, Users};
-use corriere_net::{Network, NetworkOptions};
+use corriere_broker_net::security::{Security, SecurityOptions, User, Users};
+use corriere_broker_net::{Network, NetworkOptions};
 use corriere_tests::client_helpers::wait_until;
 use tokio::io::AsyncWriteExt;
 use tokio::task::JoinSet;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_core::{Clock, Timestamp};
-use corriere_net::{BrokerContext, Listener, Network, Protocols};
-use corriere_store::MemoryStore;
+use corriere_broker_net::{BrokerContext, Listener, Network, Protocols};
+use corriere_broker_store::MemoryStore;
 use corriere_tests::broker_helpers::start_unique_broker;
 use corriere_tests::client_helpers::{queue, wait_until};
 
@@ -30,9 +30,9 @@ impl Server {
         let clock = Clock::manual(Timestamp(1_700_000_000_000));
         let broker = start_unique_broker(config, Arc::new(MemoryStore), clock.clone());
         let mut protocols = Protocols::default();
-        protocols.add(|broker, _, options| corriere_stomp::Stomp::new(broker, options));
-        protocols.add(|broker, _, options| corriere_amqp::Amqp::new(broker, options));
-        protocols.add(|broker, _, options| corriere_http::Http::new(broker, options));
+        protocols.add(|broker, _, options| corriere_broker_stomp::Stomp::new(broker, options));
+        protocols.add(|broker, _, options| corriere_broker_amqp::Amqp::new(broker, options));
+        protocols.add(|broker, _, options| corriere_broker_http::Http::new(broker, options));
         let context = BrokerContext { provider: Arc::new(broker.clone()), name: "test".into(), network };
         let listener = protocols.bind(&format!("{scheme}://127.0.0.1:0?{options}"), &context).await.unwrap();
         Self { broker, clock, listener }

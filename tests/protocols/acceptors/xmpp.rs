@@ -8,7 +8,7 @@ use corriere::broker::BrokerAccess;
 use corriere_broker::internal::BrokerInternals;
 use corriere_core::provider::{AcknowledgeMode, TlsFiles};
 use corriere_core::{Destination, Message, SendOptions, Value};
-use corriere_net::Stream;
+use corriere_broker_net::Stream;
 use corriere_tests::application_helpers::start_application;
 use corriere_tests::broker_helpers::vm_connection;
 use corriere_tests::certificates::Certificates;
@@ -65,7 +65,7 @@ impl Peer<TcpStream> {
     async fn start_tls(mut self, files: TlsFiles) -> Peer<Stream> {
         self.exchange(&format!("{HEADER}{STARTTLS}"), "<proceed xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>")
             .await;
-        Peer(corriere_net::tls::connect(self.0, "127.0.0.1", files).await.unwrap())
+        Peer(corriere_broker_net::tls::connect(self.0, "127.0.0.1", files).await.unwrap())
     }
 }
 
@@ -220,7 +220,7 @@ async fn direct_tls_needs_no_starttls_and_offers_no_login_without_tls() {
     assert!(!String::from_utf8_lossy(&response).contains("stream"), "{response:?}");
 
     let trusting = TlsFiles { ca: Some(files.path("ca").into()), ..TlsFiles::default() };
-    let stream = corriere_net::tls::connect(Peer::open(&app).await.0, "127.0.0.1", trusting).await.unwrap();
+    let stream = corriere_broker_net::tls::connect(Peer::open(&app).await.0, "127.0.0.1", trusting).await.unwrap();
     let mut ann = Peer(stream).log_in("ann").await;
     assert_eq!(ann.exchange(PING, PONG).await, PONG);
 }

@@ -4,7 +4,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
 
 use corriere::Application;
-use corriere_discovery::MAX_BROKERS;
+use corriere_broker_discovery::MAX_BROKERS;
 use corriere_tests::admin_client::admin_application;
 use corriere_tests::certificates::Certificates;
 use corriere_tests::client_helpers::or_timeout;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::Clock;
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_net::{BrokerContext, Listener, Network, Protocols};
-use corriere_simulation::{CrashMode, SimFileSystem};
-use corriere_store::fs::{Disk, FileSystem};
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_net::{BrokerContext, Listener, Network, Protocols};
+use corriere_broker_simulation::{CrashMode, SimFileSystem};
+use corriere_broker_store::fs::{Disk, FileSystem};
 use corriere_tests::broker_helpers::start_unique_broker;
 use rmqtt_codec::types::Publish;
 use rmqtt_codec::v5::{Packet, QoS};
@@ -64,7 +64,7 @@ impl Server {
         let store = JournalStore::open(Arc::new(files.clone()), options).unwrap();
         let broker = start_unique_broker(BrokerConfig::default(), Arc::new(store), Clock::system());
         let mut protocols = Protocols::default();
-        protocols.add(|broker, _, options| corriere_mqtt::Mqtt::new(broker, options));
+        protocols.add(|broker, _, options| corriere_broker_mqtt::Mqtt::new(broker, options));
         let context = BrokerContext {
             provider: Arc::new(broker.clone()),
             name: "test".into(),
@@ -148,7 +148,7 @@ async fn backlogs_of_a_session_and_a_group_survive_a_repair_that_loses_their_fil
         let source = root(number).join("rescued");
         std::fs::remove_file(source.join("kr-store/state")).unwrap();
         std::fs::create_dir(root(number + 1)).unwrap();
-        corriere_journal::inspect::repair(&files, &source, &root(number + 1).join("rescued")).unwrap();
+        corriere_broker_journal::inspect::repair(&files, &source, &root(number + 1).join("rescued")).unwrap();
     }
 
     let (app, url) = start_named("rescued", "mqtt", &keys(2)).await;

@@ -7,10 +7,10 @@ use std::time::Duration;
 use corriere_activemq::Structure;
 use corriere_activemq::structures::{AckType, ConsumerId, FlushCommand, MessageDispatch, MessagePull};
 use corriere_broker::BrokerConfig;
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_net::driver::Limits;
-use corriere_openwire::acceptor::AcceptorOptions;
-use corriere_store::fs::Disk;
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_net::driver::Limits;
+use corriere_broker_openwire::acceptor::AcceptorOptions;
+use corriere_broker_store::fs::Disk;
 use tokio::io::AsyncWriteExt;
 
 use crate::openwire::client_extensions::corriere_client;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use corriere_activemq::Structure;
 use corriere_activemq::structures::{ConnectionInfo, ShutdownInfo};
 use corriere_core::provider::Password;
-use corriere_net::BindError;
-use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_broker_net::BindError;
+use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
 
 use crate::openwire::peer::{Peer, queue};
 use crate::openwire::server::{Server, broker_config};

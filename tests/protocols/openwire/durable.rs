@@ -8,7 +8,7 @@ use corriere_activemq::structures::{
 };
 use corriere_core::provider::{Capability, Dispatch, ProviderError};
 use corriere_core::{Message, MessageId};
-use corriere_openwire::acceptor::Acceptor;
+use corriere_broker_openwire::acceptor::Acceptor;
 
 use crate::openwire::log::{capture_warnings, logged};
 use crate::openwire::mock_provider::MockProvider;

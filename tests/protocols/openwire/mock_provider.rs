@@ -8,7 +8,7 @@ use corriere_core::provider::{
     AcceptorCommand, Capabilities, Capability, Command, Confirmation, ConnectOptions, DeliverySink, Dispatch,
     Event, Provider, ProviderConnection, ProviderError, Receipt, Subscribe,
 };
-use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
 
 use crate::openwire::peer::Peer;
 

@@ -4,7 +4,7 @@ use corriere_activemq::negotiation::WireFormatOptions;
 use corriere_activemq::primitive::PrimitiveMap;
 use corriere_activemq::structures::{SessionInfo, WireFormatInfo};
 use corriere_activemq::{Structure, extensions};
-use corriere_openwire::acceptor::AcceptorOptions;
+use corriere_broker_openwire::acceptor::AcceptorOptions;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 

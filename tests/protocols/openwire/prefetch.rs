@@ -134,7 +134,7 @@ async fn slow_consumer_is_logged() {
 }
 
 /// Connects a client that advertises Corriere's OpenWire extensions, and opens a session with id 1.
-async fn corriere_client(acceptor: &corriere_openwire::acceptor::Acceptor) -> Peer {
+async fn corriere_client(acceptor: &corriere_broker_openwire::acceptor::Acceptor) -> Peer {
     let mut wire_options = WireFormatOptions::default();
     extensions::announce(&mut wire_options.extra_properties);
     let (mut peer, _) = Peer::handshake_with(acceptor.local_address(), &wire_options).await;

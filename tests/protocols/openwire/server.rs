@@ -8,10 +8,10 @@ use corriere_activemq::structures::{self as wire, FlushCommand};
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_core::{Clock, Destination, Timestamp};
-use corriere_net::driver::Limits;
-use corriere_net::{Network, NetworkOptions};
-use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
-use corriere_store::{MemoryStore, MessageStore};
+use corriere_broker_net::driver::Limits;
+use corriere_broker_net::{Network, NetworkOptions};
+use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_broker_store::{MemoryStore, MessageStore};
 
 use super::peer::Peer;
 

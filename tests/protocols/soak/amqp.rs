@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
-use corriere_net::Stream;
+use corriere_broker_net::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::lanes::{Receiver, Sender};

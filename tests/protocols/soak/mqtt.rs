@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
-use corriere_net::Stream;
+use corriere_broker_net::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 
 use super::lanes::{Receiver, Sender};

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use corriere_core::provider::TlsFiles;
-use corriere_net::Stream;
+use corriere_broker_net::Stream;
 use corriere_tests::certificates::Certificates;
 use corriere_tests::free_port;
 use corriere_tests::process::KillOnDrop;
@@ -69,7 +69,7 @@ impl Endpoints {
         let socket = TcpStream::connect(("127.0.0.1", port)).await?;
         socket.set_nodelay(true)?;
         let files = TlsFiles { ca: Some(self.certificates.path("ca").into()), ..TlsFiles::default() };
-        Ok(Box::pin(corriere_net::tls::connect(socket, "127.0.0.1", files)).await?)
+        Ok(Box::pin(corriere_broker_net::tls::connect(socket, "127.0.0.1", files)).await?)
     }
 
     /// Returns a member's configuration. It redelivers without limit, because a dead letter would look lost.

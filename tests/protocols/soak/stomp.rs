@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
-use corriere_net::Stream;
+use corriere_broker_net::Stream;
 use futures_util::{SinkExt, StreamExt};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio_tungstenite::tungstenite::Message;

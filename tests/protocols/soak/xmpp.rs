@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use async_trait::async_trait;
 use base64::prelude::{BASE64_STANDARD, Engine};
-use corriere_net::Stream;
+use corriere_broker_net::Stream;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use super::lanes::Sender;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use corriere_broker::machine::{BatchId, Effects, Machine};
 use corriere_core::{Destination, Message, Timestamp};
-use corriere_store::{EnqueueReason, Recipient, RemoveReason, StoreOperation, StoreTransaction, StoredId};
+use corriere_broker_store::{EnqueueReason, Recipient, RemoveReason, StoreOperation, StoreTransaction, StoredId};
 
 use super::entry::{DeadLetter, DeadLetterCause, QueueKey, id_of};
 use super::session::{CommitPhase, Origin};

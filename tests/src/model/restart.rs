@@ -2,7 +2,7 @@
 
 use corriere_broker::machine::ConnectionKey;
 use corriere_core::{SubscriptionId, Timestamp, TransactionId};
-use corriere_store::{Attempt, Recipient, Recovered, StoredId};
+use corriere_broker_store::{Attempt, Recipient, Recovered, StoredId};
 
 use super::entry::{Entry, Holder, QueueKey, TransactionKey, transaction_key};
 use super::session::{CommitPhase, TransactedSend, Transaction};
@@ -88,7 +88,7 @@ impl Model {
         Ok(recovered)
     }
 
-    fn recover_entry(&mut self, queue_key: QueueKey, recovered: &corriere_store::RecoveredMessage) {
+    fn recover_entry(&mut self, queue_key: QueueKey, recovered: &corriere_broker_store::RecoveredMessage) {
         let message = self.store.message(recovered.stored).expect("a recovered message is stored").clone();
         let position = self.next_position(&message);
         let instance = self.next_instance();
@@ -114,7 +114,7 @@ impl Model {
         });
     }
 
-    fn recover_prepared(&mut self, prepared: &corriere_store::PreparedTransaction) {
+    fn recover_prepared(&mut self, prepared: &corriere_broker_store::PreparedTransaction) {
         self.recovered_prepared += 1;
         let no_connection = ConnectionKey(0);
         let key = transaction_key(no_connection, &TransactionId::Xa(prepared.xid.clone()));

@@ -8,7 +8,7 @@ use corriere_core::provider::Credit;
 use corriere_core::{
     ConnectionId, Destination, Message, ProducerId, RedeliveryPolicy, SessionId, Timestamp, TransactionId,
 };
-use corriere_store::{EnqueueReason, StoredId};
+use corriere_broker_store::{EnqueueReason, StoredId};
 
 use super::entry::{QueueKey, SubscriptionKey, TransactionKey};
 

@@ -2,7 +2,7 @@
 
 use corriere_broker::machine::BatchId;
 use corriere_core::{Destination, MessageId};
-use corriere_store::{EnqueueReason, StoreError, StoreOperation, StoreTransaction, StoredId};
+use corriere_broker_store::{EnqueueReason, StoreError, StoreOperation, StoreTransaction, StoredId};
 
 use super::entry::{QueueKey, id_of};
 use super::session::{Origin, PendingEnqueue};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use corriere_journal::{JournalStore, restore};
-use corriere_store::fs::{Disk, FileSystem};
+use corriere_broker_journal::{JournalStore, restore};
+use corriere_broker_store::fs::{Disk, FileSystem};
 
 use crate::conformance::contents::{assert_contents, write_history};
 use crate::conformance::harness::{Backend, assert_fails};

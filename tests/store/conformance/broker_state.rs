@@ -22,7 +22,7 @@ use corriere_core::virtual_topics::VirtualTopics;
 use corriere_core::{
     Clock, Destination, DestinationPattern, Message, Schedule, SessionId, SubscriptionId, Timestamp, Value,
 };
-use corriere_store::SubscriptionName;
+use corriere_broker_store::SubscriptionName;
 
 use crate::durability::subscriber::{Client, PRODUCER, create_subscriptions};
 use crate::durability::support::{

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use corriere_journal::JournalOptions;
-use corriere_replication::{ClusterClient, Member, Node, Options, ReplicatedStore};
-use corriere_store::fs::Disk;
+use corriere_broker_journal::JournalOptions;
+use corriere_broker_replication::{ClusterClient, Member, Node, Options, ReplicatedStore};
+use corriere_broker_store::fs::Disk;
 use corriere_tests::free_port;
 use futures_util::future::select_all;
 

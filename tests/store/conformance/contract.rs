@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use corriere_core::{Message, MessageId, Timestamp};
-use corriere_store::StoreOperation::{Commit, Prepare, RemoveQueue, RemoveSubscription, Rollback};
-use corriere_store::internal::LifetimeStatsInternals;
-use corriere_store::{
+use corriere_broker_store::StoreOperation::{Commit, Prepare, RemoveQueue, RemoveSubscription, Rollback};
+use corriere_broker_store::internal::LifetimeStatsInternals;
+use corriere_broker_store::{
     Attempt, AttemptSlot, DeliveryState, DispatchMark, Hold, LifetimeStats, Recipient, StoreError,
     StoreOperation, StoredId, readdress, send_id,
 };

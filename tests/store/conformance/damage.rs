@@ -10,11 +10,11 @@ use std::sync::{Arc, mpsc};
 use std::time::SystemTime;
 
 use corriere_core::Message;
-use corriere_journal::inspect::{self, RepairReport};
-use corriere_journal::{JournalOptions, JournalStore, OpenError, restore};
-use corriere_simulation::{CrashMode, SimFileSystem};
-use corriere_store::fs::{Disk, FileSystem};
-use corriere_store::{
+use corriere_broker_journal::inspect::{self, RepairReport};
+use corriere_broker_journal::{JournalOptions, JournalStore, OpenError, restore};
+use corriere_broker_simulation::{CrashMode, SimFileSystem};
+use corriere_broker_store::fs::{Disk, FileSystem};
+use corriere_broker_store::{
     Completion, DeliveryState, Fact, MessageStore, Recipient, ScanRange, StoreOperation, StoredId,
 };
 use corriere_tests::random::{Random, env_u64};

@@ -4,10 +4,10 @@ use std::sync::{Arc, LazyLock, mpsc};
 use std::time::{Duration, Instant};
 
 use corriere_core::Message;
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_sql_store::{DataSource, SqlStore, SqlStoreError, SqlStoreOptions};
-use corriere_store::fs::Disk;
-use corriere_store::{
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_sql_store::{DataSource, SqlStore, SqlStoreError, SqlStoreOptions};
+use corriere_broker_store::fs::Disk;
+use corriere_broker_store::{
     Backup, BackupError, Completion, DeliveryState, MessageStore, OpenedStore, PageSummary, Recipient,
     Recovered, RecoveredMessage, ScanRange, StoreError, StoreOperation, StoredId,
 };

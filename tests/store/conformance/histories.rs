@@ -2,7 +2,7 @@
 //! and compares the results.
 
 use corriere_core::{Destination, Timestamp};
-use corriere_store::{
+use corriere_broker_store::{
     Addressee, DeliveryState, EnqueueReason, Hold, Recipient, RemoveReason, StoreOperation, StoredId,
 };
 use corriere_tests::random::{Random, env_u64};

@@ -6,7 +6,7 @@ use corriere_core::id::Xid;
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
-use corriere_store::{
+use corriere_broker_store::{
     Addressee, EnqueueReason, Fact, RemoveReason, StoreOperation, StoreTransaction, StoredId,
     SubscriptionName,
 };

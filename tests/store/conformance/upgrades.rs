@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
 use corriere_core::{Destination, Message};
-use corriere_journal::{JournalOptions, JournalStore, inspect, restore};
-use corriere_replication::{ClusterClient, Member, Node, Options};
-use corriere_store::fs::{Disk, FileSystem};
-use corriere_store::{Addressee, Completion, EnqueueReason, MessageStore, StoreOperation, StoredId};
+use corriere_broker_journal::{JournalOptions, JournalStore, inspect, restore};
+use corriere_broker_replication::{ClusterClient, Member, Node, Options};
+use corriere_broker_store::fs::{Disk, FileSystem};
+use corriere_broker_store::{Addressee, Completion, EnqueueReason, MessageStore, StoreOperation, StoredId};
 use corriere_tests::free_port;
 use flate2::Compression;
 use flate2::read::GzDecoder;
@@ -204,7 +204,7 @@ fn start_member(directory: &Path) -> (Node, String) {
     started.unwrap()
 }
 
-fn lead(node: &Node) -> Result<Store, corriere_replication::Error> {
+fn lead(node: &Node) -> Result<Store, corriere_broker_replication::Error> {
     RUNTIME.block_on(async { tokio::time::timeout(DEADLINE, node.lead()).await }).unwrap().map(Store::new)
 }
 

@@ -1,13 +1,13 @@
 //! An in-memory store into which bugs can be injected, to verify that the test oracles detect each bug.
 //!
-//! Unlike `corriere_simulation::FakeStore`, it simulates a disk that crashes and recovers.
+//! Unlike `corriere_broker_simulation::FakeStore`, it simulates a disk that crashes and recovers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use corriere_core::Message;
-use corriere_simulation::{CrashMode, Fault};
-use corriere_store::{
+use corriere_broker_simulation::{CrashMode, Fault};
+use corriere_broker_store::{
     Attempt, AttemptSlot, Completion, DispatchMark, Durability, LoadCallback, MessageStore, OpenedStore,
     ScanCallback, ScanRange, StoreError, StoreOperation, StoreWatcher, StoredId, WriteBatch,
 };

@@ -19,7 +19,7 @@ use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryPolicy,
     Selector, SessionId, SubscriptionId, TransactionId, Value,
 };
-use corriere_store::{Recovered, readdress};
+use corriere_broker_store::{Recovered, readdress};
 use corriere_tests::random::Random;
 
 use crate::crash::harness::Harness;

@@ -2,7 +2,7 @@
 //! each time.
 
 use corriere_broker::machine::StepLimits;
-use corriere_simulation::CrashMode;
+use corriere_broker_simulation::CrashMode;
 use corriere_tests::random::{Random, env_u64};
 
 use crate::crash::coverage::Coverage;

@@ -2,7 +2,7 @@
 
 use corriere_broker::machine::ConnectionKey;
 use corriere_core::provider::Dispatch;
-use corriere_store::{Addressee, StoreOperation};
+use corriere_broker_store::{Addressee, StoreOperation};
 
 pub(crate) fn batch(number: u64, operations: &[StoreOperation]) -> String {
     let operations: Vec<_> = operations.iter().map(operation).collect();

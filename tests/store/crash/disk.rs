@@ -5,9 +5,9 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
 
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_simulation::{CrashMode, Fault, SimFileSystem};
-use corriere_store::{MessageStore, StoreError};
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_simulation::{CrashMode, Fault, SimFileSystem};
+use corriere_broker_store::{MessageStore, StoreError};
 
 /// A store that is driven manually. It performs background work only when the test calls one of these
 /// methods.

@@ -5,7 +5,7 @@
 use std::io::ErrorKind;
 
 use corriere_broker::machine::StepLimits;
-use corriere_simulation::{CrashMode, Fault, Operation};
+use corriere_broker_simulation::{CrashMode, Fault, Operation};
 use corriere_tests::random::{Random, env_u64};
 
 use crate::crash::coverage::Coverage;

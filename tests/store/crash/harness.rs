@@ -16,8 +16,8 @@ use corriere_broker::machine::{
 };
 use corriere_core::provider::Command;
 use corriere_core::{Message, Timestamp};
-use corriere_simulation::CrashMode;
-use corriere_store::{
+use corriere_broker_simulation::CrashMode;
+use corriere_broker_store::{
     Attempt, AttemptSlot, Completion, MessageStore, OpenedStore, StoreError, StoreEvent, StoreOperation,
     StoredId, WriteBatch,
 };

@@ -24,7 +24,7 @@ use corriere_core::provider::{
 use corriere_core::{
     ConnectionId, Destination, ProducerId, RedeliveryPolicy, SessionId, SubscriptionId, TransactionId, Xid,
 };
-use corriere_simulation::CrashMode;
+use corriere_broker_simulation::CrashMode;
 use corriere_tests::random::{Random, env_u64};
 
 use self::ledger::{Change, Ledger};

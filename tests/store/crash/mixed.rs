@@ -28,7 +28,7 @@ use corriere_core::{
     ConnectionId, DeliveryMode, DestinationPattern, Message, MessageId, ProducerId, RedeliveryPolicy,
     Schedule, Selector, SessionId, SubscriptionId, TransactionId,
 };
-use corriere_simulation::CrashMode;
+use corriere_broker_simulation::CrashMode;
 use corriere_tests::random::{Random, env_u64};
 
 use self::model::{EXPIRING, LIMITED, Model, Outcome, ROUTES, Reader, Route, Sent, State};

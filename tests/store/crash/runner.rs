@@ -6,7 +6,7 @@ use corriere_broker::machine::StepLimits;
 use corriere_broker::{BrokerConfig, ForwardRule};
 use corriere_core::internal::SelectorInternals;
 use corriere_core::{Destination, DestinationPattern, RedeliveryPolicy, Selector};
-use corriere_simulation::CrashMode;
+use corriere_broker_simulation::CrashMode;
 use corriere_tests::random::Random;
 
 use crate::crash::clients::MessageSpec;

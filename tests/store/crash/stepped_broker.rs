@@ -9,8 +9,8 @@ use corriere_broker::machine::{Batch, ConnectionKey, Input, Machine, RequestId, 
 use corriere_broker::{BrokerConfig, DestinationStats};
 use corriere_core::provider::{Confirmation, Dispatch, ProviderError};
 use corriere_core::{Destination, Message, Timestamp};
-use corriere_simulation::CrashMode;
-use corriere_store::{Completion, StoredId};
+use corriere_broker_simulation::CrashMode;
+use corriere_broker_store::{Completion, StoredId};
 
 use crate::crash::disk::{Disk, JournalDisk, SteppedStore};
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
-use corriere_store::{
+use corriere_broker_store::{
     Addressee, DeliveryState, EnqueueReason, LifetimeStats, PreparedTransaction, Recipient, Recovered,
     RecoveredMessage, RecoveredQueue, RecoveredSubscription, RemoveReason, ScanRange, StoreOperation,
     StoreTransaction, StoredId, SubscriptionName, group_key,

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use corriere_core::Destination;
-use corriere_journal::OpenError;
-use corriere_journal::inspect::repair;
+use corriere_broker_journal::OpenError;
+use corriere_broker_journal::inspect::repair;
 
 use crate::durability::support::{RunningBroker, Shutdown, TestEnv, queue, send_text};
 
@@ -100,7 +100,7 @@ async fn torn_write_at_the_end_of_the_journal_is_discarded() {
         let broker = start_with_fifty_messages(&mut env).await;
         env.shutdown(broker, Shutdown::Kill);
         let (path, offset) = env.find("m50.").unwrap();
-        let file = env.files().open(&path, corriere_store::fs::OpenMode::Existing).unwrap();
+        let file = env.files().open(&path, corriere_broker_store::fs::OpenMode::Existing).unwrap();
         file.write_all_at(&vec![0; bytes], offset).unwrap();
         let broker = env.start();
         let seen = broker.drain(&queue("q")).await;

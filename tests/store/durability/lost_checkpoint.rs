@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{Auto, Client};
 use corriere_core::internal::DeliveryInternals;
-use corriere_journal::OpenError;
-use corriere_journal::inspect::repair;
+use corriere_broker_journal::OpenError;
+use corriere_broker_journal::inspect::repair;
 
 use crate::durability::support::{Shutdown, TestEnv, next, or_timeout, queue, send_text, text};
 

@@ -8,7 +8,7 @@ use corriere_broker::{BrokerConfig, all};
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::message::REPLACE_KEY;
 use corriere_core::{Clock, Destination, Message, Schedule, SendOptions, Timestamp};
-use corriere_store::MemoryStore;
+use corriere_broker_store::MemoryStore;
 
 use crate::durability::support::*;
 

@@ -11,7 +11,7 @@ use corriere_core::id::{ConnectionId, TransactionId, Xid};
 use corriere_core::provider::{
     Command, Confirmation, ConnectOptions, Provider as _, ProviderError, SendMessage,
 };
-use corriere_journal::inspect::{dump, repair, verify};
+use corriere_broker_journal::inspect::{dump, repair, verify};
 
 use crate::durability::subscriber::{Client, Inbox, PRODUCER, create_subscriptions, prices};
 use crate::durability::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue, send_text};

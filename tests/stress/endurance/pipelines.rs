@@ -9,7 +9,7 @@ use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener::AckMode;
 use corriere_container::listener_container::ContainerSettings;
 use corriere_core::{AcknowledgeMode, Clock, DestinationPattern};
-use corriere_store::MemoryStore;
+use corriere_broker_store::MemoryStore;
 use corriere_templates::JsonConverter;
 use corriere_tests::broker_helpers::{broker_config, start_unique_broker, vm_connection, vm_factory};
 use corriere_tests::client_helpers::{next, queue, text};

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use corriere::core::AcknowledgeMode::{Auto, Client, DupsOk, Transacted};
 use corriere::core::{Destination, Message, MessageId, Schedule, SendOptions};
 use corriere::templates::JmsTemplate;
-use corriere_admin::{AdminOptions, AdminServer};
+use corriere_broker_admin::{AdminOptions, AdminServer};
 use corriere_core::message::DUPLICATE_ID;
 use serde_json::{Value, json};
 

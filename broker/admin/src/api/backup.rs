@@ -12,7 +12,7 @@ use axum::body::{Body, Bytes};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use corriere_broker::internal::BrokerInternals;
-use corriere_store::BackupError;
+use corriere_broker_store::BackupError;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;

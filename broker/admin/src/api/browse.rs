@@ -2,7 +2,7 @@
 
 use corriere_broker::internal::QueueCursorInternals;
 use corriere_broker::{PendingMessage, QueueHandle};
-use corriere_net::security::Permission;
+use corriere_broker_net::security::Permission;
 
 use super::operations::compile_filter;
 use crate::context::Caller;

@@ -7,8 +7,8 @@ use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{DestinationStats, DestinationStatus, WaitReason};
 use corriere_core::provider::SHARED_CLIENT_ID;
 use corriere_core::{DestinationKind, Timestamp};
-use corriere_net::security::{Permission, scoped_name};
-use corriere_store::SubscriptionName;
+use corriere_broker_net::security::{Permission, scoped_name};
+use corriere_broker_store::SubscriptionName;
 
 use crate::body::JsonBody;
 use crate::context::{Caller, Context, missing};

@@ -15,8 +15,8 @@ use corriere_broker::{BranchState, BranchStatus, BrokerStatus, DestinationStatus
 use corriere_core::internal::ClockInternals;
 use corriere_core::log::DROPPED_LINES;
 use corriere_core::{Clock, DiscardReason};
-use corriere_net::tls::ServerTls;
-use corriere_store::fs::{FSYNC_LATENCY, Latency};
+use corriere_broker_net::tls::ServerTls;
+use corriere_broker_store::fs::{FSYNC_LATENCY, Latency};
 
 use super::destinations::describe;
 use crate::application::BridgeMetrics;

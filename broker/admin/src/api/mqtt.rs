@@ -2,7 +2,7 @@
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_core::Body;
-use corriere_net::security::Permission;
+use corriere_broker_net::security::Permission;
 use serde::Deserialize;
 
 use crate::context::Caller;

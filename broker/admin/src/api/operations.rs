@@ -11,7 +11,7 @@ use corriere_broker::{OperationCounts, QueueHandle};
 use corriere_core::dead_letter::cause_group;
 use corriere_core::internal::MessageInternals;
 use corriere_core::{Body, Destination, Headers, Message};
-use corriere_net::security::Permission;
+use corriere_broker_net::security::Permission;
 
 use crate::body::JsonBody;
 use crate::context::Caller;
@@ -155,7 +155,7 @@ pub(super) async fn retry_edited(
     caller.require(Permission::Write, &target)?;
     let mut edited = edit(&pending.message, request)?;
     // Consumers trust this property to name the author of the content.
-    corriere_net::set_user_id(&mut edited, caller.principal.user());
+    corriere_broker_net::set_user_id(&mut edited, caller.principal.user());
     caller.pay_for(&target).await?;
     let counts = queue.retry_edited(pending, edited).await?;
     Ok(report(&caller, counts, 0))

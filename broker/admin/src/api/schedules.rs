@@ -1,7 +1,7 @@
 //! Listing and cancelling scheduled messages.
 
 use corriere_broker::QueueHandle;
-use corriere_net::security::Permission;
+use corriere_broker_net::security::Permission;
 
 use super::browse::browse;
 use super::operations::purge;

@@ -10,9 +10,9 @@ use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::{ConfigError, ConfigErrors, Setting};
 use corriere_container::application::Error;
 use corriere_container::internal::HealthInternals;
-use corriere_journal::JournalOptions;
-use corriere_journal::replica::REPLICATION_DIRECTORY;
-use corriere_store::MessageStore;
+use corriere_broker_journal::JournalOptions;
+use corriere_broker_journal::replica::REPLICATION_DIRECTORY;
+use corriere_broker_store::MessageStore;
 
 pub(crate) use self::member::MemberHealth;
 pub use self::member::MemberState;
@@ -42,7 +42,7 @@ pub trait Cluster: Debug + Send + Sync {
 
     /// Describes the members, for the admin API.
     #[cfg(feature = "admin")]
-    fn members(&self) -> Vec<corriere_admin::model::MemberInfo> {
+    fn members(&self) -> Vec<corriere_broker_admin::model::MemberInfo> {
         Vec::new()
     }
 }

@@ -7,7 +7,7 @@
 //! Applications usually configure bridges in `[broker.bridges.NAME]` tables instead of using this crate.
 //!
 //! ```no_run
-//! use corriere_bridge::{Bridge, BridgeOptions, Peer};
+//! use corriere_broker_bridge::{Bridge, BridgeOptions, Peer};
 //! use corriere_core::ConnectionFactory;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {

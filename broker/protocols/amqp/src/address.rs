@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use corriere_core::{Destination, DestinationKind};
-use corriere_net::mapping::parse_destination;
+use corriere_broker_net::mapping::parse_destination;
 
 use crate::error::{Condition, Result};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use corriere_core::url_option::{UrlOption, milliseconds};
-use corriere_net::{ListenOptions, parse_max_frame_size};
+use corriere_broker_net::{ListenOptions, parse_max_frame_size};
 
 /// The settings of an AMQP listener.
 #[derive(Clone, Debug)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use corriere_core::provider::{ConnectOptions, DeliverySink, ProviderError};
 use corriere_core::url_option::UrlOption;
-use corriere_net::{
+use corriere_broker_net::{
     BrokerContext, CLOSE_LINGER, Client, LinkedProtocol, ListenOptions, Protocol, Stream, Upstream,
     WebSocketMessage, inbound_channel,
 };
@@ -28,8 +28,8 @@ const CAPABILITIES: &[&str] = &["ANONYMOUS-RELAY", "DELAYED_DELIVERY", SHARED_SU
 /// The server side of AMQP 1.0.
 ///
 /// ```
-/// let mut protocols = corriere_net::Protocols::default();
-/// protocols.add(|broker, _, options| corriere_amqp::Amqp::new(broker, options));
+/// let mut protocols = corriere_broker_net::Protocols::default();
+/// protocols.add(|broker, _, options| corriere_broker_amqp::Amqp::new(broker, options));
 /// ```
 #[derive(Debug)]
 pub struct Amqp {

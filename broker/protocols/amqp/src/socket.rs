@@ -3,8 +3,8 @@
 use std::io;
 use std::time::Duration;
 
-use corriere_net::Stream;
-use corriere_net::driver::{self, IdleTimeout, Reader, Writer};
+use corriere_broker_net::Stream;
+use corriere_broker_net::driver::{self, IdleTimeout, Reader, Writer};
 
 use crate::codec::{Frame, FrameKind, Output};
 use crate::error::{Condition, Error};

@@ -12,7 +12,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use corriere_core::Selector;
 use corriere_core::internal::SelectorInternals;
-use corriere_net::SMALL_FRAME_BYTES;
+use corriere_broker_net::SMALL_FRAME_BYTES;
 use serde_json::json;
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;

@@ -2,7 +2,7 @@
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::StatusCode;
-use corriere_net::driver::{Meter, SMALL_FRAME_BYTES, TransferDeadline};
+use corriere_broker_net::driver::{Meter, SMALL_FRAME_BYTES, TransferDeadline};
 use futures_util::StreamExt;
 use tokio::time::timeout_at;
 
@@ -64,7 +64,7 @@ mod tests {
     use std::time::Duration;
 
     use axum::response::IntoResponse;
-    use corriere_net::driver::Budget;
+    use corriere_broker_net::driver::Budget;
     use futures_util::FutureExt;
 
     use super::*;

@@ -6,8 +6,8 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use corriere_net::mapping::excerpt;
-use corriere_net::web::{AllowedOrigins, is_fixed_host};
+use corriere_broker_net::mapping::excerpt;
+use corriere_broker_net::web::{AllowedOrigins, is_fixed_host};
 
 use crate::error::{Error, Result};
 

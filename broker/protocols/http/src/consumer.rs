@@ -11,7 +11,7 @@ use corriere_core::provider::{
     Receipt, Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{Destination, RedeliveryOverrides, Selector, SubscriptionId};
-use corriere_net::{Client, Inbound, Upstream, inbound_channel, shutdown_requested};
+use corriere_broker_net::{Client, Inbound, Upstream, inbound_channel, shutdown_requested};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedReceiver;

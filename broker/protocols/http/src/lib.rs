@@ -5,8 +5,8 @@
 //! protocol can also be bound directly:
 //!
 //! ```no_run
-//! use corriere_http::Http;
-//! use corriere_net::{BindError, BrokerContext, Listener, Protocols};
+//! use corriere_broker_http::Http;
+//! use corriere_broker_net::{BindError, BrokerContext, Listener, Protocols};
 //!
 //! async fn listen(broker: &BrokerContext) -> Result<Listener, BindError> {
 //!     let mut protocols = Protocols::default();

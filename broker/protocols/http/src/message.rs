@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use corriere_core::{DestinationKind, Message, Timestamp};
-use corriere_net::mapping::{self, BodyType, MAX_HEADER_BYTES, MappingError};
+use corriere_broker_net::mapping::{self, BodyType, MAX_HEADER_BYTES, MappingError};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::error::{Error, Result};

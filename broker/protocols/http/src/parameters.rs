@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use corriere_core::{Destination, DestinationKind};
-use corriere_net::mapping::{MAX_HEADERS, MappingError, excerpt, parse_destination, parse_value};
+use corriere_broker_net::mapping::{MAX_HEADERS, MappingError, excerpt, parse_destination, parse_value};
 use percent_encoding::percent_decode;
 
 use crate::error::{Error, Result};

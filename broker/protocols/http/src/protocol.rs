@@ -6,9 +6,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use axum::{Router, middleware};
 use corriere_core::url_option::UrlOption;
-use corriere_net::mapping::MAX_HEADER_BYTES;
-use corriere_net::web::rejection;
-use corriere_net::{
+use corriere_broker_net::mapping::MAX_HEADER_BYTES;
+use corriere_broker_net::web::rejection;
+use corriere_broker_net::{
     BrokerContext, Client, LinkedProtocol, ListenOptions, Protocol, Stream, shutdown_requested,
 };
 use hyper::body::Incoming;

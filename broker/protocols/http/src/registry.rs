@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use corriere_core::{Clock, Destination, Timestamp};
-use corriere_net::mapping::excerpt;
+use corriere_broker_net::mapping::excerpt;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -19,7 +19,7 @@ pub(crate) const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The owner of a lease or a subscription.
-pub(crate) type User = corriere_net::Identity;
+pub(crate) type User = corriere_broker_net::Identity;
 /// The user, the `clientId` parameter and the topic of a subscription.
 pub(crate) type SubscriberKey = (User, String, Destination);
 

@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 use bytestring::ByteString;
-use corriere_net::SMALL_FRAME_BYTES;
+use corriere_broker_net::SMALL_FRAME_BYTES;
 use rmqtt_codec::v3;
 use rmqtt_codec::v5::{self, Packet, QoS};
 use rmqtt_codec::version::{ProtocolVersion, VersionCodec};

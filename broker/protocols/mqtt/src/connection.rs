@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use corriere_core::Clock;
 use corriere_core::provider::Command;
-use corriere_net::driver::{self, Demand, Event, Output, Reader, Writer};
-use corriere_net::{
+use corriere_broker_net::driver::{self, Demand, Event, Output, Reader, Writer};
+use corriere_broker_net::{
     BrokerContext, CLOSE_LINGER, Client, Inbound, Stream, inbound_channel, shutdown_requested,
 };
 use rmqtt_codec::types::Publish;

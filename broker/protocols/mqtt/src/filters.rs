@@ -7,7 +7,7 @@ use std::str::Split;
 use std::sync::Arc;
 
 use corriere_core::{Destination, Message, SubscriptionId};
-use corriere_net::ReadAccess;
+use corriere_broker_net::ReadAccess;
 use rmqtt_codec::v5::QoS;
 
 use crate::link::MAILBOX;

@@ -4,8 +4,8 @@
 //! protocol can also be bound directly:
 //!
 //! ```no_run
-//! use corriere_mqtt::Mqtt;
-//! use corriere_net::{BindError, BrokerContext, Listener, Protocols};
+//! use corriere_broker_mqtt::Mqtt;
+//! use corriere_broker_net::{BindError, BrokerContext, Listener, Protocols};
 //!
 //! async fn listen(broker: &BrokerContext) -> Result<Listener, BindError> {
 //!     let mut protocols = Protocols::default();
@@ -20,7 +20,7 @@
 //! One task serves each connection. `codec` converts between bytes and MQTT 5 packets, whichever version the client
 //! speaks. `session` translates the packets to the provider SPI: `inbound` handles what the client publishes, and
 //! `outbound` what it receives. The event loop in `connection` joins these parts with the connection driver of
-//! `corriere-net`.
+//! `corriere-broker-net`.
 
 mod codec;
 mod connection;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use corriere_core::provider::{Event, MailboxCommand, MailboxContents, MailboxFilter, Receipt};
 use corriere_core::{Destination, DiscardReason};
-use corriere_net::driver::{Outcome, Writer};
+use corriere_broker_net::driver::{Outcome, Writer};
 use rmqtt_codec::v5::{
     Disconnect, DisconnectReasonCode, Packet, QoS, RetainHandling, Subscribe, SubscribeAck,
     SubscribeAckReason, SubscriptionOptions, Unsubscribe, UnsubscribeAck, UnsubscribeAckReason,
@@ -200,15 +200,15 @@ impl Session {
     }
 
     /// Handles a delivery or an event from the broker.
-    pub(crate) fn receive(&mut self, item: corriere_net::Inbound) -> Result {
+    pub(crate) fn receive(&mut self, item: corriere_broker_net::Inbound) -> Result {
         match item {
-            corriere_net::Inbound::Dispatch(batch) => self.outbound.receive(batch),
-            corriere_net::Inbound::Event(
+            corriere_broker_net::Inbound::Dispatch(batch) => self.outbound.receive(batch),
+            corriere_broker_net::Inbound::Event(
                 Event::ConnectionLost { error }
                 | Event::CommandFailed { error }
                 | Event::SubscriptionEnded { error, .. },
             ) => return Err(error.into()),
-            corriere_net::Inbound::Event(_) => {}
+            corriere_broker_net::Inbound::Event(_) => {}
         }
         Ok(())
     }

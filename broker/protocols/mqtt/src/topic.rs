@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use corriere_core::{Destination, DestinationKind};
-use corriere_net::mapping::excerpt;
+use corriere_broker_net::mapping::excerpt;
 
 use crate::error::{Code, Error, Result};
 

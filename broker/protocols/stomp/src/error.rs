@@ -3,7 +3,7 @@
 use corriere_core::provider::ProviderError;
 use corriere_core::text::Escaped;
 use corriere_core::{DestinationError, SelectorError};
-use corriere_net::mapping::MappingError;
+use corriere_broker_net::mapping::MappingError;
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 

@@ -1,7 +1,7 @@
 //! Takes STOMP frames from a socket's read buffer.
 
-use corriere_net::ReadHalf;
-use corriere_net::driver::{self, Reader, SMALL_FRAME_BYTES};
+use corriere_broker_net::ReadHalf;
+use corriere_broker_net::driver::{self, Reader, SMALL_FRAME_BYTES};
 
 use crate::codec::{FrameDecoder, RawFrame};
 use crate::error::{Error, Result};

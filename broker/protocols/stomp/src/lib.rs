@@ -4,8 +4,8 @@
 //! `broker.listen`. The protocol can also be bound directly:
 //!
 //! ```no_run
-//! use corriere_net::{BindError, BrokerContext, Listener, Protocols};
-//! use corriere_stomp::Stomp;
+//! use corriere_broker_net::{BindError, BrokerContext, Listener, Protocols};
+//! use corriere_broker_stomp::Stomp;
 //!
 //! async fn listen(broker: &BrokerContext) -> Result<Listener, BindError> {
 //!     let mut protocols = Protocols::default();
@@ -16,7 +16,7 @@
 //!
 //! One task serves each connection. The `codec` module converts between bytes and frames without doing I/O,
 //! and `session` translates frames to the provider SPI. The event loop in `connection` joins these parts with
-//! the connection driver of `corriere-net`.
+//! the connection driver of `corriere-broker-net`.
 
 mod codec;
 mod connection;

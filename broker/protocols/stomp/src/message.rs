@@ -2,7 +2,7 @@
 //! because the names of temporary destinations depend on the connection.
 
 use corriere_core::{DeliveryMode, Headers, Message};
-use corriere_net::mapping::{self, BodyType};
+use corriere_broker_net::mapping::{self, BodyType};
 
 use crate::codec::{Frame, FrameBuilder};
 use crate::error::{Error, Result};

@@ -4,7 +4,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use corriere_core::url_option::{UrlOption, milliseconds};
-use corriere_net::{ListenOptions, parse_max_frame_size};
+use corriere_broker_net::{ListenOptions, parse_max_frame_size};
 
 /// The settings for accepting STOMP connections, parsed from the listen URL.
 #[derive(Clone, Debug)]

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DiscardReason, SubscriptionId};
-use corriere_net::driver::Outcome;
+use corriere_broker_net::driver::Outcome;
 
 use crate::codec::Encoder;
 use crate::error::{Error, Result};

@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use corriere_core::Clock;
-use corriere_net::driver::{self, Demand, Driver, Event, Output, Pending, Reader, SMALL_FRAME_BYTES, Writer};
-use corriere_net::{BrokerContext, Client, Inbound, Stream, inbound_channel, shutdown_requested};
+use corriere_broker_net::driver::{self, Demand, Driver, Event, Output, Pending, Reader, SMALL_FRAME_BYTES, Writer};
+use corriere_broker_net::{BrokerContext, Client, Inbound, Stream, inbound_channel, shutdown_requested};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::decoder::{Decoder, Frame};

@@ -2,7 +2,7 @@
 
 use corriere_core::provider::ProviderError;
 use corriere_core::text::Escaped;
-use corriere_net::driver;
+use corriere_broker_net::driver;
 
 pub(crate) type Result<T = (), E = Error> = std::result::Result<T, E>;
 

@@ -4,8 +4,8 @@
 //! also be bound directly:
 //!
 //! ```no_run
-//! use corriere_net::{BindError, BrokerContext, Listener, Protocols};
-//! use corriere_xmpp::Xmpp;
+//! use corriere_broker_net::{BindError, BrokerContext, Listener, Protocols};
+//! use corriere_broker_xmpp::Xmpp;
 //!
 //! async fn listen(broker: &BrokerContext) -> Result<Listener, BindError> {
 //!     let mut protocols = Protocols::default();
@@ -16,7 +16,7 @@
 //!
 //! One task serves each connection. `decoder` splits the input into stanzas, `encoder` writes the broker's
 //! stanzas, and `session` translates stanzas to the provider SPI. The event loop in `connection` joins these parts
-//! with the connection driver of `corriere-net`.
+//! with the connection driver of `corriere-broker-net`.
 
 mod address;
 mod connection;

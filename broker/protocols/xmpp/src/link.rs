@@ -1,6 +1,6 @@
 //! The I/O state that the handshake passes on to the event loop.
 
-use corriere_net::driver::{Reader, Writer};
+use corriere_broker_net::driver::{Reader, Writer};
 
 use crate::decoder::{Decoder, Frame};
 use crate::encoder::Encoder;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::url_option::UrlOption;
-use corriere_net::{
+use corriere_broker_net::{
     BrokerContext, Client, LinkedProtocol, ListenOptions, Protocol, Stream, parse_max_frame_size,
 };
 use tokio::net::TcpStream;

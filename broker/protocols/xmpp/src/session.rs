@@ -10,9 +10,9 @@ use corriere_core::provider::{
 };
 use corriere_core::xml::Element;
 use corriere_core::{Body, DeliveryMode, Destination, DiscardReason, Message, SubscriptionId, Value};
-use corriere_net::driver::{Cost, Driver, Outcome, Writer};
-use corriere_net::mapping::{encode_body, excerpt};
-use corriere_net::{BrokerContext, Inbound, Upstream};
+use corriere_broker_net::driver::{Cost, Driver, Outcome, Writer};
+use corriere_broker_net::mapping::{encode_body, excerpt};
+use corriere_broker_net::{BrokerContext, Inbound, Upstream};
 
 use crate::address::{Address, bare_address, is_valid_name};
 use crate::encoder::{Encoder, Entity, Envelope, describe, empty, max_escaped_bytes};

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use corriere_broker_host::config::EmbeddedBrokerConfig;
 use corriere_config::internal::DocumentInternals;
-use corriere_journal::backup;
-use corriere_journal::replica::store_directories;
-use corriere_store::fs::{Disk, FileSystem};
+use corriere_broker_journal::backup;
+use corriere_broker_journal::replica::store_directories;
+use corriere_broker_store::fs::{Disk, FileSystem};
 use serde_json::json;
 use ureq::http::Method;
 
@@ -116,7 +116,7 @@ impl Restore {
         }
         let files: Arc<dyn FileSystem> = Arc::new(Disk);
         let input = BufReader::new(progress("Restoring", length).wrap_read(input));
-        let messages = corriere_journal::restore(&files, input, &directory).with_context(failure)?;
+        let messages = corriere_broker_journal::restore(&files, input, &directory).with_context(failure)?;
         terminal.print(
             &json!({ "messages": messages, "directory": directory }),
             format!("Restored {messages} stored message(s) to {}.", directory.display()),

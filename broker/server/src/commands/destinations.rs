@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use corriere_admin::model::DestinationInfo;
+use corriere_broker_admin::model::DestinationInfo;
 use serde_json::json;
 use ureq::http::Method;
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use corriere_activemq::backlog::{Reader, Source, Subscription, Survey, Transfer};
-use corriere_admin::model::{
+use corriere_broker_admin::model::{
     EXPORT_VERSION, ImportResult, MessageData, Overview, Record, SubscriptionDefinition,
 };
 use corriere_core::broker_url::split_options;

@@ -6,8 +6,8 @@ use std::io::{self, BufRead, BufReader, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use corriere_admin::model::{ImportResult, Record};
-use corriere_store::fs::{Disk, FileSystem};
+use corriere_broker_admin::model::{ImportResult, Record};
+use corriere_broker_store::fs::{Disk, FileSystem};
 use serde_json::json;
 use ureq::SendBody;
 use ureq::http::Method;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use corriere_admin::model::{
+use corriere_broker_admin::model::{
     BodyData, BrowsePage, BrowsedMessage, MessageData, ReceiveRequest, ReceiveResponse, SendRequest,
     SendResponse, TypedValue,
 };

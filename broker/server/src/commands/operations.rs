@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail, ensure};
-use corriere_admin::model::{EditRequest, MessageFilter, MoveRequest, OperationResult, TypedValue};
+use corriere_broker_admin::model::{EditRequest, MessageFilter, MoveRequest, OperationResult, TypedValue};
 use serde::Serialize;
 
 use super::Incomplete;

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use corriere_admin::model::{
+use corriere_broker_admin::model::{
     AssignRequest, AssignResponse, ConnectionInfo, DestinationInfo, SubscriptionInfo,
 };
 use serde::Serialize;

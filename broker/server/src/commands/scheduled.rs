@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use corriere::core::{Message, Schedule};
-use corriere_admin::model::{BrowsedMessage, ScheduleInfo};
+use corriere_broker_admin::model::{BrowsedMessage, ScheduleInfo};
 use corriere_core::schedule::{DELIVERIES, NEXT_TIME, SUSPENDED};
 
 use super::messages::{browse, preview};

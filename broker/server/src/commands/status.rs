@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use corriere_admin::model::{ConsumerInfo, DestinationInfo, Overview};
+use corriere_broker_admin::model::{ConsumerInfo, DestinationInfo, Overview};
 use indicatif::{HumanBytes, HumanDuration};
 use serde_json::json;
 

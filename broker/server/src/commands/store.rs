@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
-use corriere_journal::inspect::{self, Finding, RepairReport};
-use corriere_store::fs::{Disk, FileSystem};
+use corriere_broker_journal::inspect::{self, Finding, RepairReport};
+use corriere_broker_store::fs::{Disk, FileSystem};
 use serde_json::json;
 
 use super::Incomplete;
@@ -113,7 +113,7 @@ fn repair_backup(
     let absolute = std::path::absolute(dest)?;
     let unpacked = tempfile::tempdir_in(absolute.parent().unwrap_or(&absolute)).with_context(failure)?;
     let input = BufReader::new(File::open(backup).with_context(failure)?);
-    let damage = corriere_journal::unpack(&**files, input, unpacked.path()).with_context(failure)?;
+    let damage = corriere_broker_journal::unpack(&**files, input, unpacked.path()).with_context(failure)?;
     Ok((inspect::repair(files, unpacked.path(), dest)?, damage))
 }
 

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use corriere_admin::model::TransactionInfo;
+use corriere_broker_admin::model::TransactionInfo;
 use serde_json::json;
 use ureq::http::Method;
 

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use corriere_net::security::{User, Users};
+use corriere_broker_net::security::{User, Users};
 use serde::Serialize;
 use serde_json::json;
 

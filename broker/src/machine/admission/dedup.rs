@@ -1,7 +1,7 @@
 //! Detects duplicate sends of stored messages, based on each producer's sequence numbers.
 //!
 //! A resent message is a duplicate only if the original send succeeded. Duplicates are not stored again.
-//! Every id in this module is a [`send_id`](corriere_store::producers::send_id), so users cannot affect each other.
+//! Every id in this module is a [`send_id`](corriere_broker_store::producers::send_id), so users cannot affect each other.
 //!
 //! If the original send belongs to a transaction whose outcome is still unknown, the broker rejects the
 //! resend with an error, because neither alternative is safe. Storing the resend would duplicate the message
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use corriere_core::MessageId;
-use corriere_store::producers::{RecentProducers, Sequences};
+use corriere_broker_store::producers::{RecentProducers, Sequences};
 use hashlink::DefaultHashBuilder;
 
 use super::blocked_sends::SendRequest;

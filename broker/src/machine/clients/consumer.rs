@@ -20,7 +20,7 @@ use corriere_core::provider::{Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subsc
 use corriere_core::quota::Charge;
 use corriere_core::time::Moment;
 use corriere_core::{Destination, RedeliveryPolicy, Selector, SessionId, Timestamp, TransactionId};
-use corriere_store::StoredId;
+use corriere_broker_store::StoredId;
 
 use super::credit::ExplicitCredit;
 use super::dispatch_marks::DispatchMarks;

@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use corriere_store::{DispatchMark, StoredId};
+use corriere_broker_store::{DispatchMark, StoredId};
 
 use super::Clients;
 use crate::machine::ids::{BatchId, ConsumerKey};

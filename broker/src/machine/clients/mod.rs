@@ -18,7 +18,7 @@ use hashlink::{DefaultHashBuilder, LinkedHashMap};
 
 pub(crate) use browser::{BrowseStep, Browser};
 pub(crate) use consumer::{Consumer, Unacked};
-use corriere_store::SubscriptionName;
+use corriere_broker_store::SubscriptionName;
 
 use super::errors::{Expected, already_exists, not_found};
 use super::footprint::weight;

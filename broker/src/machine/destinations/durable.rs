@@ -17,7 +17,7 @@ use std::sync::Arc;
 use corriere_core::nearest::nearest;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Selector, Timestamp};
-use corriere_store::SubscriptionName;
+use corriere_broker_store::SubscriptionName;
 
 use super::registry::Destinations;
 use super::renames::{Renames, Swap};
@@ -40,7 +40,7 @@ pub(crate) struct Durable {
     pub(crate) rescue: Option<Rescue>,
 }
 
-/// The state of a subscription that the store has recovered as [rescued](corriere_store::RecoveredSubscription::is_rescued).
+/// The state of a subscription that the store has recovered as [rescued](corriere_broker_store::RecoveredSubscription::is_rescued).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rescue {
     AwaitsSubscriber,

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 use corriere_core::collections::LookupMap;
-use corriere_store::EnqueueReason;
+use corriere_broker_store::EnqueueReason;
 
 use crate::machine::cache::RoutedMessage;
 use crate::machine::ids::{ConnectionKey, QueueKey, TopicKey};

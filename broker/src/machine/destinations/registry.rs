@@ -9,7 +9,7 @@ use corriere_core::internal::{DestinationInternals, DestinationRoutingInternals}
 use corriere_core::provider::{Subscribe, SubscriptionKind};
 use corriere_core::quota::{Account, Charge};
 use corriere_core::{Destination, Message, Selector, Timestamp};
-use corriere_store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction};
+use corriere_broker_store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction};
 use hashlink::{DefaultHashBuilder, LinkedHashMap};
 
 use super::bindings::{Binding, Bindings};

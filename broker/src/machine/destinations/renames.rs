@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 
 use corriere_core::collections::LookupMap;
-use corriere_store::codec::fields::{DecodeError, FieldReader};
-use corriere_store::{StoreOperation, SubscriptionName};
+use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
+use corriere_broker_store::{StoreOperation, SubscriptionName};
 
 use crate::machine::facts::{FactKey, Fields};
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use corriere_core::collections::LookupMap;
 use corriere_core::{Destination, Selector};
-use corriere_store::StoredId;
-use corriere_store::codec::fields::{DecodeError, FieldReader};
+use corriere_broker_store::StoredId;
+use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
 
 use crate::machine::cache::RoutedMessage;
 use crate::machine::facts::{FactKey, Fields};

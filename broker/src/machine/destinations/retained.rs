@@ -18,9 +18,9 @@ use corriere_core::internal::{
 use corriere_core::message::{RETAIN, RETAINED};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, MessageError, Timestamp, Value};
-use corriere_store::codec::fields::{DecodeError, FieldReader};
-use corriere_store::producers::sender;
-use corriere_store::{Addressee, EnqueueReason, Fact, RETAINED_QUEUE, StoreOperation, StoredId};
+use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
+use corriere_broker_store::producers::sender;
+use corriere_broker_store::{Addressee, EnqueueReason, Fact, RETAINED_QUEUE, StoreOperation, StoredId};
 use hashlink::LinkedHashMap;
 
 use super::replays::Replay;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use corriere_core::TransactionId;
 use corriere_core::provider::{Ack, AckKind, Cause, ProviderError};
-use corriere_store::{RemoveReason, StoreOperation};
+use corriere_broker_store::{RemoveReason, StoreOperation};
 
 use crate::machine::clients::Consumer;
 use crate::machine::continuation::OnStored;

@@ -14,7 +14,7 @@ use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{Cause, ProviderError, SHARED_CLIENT_ID};
 use corriere_core::{Destination, DiscardReason, Message, Value};
-use corriere_store::{
+use corriere_broker_store::{
     DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, SubscriptionName, group_key,
 };
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::provider::Subscribe;
-use corriere_store::EnqueueReason;
+use corriere_broker_store::EnqueueReason;
 
 use super::advisory::connection_notice;
 use crate::machine::advisories::{Endpoint, EndpointKey, Notice, Subscriber, subscribed_topics};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::DiscardReason;
-use corriere_store::{EnqueueReason, RemoveReason};
+use corriere_broker_store::{EnqueueReason, RemoveReason};
 
 use crate::machine::accounts::Debit;
 use crate::machine::cache::{MessageRef, RoutedMessage, SpillState};

@@ -9,7 +9,7 @@
 //! it, or when one of its messages may have expired. Unloading and scanning never write to the store.
 
 use corriere_core::provider::Confirmation;
-use corriere_store::{RecoveredMessage, StoreError};
+use corriere_broker_store::{RecoveredMessage, StoreError};
 
 use crate::machine::errors::Expected;
 use crate::machine::ids::{EntryKey, PageKey, Position, QueueKey};

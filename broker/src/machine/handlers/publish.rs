@@ -2,7 +2,7 @@
 //!
 //! Each subscription receives a topic's messages in order, and only those published after its creation.
 
-use corriere_store::EnqueueReason;
+use corriere_broker_store::EnqueueReason;
 
 use crate::machine::budget::MESSAGE_COST;
 use crate::machine::cache::RoutedMessage;

@@ -4,7 +4,7 @@
 
 use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
-use corriere_store::codec::fields::DecodeError;
+use corriere_broker_store::codec::fields::DecodeError;
 
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination};

@@ -11,7 +11,7 @@ use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::{ProviderError, SHARED_CLIENT_ID, Subscribe};
 use corriere_core::quota::{Account, Charge, Ledger, Resource};
 use corriere_core::{Destination, Message};
-use corriere_store::SubscriptionName;
+use corriere_broker_store::SubscriptionName;
 
 use crate::config::BrokerConfig;
 use crate::forwarding::ForwardRule;

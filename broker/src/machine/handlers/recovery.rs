@@ -10,8 +10,8 @@ use corriere_core::Selector;
 use corriere_core::collections::LookupMap;
 use corriere_core::internal::SelectorInternals;
 use corriere_core::time::Moment;
-use corriere_store::producers::split_user;
-use corriere_store::{
+use corriere_broker_store::producers::split_user;
+use corriere_broker_store::{
     Fact, Hold, LifetimeStats, PageSummary, PreparedTransaction, RETAINED_QUEUE, Recipient, Recovered,
     RecoveredMessage, StoredId,
 };

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::{Destination, DiscardReason};
-use corriere_store::{EnqueueReason, Recipient, RemoveReason, StoredId};
+use corriere_broker_store::{EnqueueReason, Recipient, RemoveReason, StoredId};
 
 use crate::machine::accounts::Ticket;
 use crate::machine::admission::Origin;

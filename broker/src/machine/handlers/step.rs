@@ -3,7 +3,7 @@
 use corriere_core::provider::{AcceptorCommand, Cause, Command, Confirmation, ProviderError};
 use corriere_core::quota::Resource;
 use corriere_core::time::Moment;
-use corriere_store::{StoreError, SubscriptionName};
+use corriere_broker_store::{StoreError, SubscriptionName};
 
 use super::reply::Reply;
 use crate::machine::accounts::Terms;

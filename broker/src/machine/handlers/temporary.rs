@@ -10,7 +10,7 @@
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Resource;
 use corriere_core::{Destination, DiscardReason, Timestamp};
-use corriere_store::StoreOperation;
+use corriere_broker_store::StoreOperation;
 
 use crate::machine::errors::{invalid_destination, missing_temporary};
 use crate::machine::ids::{ConnectionKey, QueueKey, Target};

@@ -10,7 +10,7 @@ use corriere_core::provider::{
     SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{Destination, DestinationKind, SessionId, SubscriptionId};
-use corriere_store::{StoreOperation, SubscriptionName};
+use corriere_broker_store::{StoreOperation, SubscriptionName};
 
 use super::mailbox::{Filter, FilterKey, Mailbox, key_of};
 use super::wills::Will;

@@ -8,7 +8,7 @@ use corriere_core::provider::{MailboxContents, MailboxFilter, ProviderError};
 use corriere_core::quota::{Account, Charge, Resource};
 use corriere_core::time::Moment;
 use corriere_core::{Destination, SubscriptionId, Timestamp};
-use corriere_store::codec::fields::{DecodeError, FieldReader};
+use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
 
 use crate::machine::facts::{Fields, MailboxPart};
 use crate::machine::footprint;

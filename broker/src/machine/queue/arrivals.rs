@@ -10,7 +10,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use corriere_core::Timestamp;
-use corriere_store::{ScanRange, StoredId};
+use corriere_broker_store::{ScanRange, StoredId};
 
 use crate::machine::ids::{Position, QueueKey};
 

@@ -8,7 +8,7 @@ use corriere_core::internal::SelectorInternals;
 use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::time::Moment;
 use corriere_core::{Message, RedeliveryPolicy, Selector, Timestamp};
-use corriere_store::{Attempt, DeliveryState, Hold, RecoveredMessage};
+use corriere_broker_store::{Attempt, DeliveryState, Hold, RecoveredMessage};
 
 use super::groups::{GroupHold, GroupKey};
 use crate::machine::cache::{MessageCache, MessageRef, SpillState};

@@ -37,7 +37,7 @@ pub(crate) use last_values::set_send_order;
 pub(crate) use pages::MAX_PAGE_SPAN;
 pub(crate) use policy::Policy;
 
-use corriere_store::{
+use corriere_broker_store::{
     Addressee, EnqueueReason, LifetimeStats, PageSummary, Recipient, RecoveredMessage, RemoveReason,
     ScanRange, SubscriptionName,
 };

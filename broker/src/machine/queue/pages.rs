@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use corriere_core::Timestamp;
-use corriere_store::{PageSummary, RecoveredMessage, StoreError, StoredId};
+use corriere_broker_store::{PageSummary, RecoveredMessage, StoreError, StoredId};
 
 use crate::machine::ids::{Position, QueueKey};
 use crate::machine::timers::{Timer, Timers};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use corriere_core::internal::RedeliveryOverridesInternals;
 use corriere_core::time::{Moment, Timestamp};
 use corriere_core::{Destination, RedeliveryPolicy};
-use corriere_store::DeliveryState;
+use corriere_broker_store::DeliveryState;
 
 use crate::config::BrokerConfig;
 use crate::policy::{

@@ -9,7 +9,7 @@ use corriere_core::schedule::{
     CRON, DELAY, DELIVERIES, JOB_ID, NEXT_TIME, ORIGINAL_JOB_ID, OWNER, PERIOD, REPEAT, SUSPENDED,
 };
 use corriere_core::{DeliveryMode, Destination, Message, MessageId, Schedule, Timestamp, Value};
-pub(crate) use corriere_store::job_id::{id, key, original_id};
+pub(crate) use corriere_broker_store::job_id::{id, key, original_id};
 
 use crate::machine::ids::QueueKey;
 

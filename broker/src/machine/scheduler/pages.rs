@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use corriere_core::Timestamp;
-use corriere_store::RecoveredMessage;
+use corriere_broker_store::RecoveredMessage;
 
 use super::SchedulerStep;
 use crate::machine::ids::{EntryKey, QueueKey};

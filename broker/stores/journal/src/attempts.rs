@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use corriere_store::fs::{DataFile, FileSystem, OpenMode, is_full};
-use corriere_store::{Attempt, AttemptSlot, DispatchMark, StoredId};
+use corriere_broker_store::fs::{DataFile, FileSystem, OpenMode, is_full};
+use corriere_broker_store::{Attempt, AttemptSlot, DispatchMark, StoredId};
 
 const SLOT_BYTES: usize = 32;
 
@@ -171,7 +171,7 @@ fn decode(slot: &[u8]) -> Option<(StoredId, u32, u128)> {
 
 #[cfg(test)]
 mod tests {
-    use corriere_simulation::{CrashMode, SimFileSystem};
+    use corriere_broker_simulation::{CrashMode, SimFileSystem};
 
     use super::*;
 

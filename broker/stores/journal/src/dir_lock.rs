@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use corriere_store::fs::{DataFile, Lock};
+use corriere_broker_store::fs::{DataFile, Lock};
 use parking_lot::Mutex;
 
 use super::directory::Directory;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use std::{env, fs, io, process};
 
-use corriere_store::fs::{
+use corriere_broker_store::fs::{
     DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode, is_full, is_out_of_handles,
 };
 

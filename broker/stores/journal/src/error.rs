@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use corriere_store::fs::is_out_of_handles;
+use corriere_broker_store::fs::is_out_of_handles;
 use thiserror::Error;
 
 use super::format::CHECKPOINT_VERSION;

@@ -9,7 +9,7 @@ use std::mem::replace;
 use std::sync::{Arc, mpsc};
 
 use corriere_core::collections::LookupMap;
-use corriere_store::{Completion, StoreError};
+use corriere_broker_store::{Completion, StoreError};
 use parking_lot::Mutex;
 
 use super::format::lsn::Lsn;

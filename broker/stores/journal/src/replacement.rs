@@ -6,7 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use corriere_store::fs::{FileSystem, OpenMode};
+use corriere_broker_store::fs::{FileSystem, OpenMode};
 
 use super::directory::Directory;
 use crate::directory::{CHECKPOINT_PATH, JOURNAL_DIRECTORY};

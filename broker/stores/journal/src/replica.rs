@@ -16,8 +16,8 @@ use super::format::change::Change;
 use super::format::lsn::Lsn;
 use super::format::record::{StoredMessage, bind_to_lsn, put_record, read_change, record_at};
 pub use super::replacement::{MOVING_MARKER, Replacement, store_directories};
-use corriere_store::fs::FileSystem;
-use corriere_store::{StoreError, StoreOperation};
+use corriere_broker_store::fs::FileSystem;
+use corriere_broker_store::{StoreError, StoreOperation};
 
 use super::write::submission::Submission;
 

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
 use corriere_core::panic::catch_panic_sync;
-use corriere_store::fs::{FileSystem, OpenMode, fill_with_zeros};
-use corriere_store::{Completion, MessageStore, StoreError, StoreOperation};
+use corriere_broker_store::fs::{FileSystem, OpenMode, fill_with_zeros};
+use corriere_broker_store::{Completion, MessageStore, StoreError, StoreOperation};
 use thiserror::Error;
 
 use crate::backup::reader::Reader;

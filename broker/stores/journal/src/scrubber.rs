@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corriere_store::fs::OpenMode;
-use corriere_store::{ScrubStatus, StoreError, StoredId};
+use corriere_broker_store::fs::OpenMode;
+use corriere_broker_store::{ScrubStatus, StoreError, StoredId};
 use parking_lot::{Condvar, Mutex};
 
 use crate::checkpoint::checkpointer::Checkpointer;

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use corriere_store::{StoreError, StoreEvent, StoreWatcher};
+use corriere_broker_store::{StoreError, StoreEvent, StoreWatcher};
 use parking_lot::Mutex;
 
 /// The store's status. A full store can recover, but a failure is permanent. Status changes are queued as

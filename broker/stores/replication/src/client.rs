@@ -17,8 +17,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// All methods are cancel safe, but a cancelled or failed change may still take effect.
 ///
 /// ```no_run
-/// # async fn example() -> Result<(), corriere_replication::Error> {
-/// let cluster = corriere_replication::ClusterClient::new(vec!["127.0.0.1:61620".to_owned()], None);
+/// # async fn example() -> Result<(), corriere_broker_replication::Error> {
+/// let cluster = corriere_broker_replication::ClusterClient::new(vec!["127.0.0.1:61620".to_owned()], None);
 /// cluster.add("d=127.0.0.1:61623".parse()?).await?;
 /// # Ok(()) }
 /// ```

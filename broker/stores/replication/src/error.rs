@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use corriere_journal::OpenError;
-use corriere_store::StoreError;
+use corriere_broker_journal::OpenError;
+use corriere_broker_store::StoreError;
 use tokio::sync::watch;
 
 /// The reason why a node cannot run, or why a request to the cluster failed.

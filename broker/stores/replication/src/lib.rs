@@ -8,12 +8,12 @@
 //! ```no_run
 //! use std::sync::Arc;
 //!
-//! use corriere_store::fs::Disk;
-//! use corriere_journal::JournalOptions;
+//! use corriere_broker_store::fs::Disk;
+//! use corriere_broker_journal::JournalOptions;
 //! use corriere_broker::internal::BrokerInternals;
 //! use corriere_broker::{Broker, BrokerConfig};
 //! use corriere_core::Clock;
-//! use corriere_replication::{Node, Options};
+//! use corriere_broker_replication::{Node, Options};
 //!
 //! async fn run() -> Result<(), Box<dyn std::error::Error>> {
 //!     let members = ["a=127.0.0.1:61620", "b=127.0.0.1:61621", "c=127.0.0.1:61622"].map(str::parse);

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_net::tls::ServerTls;
+use corriere_broker_net::tls::ServerTls;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::{fmt, slice};
 
-use corriere_journal::replica::encode_operations;
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_store::{
+use corriere_broker_journal::replica::encode_operations;
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_store::{
     Backup, BackupError, Completion, DiskUsage, EnqueueReason, LoadCallback, MessageStore, OpenedStore,
     Recovered, ScanCallback, ScanRange, ScrubStatus, StoreError, StoreEvent, StoreOperation,
     StoreTransaction, StoreWatcher, StoredId, WriteBatch,

@@ -6,7 +6,7 @@ use std::mem::take;
 use std::sync::Arc;
 
 use corriere_core::Message;
-use corriere_store::{
+use corriere_broker_store::{
     Attempt, AttemptSlot, Completion, DispatchMark, LoadCallback, MemoryStore, MessageStore, OpenedStore,
     ScanCallback, ScanRange, StoreError, StoreEvent, StoreOperation, StoreWatcher, StoredId, WriteBatch,
 };

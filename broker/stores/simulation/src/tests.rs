@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use corriere_store::fs::{DataFile, Disk, FileSystem, LockError, OpenMode};
+use corriere_broker_store::fs::{DataFile, Disk, FileSystem, LockError, OpenMode};
 
 use crate::SimFileSystem;
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::{Destination, Message, Timestamp};
-use corriere_store::{
+use corriere_broker_store::{
     Addressee, Attempt, DeliveryState, EnqueueReason, Fact, Recipient, RecoveredMessage, StoreError,
     StoreOperation, StoreTransaction, StoredId, group_key, send_id,
 };

@@ -11,9 +11,9 @@ use std::sync::{Arc, mpsc};
 use bytes::Bytes;
 use corriere_core::message::Body;
 use corriere_core::{Destination, Message};
-use corriere_journal::{AttemptsFile, JournalOptions, JournalStore};
-use corriere_store::fs::Disk;
-use corriere_store::{
+use corriere_broker_journal::{AttemptsFile, JournalOptions, JournalStore};
+use corriere_broker_store::fs::Disk;
+use corriere_broker_store::{
     Addressee, Attempt, Completion, EnqueueReason, MessageStore, RemoveReason, ScanRange, ScrubStatus,
     StoreError, StoreOperation, StoredId, WriteBatch,
 };

@@ -25,7 +25,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
-use corriere_store::{
+use corriere_broker_store::{
     AttemptLog, Backup, BackupError, Completion, DispatchLog, LoadCallback, MessageStore, OpenedStore,
     Recovered, ScanCallback, ScanRange, ScrubStatus, StoreError, StoreOperation, StoreWatcher, StoredId,
     WriteBatch,
@@ -60,7 +60,7 @@ use self::worker::Worker;
 /// use corriere_broker::internal::BrokerInternals;
 /// use corriere_broker::{Broker, BrokerConfig};
 /// use corriere_core::Clock;
-/// use corriere_sql_store::{DataSource, SqlStore, SqlStoreOptions};
+/// use corriere_broker_sql_store::{DataSource, SqlStore, SqlStoreOptions};
 ///
 /// async fn start() -> Result<Broker, Box<dyn std::error::Error>> {
 ///     let source = DataSource::from_url("postgres://corriere@localhost/broker")?;

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use corriere_database::{DataSource, Dialect};
-use corriere_journal::JournalOptions;
+use corriere_broker_journal::JournalOptions;
 
 use super::error::{Result, SqlStoreError};
 

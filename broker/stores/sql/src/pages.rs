@@ -7,7 +7,7 @@ use std::mem::take;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use corriere_store::DeliveryState;
+use corriere_broker_store::DeliveryState;
 
 use super::changes::{Change, ChangeBuffer};
 use super::rows::Entry;

@@ -13,7 +13,7 @@ use std::mem::{replace, take};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use corriere_store::{
+use corriere_broker_store::{
     Completion, LoadCallback, ScanCallback, ScanRange, StoreError, StoreEvent, StoreWatcher, StoredId,
     WriteBatch,
 };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use corriere_store::{RecentProducers, Sequences};
+use corriere_broker_store::{RecentProducers, Sequences};
 
 use super::changes::{Change, ChangeBuffer};
 use super::tables::{Row, Table};

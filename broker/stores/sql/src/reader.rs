@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use corriere_core::Message;
 use corriere_database::DataSource;
-use corriere_store::{RecoveredMessage, ScanRange, StoreError, StoredId};
+use corriere_broker_store::{RecoveredMessage, ScanRange, StoreError, StoredId};
 
 use super::body::Body;
 use super::changes::Change;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use corriere_core::{MessageId, Timestamp};
-use corriere_store::{
+use corriere_broker_store::{
     DeliveryState, Fact, PageSummary, PreparedTransaction, Recovered, RecoveredMessage, RecoveredQueue,
     RecoveredSubscription, StoreTransaction, StoredId,
 };

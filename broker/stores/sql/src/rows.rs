@@ -6,8 +6,8 @@ use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Timestamp};
-use corriere_store::internal::LifetimeStatsInternals;
-use corriere_store::{
+use corriere_broker_store::internal::LifetimeStatsInternals;
+use corriere_broker_store::{
     Attempt, AttemptSlot, DeliveryState, DispatchMark, Fact, LifetimeStats, Recipient, RecoveredMessage,
     RemoveReason, StoredId, SubscriptionName,
 };

@@ -10,7 +10,7 @@ use corriere_config::internal::DocumentInternals;
 use corriere_config::schema::{KeyKind, KeySchema, Shape, TABLES, TableSchema};
 use corriere_core::client::has_bounded_extension;
 use corriere_core::internal::ConnectionFactoryInternals;
-use corriere_journal::JournalOptions;
+use corriere_broker_journal::JournalOptions;
 
 use super::*;
 use crate::config::Document;

@@ -3,7 +3,7 @@
 use corriere_broker::machine::{AdminRequest, Input, RequestId};
 use corriere_core::provider::{Command, Confirmation, ProviderError, Subscribe, SubscriptionKind};
 use corriere_core::{Destination, SubscriptionId};
-use corriere_store::{StoreError, SubscriptionName};
+use corriere_broker_store::{StoreError, SubscriptionName};
 
 use super::{prices, transient};
 use crate::harness::*;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::Input;
 use corriere_core::provider::{AckKind, Command, Confirmation, ProviderError};
-use corriere_store::{StoreError, StoreOperation};
+use corriere_broker_store::{StoreError, StoreOperation};
 
 use super::{prices, transient};
 use crate::harness::*;

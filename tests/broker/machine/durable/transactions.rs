@@ -5,8 +5,8 @@ use corriere_broker::internal::DestinationStatsInternals;
 use corriere_broker::machine::Machine;
 use corriere_core::provider::{Command, Confirmation, ProviderError};
 use corriere_core::{TransactionId, Xid};
-use corriere_store::internal::LifetimeStatsInternals;
-use corriere_store::{
+use corriere_broker_store::internal::LifetimeStatsInternals;
+use corriere_broker_store::{
     DeliveryState, LifetimeStats, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
     RecoveredSubscription, StoredId, SubscriptionName,
 };

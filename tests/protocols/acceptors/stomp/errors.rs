@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_core::DiscardReason;
-use corriere_net::Network;
+use corriere_broker_net::Network;
 
 use crate::acceptors::clients::Peer;
 use crate::acceptors::server::Server;

@@ -3,7 +3,7 @@
 use corriere_broker::machine::ConnectionKey;
 use corriere_core::RedeliveryPolicy;
 use corriere_core::provider::Command;
-use corriere_store::SubscriptionName;
+use corriere_broker_store::SubscriptionName;
 
 use super::Clients;
 use crate::crash::harness::Harness;

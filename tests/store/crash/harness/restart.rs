@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use corriere_broker::machine::{Input, Machine};
 use corriere_core::Message;
-use corriere_simulation::CrashMode;
-use corriere_store::{Durability, Hold, Recipient, Recovered, ScanRange, StoreOperation, StoredId};
+use corriere_broker_simulation::CrashMode;
+use corriere_broker_store::{Durability, Hold, Recipient, Recovered, ScanRange, StoreOperation, StoredId};
 
 use super::{AttemptWrite, Harness, LoadResult, SubmittedBatch, open_store};
 use crate::crash::disk::SteppedStore;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use corriere_core::{DeliveryMode, Destination, Message, MessageId};
-use corriere_simulation::CrashMode;
+use corriere_broker_simulation::CrashMode;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use corriere_core::id::Xid;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
-use corriere_store::{LifetimeStats, SubscriptionName};
+use corriere_broker_store::{LifetimeStats, SubscriptionName};
 
 use super::durable::{CopyKey, Definition};
 use super::message::Event;
@@ -45,7 +45,7 @@ pub(crate) struct Branch {
 }
 
 impl SnapshotMessage {
-    pub(crate) fn new((message, state): (Arc<Message>, corriere_store::DeliveryState)) -> Self {
+    pub(crate) fn new((message, state): (Arc<Message>, corriere_broker_store::DeliveryState)) -> Self {
         let failed = state.failed_deliveries;
         Self { message, failed, is_flagged: state.possibly_delivered && failed == 0 }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use corriere_broker::machine::RequestId;
 use corriere_core::provider::Dispatch;
 use corriere_core::{Destination, MessageId, Timestamp};
-use corriere_store::SubscriptionName;
+use corriere_broker_store::SubscriptionName;
 
 use super::message::Event;
 use super::{

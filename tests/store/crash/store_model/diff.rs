@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use corriere_store::{
+use corriere_broker_store::{
     DeliveryState, LifetimeStats, Recovered, RecoveredMessage, StoreOperation, StoreTransaction, StoredId,
 };
 

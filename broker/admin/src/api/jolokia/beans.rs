@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{BrokerStatus, DestinationStats, DestinationStatus};
 use corriere_core::Destination;
-use corriere_store::DiskUsage;
+use corriere_broker_store::DiskUsage;
 use serde_json::{Value, json};
 
 use super::name::{Name, Pattern};

@@ -3,7 +3,7 @@
 
 use corriere_core::provider::{Ack, AckKind, Command};
 use corriere_core::{SubscriptionId, TransactionId};
-use corriere_net::Upstream;
+use corriere_broker_net::Upstream;
 
 #[derive(Default)]
 pub(super) struct AckBatch(Option<Ack>);

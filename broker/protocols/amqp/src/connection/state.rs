@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use corriere_core::{ProducerId, SubscriptionId};
-use corriere_net::driver::{Driver, Pending};
-use corriere_net::{BrokerContext, Inbound, Upstream};
+use corriere_broker_net::driver::{Driver, Pending};
+use corriere_broker_net::{BrokerContext, Inbound, Upstream};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::acks::AckBatch;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use corriere_core::DiscardReason;
 use corriere_core::provider::Command;
-use corriere_net::driver::{self, Demand, Event, Outcome, SMALL_FRAME_BYTES};
-use corriere_net::{Client, shutdown_requested};
+use corriere_broker_net::driver::{self, Demand, Event, Outcome, SMALL_FRAME_BYTES};
+use corriere_broker_net::{Client, shutdown_requested};
 use fe2o3_amqp_types::performatives::{Close, Performative};
 use tokio::time::sleep;
 

@@ -104,7 +104,7 @@ fn sender_cannot_forge_the_verified_user() {
     }));
     for mut message in [with_annotation, with_property] {
         for user in [None, Some("shop")] {
-            corriere_net::set_user_id(&mut message, user.map(Into::into).as_ref());
+            corriere_broker_net::set_user_id(&mut message, user.map(Into::into).as_ref());
             let delivered = deliver(&message);
             let sections = Sections::parse(&delivered).unwrap();
             assert_eq!(sections.annotation("x-opt-JMSXUserID").and_then(Value::text), user);
@@ -129,7 +129,7 @@ fn forwarded_message_has_the_user_id_of_its_verified_sender() {
     assert!(!names(&delivered, "shop"));
 
     for user in [None, Some("shop")] {
-        corriere_net::set_user_id(&mut message, user.map(Into::into).as_ref());
+        corriere_broker_net::set_user_id(&mut message, user.map(Into::into).as_ref());
         assert!(names(&deliver(&message), user.unwrap_or_default()));
     }
     assert!(!names(&deliver(&message), "admin"));

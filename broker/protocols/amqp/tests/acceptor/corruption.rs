@@ -22,11 +22,11 @@ fn corrupt_input_does_not_panic() {
     ];
     for valid in [encode(&open()), encode(&attach), frame(&message.concat())] {
         for index in 0..valid.len() {
-            corriere_amqp::fuzz(&valid[..index]);
+            corriere_broker_amqp::fuzz(&valid[..index]);
             let mut corrupt = valid.clone();
             for byte in 0..=u8::MAX {
                 corrupt[index] = byte;
-                corriere_amqp::fuzz(&corrupt);
+                corriere_broker_amqp::fuzz(&corrupt);
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use corriere_core::{Body, Destination, DestinationKind, xml};
-use corriere_net::mapping::{self, BodyType, MAX_HEADERS, MappingError};
+use corriere_broker_net::mapping::{self, BodyType, MAX_HEADERS, MappingError};
 
 use crate::error::{Error, Result};
 use crate::parameters::Parameters;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use corriere_core::internal::ClockInternals;
 use corriere_core::{Clock, Destination, Timestamp};
-use corriere_net::shutdown_requested;
+use corriere_broker_net::shutdown_requested;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

@@ -63,7 +63,7 @@ const MAX_TURN: Duration = Duration::from_millis(20);
 ///
 /// ```
 /// use corriere_core::provider::Receipt;
-/// use corriere_net::driver::{Cost, Demand, Driver, Error, Event, Output, Reader, Writer};
+/// use corriere_broker_net::driver::{Cost, Demand, Driver, Error, Event, Output, Reader, Writer};
 ///
 /// async fn serve(
 ///     driver: &mut Driver<()>,

@@ -28,10 +28,10 @@ inventory::collect!(LinkedProtocol);
 impl Protocols {
     /// Returns every protocol whose crate is linked into the program, in a fixed order.
     ///
-    /// Rust links a dependency only if the code names it, for example with `use corriere_stomp as _;`.
+    /// Rust links a dependency only if the code names it, for example with `use corriere_broker_stomp as _;`.
     ///
     /// ```
-    /// use corriere_net::{Network, Protocols};
+    /// use corriere_broker_net::{Network, Protocols};
     ///
     /// let errors = Protocols::linked().validate("mqtt://127.0.0.1:1883", &Network::default());
     /// assert!(errors[0].to_string().contains("requires the `broker-mqtt` feature"));

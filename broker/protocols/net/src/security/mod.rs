@@ -1,8 +1,8 @@
 //! Authentication and authorization of remote clients.
 //!
 //! ```
-//! use corriere_net::security::{Security, SecurityOptions, User, Users};
-//! use corriere_net::{Network, NetworkOptions};
+//! use corriere_broker_net::security::{Security, SecurityOptions, User, Users};
+//! use corriere_broker_net::{Network, NetworkOptions};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let mut users = Users::default();

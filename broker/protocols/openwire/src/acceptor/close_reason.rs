@@ -2,7 +2,7 @@
 
 use corriere_activemq::link::LinkError;
 use corriere_activemq::structures::JavaException;
-use corriere_net::driver;
+use corriere_broker_net::driver;
 use tokio::task::JoinError;
 
 use super::exceptions::Rejection;

@@ -14,7 +14,7 @@ use corriere_activemq::structures as wire;
 use corriere_core::internal::MessageInternals;
 use corriere_core::provider::{DeliverySink, Dispatch, Event, PREFETCH_REPORT_BYTES, ProviderError};
 use corriere_core::{Destination, MessageId, SubscriptionId, TransactionId};
-use corriere_net::driver::Budget;
+use corriere_broker_net::driver::Budget;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc::UnboundedSender;
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use corriere_core::provider::Provider;
-use corriere_net::{BindError, Listener};
+use corriere_broker_net::{BindError, Listener};
 
 use super::protocol::OpenWire;
 use super::shared::AcceptorOptions;

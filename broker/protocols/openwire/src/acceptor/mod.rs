@@ -3,7 +3,7 @@
 //! ```no_run
 //! # use std::sync::Arc;
 //! # use corriere_core::provider::Provider;
-//! # use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+//! # use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
 //! # async fn serve(broker: Arc<dyn Provider>) -> Result<(), Box<dyn std::error::Error>> {
 //! let options = AcceptorOptions { broker_name: "local".into(), ..AcceptorOptions::default() };
 //! let acceptor = Acceptor::bind("tcp://127.0.0.1:61616?maximumConnections=1000", broker, options).await?;

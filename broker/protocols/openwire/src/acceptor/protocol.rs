@@ -8,7 +8,7 @@ use corriere_activemq::negotiation::WireFormatOptions;
 use corriere_core::ConnectionId;
 use corriere_core::provider::Provider;
 use corriere_core::url_option::{UrlOption, flag, milliseconds};
-use corriere_net::{
+use corriere_broker_net::{
     BrokerContext, Client, LinkedProtocol, ListenOptions, Protocol, Stream, parse_max_frame_size,
 };
 
@@ -17,7 +17,7 @@ use super::connection::serve;
 use super::reject::reject_connection;
 use super::shared::{AcceptorOptions, Shared};
 
-/// The OpenWire protocol, for use with [`Protocols`](corriere_net::Protocols).
+/// The OpenWire protocol, for use with [`Protocols`](corriere_broker_net::Protocols).
 #[derive(Debug)]
 pub struct OpenWire(pub(super) Arc<Shared>);
 
@@ -126,7 +126,7 @@ fn require_false(value: &str) -> Result<(), &'static str> {
 mod tests {
     use std::time::Duration;
 
-    use corriere_net::{BindError, ListenUrl, Network};
+    use corriere_broker_net::{BindError, ListenUrl, Network};
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use corriere_activemq::link::{CommandReader, CommandWriter, LinkError};
 use corriere_activemq::structures::{ConnectionError, JavaException};
-use corriere_net::{Stream, driver};
+use corriere_broker_net::{Stream, driver};
 
 use super::exceptions::Rejection;
 use super::shared::Shared;

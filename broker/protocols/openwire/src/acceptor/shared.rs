@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_activemq::negotiation::WireFormatOptions;
 use corriere_core::provider::Provider;
-use corriere_net::Network;
+use corriere_broker_net::Network;
 
 use super::advisories::{AdvisoryPublisher, SharedTemporaries};
 

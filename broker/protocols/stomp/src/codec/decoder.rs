@@ -3,8 +3,8 @@
 use std::sync::OnceLock;
 
 use bytes::{Buf, BytesMut};
-use corriere_net::mapping::{MAX_HEADER_BYTES, excerpt, parse_value};
-use corriere_net::{SMALL_FRAME_BYTES, detect_protocol};
+use corriere_broker_net::mapping::{MAX_HEADER_BYTES, excerpt, parse_value};
+use corriere_broker_net::{SMALL_FRAME_BYTES, detect_protocol};
 use memchr::{memchr, memchr2};
 
 use super::frame::RawFrame;

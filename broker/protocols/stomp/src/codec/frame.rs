@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use corriere_net::mapping::{MAX_HEADERS, MappingError, parse_value};
+use corriere_broker_net::mapping::{MAX_HEADERS, MappingError, parse_value};
 
 use crate::error::{Error, Result};
 

@@ -5,8 +5,8 @@ use std::fmt::{self, Display};
 
 use corriere_core::Destination;
 use corriere_core::DestinationKind::{self, Queue, TemporaryQueue, TemporaryTopic};
-use corriere_net::Upstream;
-use corriere_net::mapping::{destination_prefix, parse_destination};
+use corriere_broker_net::Upstream;
+use corriere_broker_net::mapping::{destination_prefix, parse_destination};
 
 use super::limit;
 use crate::error::Result;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use corriere_core::provider::{AcceptorCommand, Ack, AckKind, Command, Dispatch, Receipt};
 use corriere_core::{Destination, MessageId, SubscriptionId, TransactionId};
-use corriere_net::{Upstream, abandon_subscription, release_subscription};
+use corriere_broker_net::{Upstream, abandon_subscription, release_subscription};
 
 /// A subscription's acknowledgement mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,9 +6,9 @@ use std::fmt;
 use corriere_core::internal::MessageInternals;
 use corriere_core::provider::{AckKind, Command, Dispatch, Event, Receipt};
 use corriere_core::{Destination, SubscriptionId};
-use corriere_net::driver::Writer;
-use corriere_net::mapping::excerpt;
-use corriere_net::{Inbound, Upstream};
+use corriere_broker_net::driver::Writer;
+use corriere_broker_net::mapping::excerpt;
+use corriere_broker_net::{Inbound, Upstream};
 
 use super::destinations::Destinations;
 use super::subscription::{Delivery, Mode, Subscription, parse_ack_header};

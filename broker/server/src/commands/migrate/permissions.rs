@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 use corriere_core::DestinationPattern;
-use corriere_net::security::Users;
+use corriere_broker_net::security::Users;
 
 use super::USERS_FILE;
 use super::output::{array, quote};

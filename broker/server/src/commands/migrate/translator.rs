@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{Result, bail};
 use corriere_core::DestinationPattern;
-use corriere_net::security::Users;
+use corriere_broker_net::security::Users;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 

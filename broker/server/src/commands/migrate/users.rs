@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, anyhow};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use corriere_net::security::{User, Users};
+use corriere_broker_net::security::{User, Users};
 
 use super::properties::{latin1, read, read_properties};
 use super::translator::{Translator, split_list};

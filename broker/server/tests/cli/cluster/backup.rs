@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use corriere_store::fs::Disk;
+use corriere_broker_store::fs::Disk;
 
 use super::history::Outcome;
 use super::members::Members;

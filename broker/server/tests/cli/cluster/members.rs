@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, OnceLock};
 
-use corriere_replication::{ClusterClient, ClusterStatus, Tls};
-use corriere_store::fs::Disk;
+use corriere_broker_replication::{ClusterClient, ClusterStatus, Tls};
+use corriere_broker_store::fs::Disk;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};

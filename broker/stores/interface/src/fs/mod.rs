@@ -1,4 +1,4 @@
-//! The file system abstraction used by the store, and its real implementation. `corriere-simulation` has a
+//! The file system abstraction used by the store, and its real implementation. `corriere-broker-simulation` has a
 //! simulated one for crash tests.
 
 mod disk;

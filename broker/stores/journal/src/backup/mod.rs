@@ -15,8 +15,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::reader::check;
-use corriere_store::fs::{FileSystem, OpenMode};
-use corriere_store::{Backup, StoreError};
+use corriere_broker_store::fs::{FileSystem, OpenMode};
+use corriere_broker_store::{Backup, StoreError};
 
 use self::verifier::Verifier;
 use super::attempts::InFlight;

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use corriere_store::{StoreError, StoredId};
+use corriere_broker_store::{StoreError, StoredId};
 
 use crate::format::lsn::Lsn;
 use crate::format::record::record_at;

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use corriere_store::fs::is_full;
-use corriere_store::{StoreError, StoredId};
+use corriere_broker_store::fs::is_full;
+use corriere_broker_store::{StoreError, StoredId};
 
 use super::reserve::CheckpointReserve;
 use super::{Checkpoint, CheckpointPosition};

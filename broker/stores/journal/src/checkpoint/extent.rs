@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use corriere_store::fs::{DataFile, fill_with_zeros};
+use corriere_broker_store::fs::{DataFile, fill_with_zeros};
 use parking_lot::Mutex;
 
 /// redb's page size. The file length must be a multiple of the page size.

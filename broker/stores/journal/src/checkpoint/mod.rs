@@ -30,7 +30,7 @@ pub(crate) use self::scratch::Scratch;
 pub(crate) use super::error::CheckpointError;
 
 use corriere_core::panic::catch_panic_sync;
-use corriere_store::fs::{DataFile, FileSystem, Lock, OpenMode};
+use corriere_broker_store::fs::{DataFile, FileSystem, Lock, OpenMode};
 
 use self::backend::Backend;
 use self::error::{io_error, is_corruption, unreadable};
@@ -284,7 +284,7 @@ fn make_durable(files: &dyn FileSystem, path: &Path) -> io::Result<()> {
         Ok(_) => {}
     }
     if let Ok(file) = files.open(path, OpenMode::Existing) {
-        corriere_store::fs::rewrite(&*file, 0..file.len()?)?;
+        corriere_broker_store::fs::rewrite(&*file, 0..file.len()?)?;
         file.sync_data()?;
     }
     files.remove(&marker)

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::ops::RangeInclusive;
 
-use corriere_store::StoredId;
-use corriere_store::fs::DataFile;
+use corriere_broker_store::StoredId;
+use corriere_broker_store::fs::DataFile;
 
 use super::extent::PAGE_BYTES;
 use super::raw::{RawFile, Row};

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use corriere_store::fs::is_full;
+use corriere_broker_store::fs::is_full;
 use parking_lot::Mutex;
 
 use super::{Checkpoint, Extent};

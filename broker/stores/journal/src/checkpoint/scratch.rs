@@ -1,6 +1,6 @@
 //! An in-memory copy of the checkpoint file, for readers that must not modify the original.
 
-use corriere_store::fs::{DataFile, OpenMode};
+use corriere_broker_store::fs::{DataFile, OpenMode};
 use redb::backends::InMemoryBackend;
 use redb::{Database, ReadableDatabase, StorageBackend};
 

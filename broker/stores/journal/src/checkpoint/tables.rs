@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use corriere_store::codec::fields::{DecodeError, FieldReader, put_u64};
-use corriere_store::{Sequences, StoredId};
+use corriere_broker_store::codec::fields::{DecodeError, FieldReader, put_u64};
+use corriere_broker_store::{Sequences, StoredId};
 use redb::{
     Database, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition,
     WriteTransaction,

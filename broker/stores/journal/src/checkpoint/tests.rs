@@ -5,8 +5,8 @@ use corriere_core::id::Xid;
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::message::Priority;
 use corriere_core::{ConnectionId, Destination, Timestamp};
-use corriere_simulation::{CrashMode, Fault, Operation as FileOperation, SimFileSystem};
-use corriere_store::{
+use corriere_broker_simulation::{CrashMode, Fault, Operation as FileOperation, SimFileSystem};
+use corriere_broker_store::{
     Addressee, DeliveryState, EnqueueReason, Recovered, RemoveReason, StoreTransaction, StoredId,
     SubscriptionName,
 };

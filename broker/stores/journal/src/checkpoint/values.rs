@@ -4,9 +4,9 @@ use corriere_core::id::Xid;
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::message::Priority;
 use corriere_core::{ConnectionId, Destination, DestinationKind, Timestamp};
-use corriere_store::codec::fields::{DecodeError, FieldReader, put_u32, put_u64};
-use corriere_store::internal::LifetimeStatsInternals;
-use corriere_store::{
+use corriere_broker_store::codec::fields::{DecodeError, FieldReader, put_u32, put_u64};
+use corriere_broker_store::internal::LifetimeStatsInternals;
+use corriere_broker_store::{
     DeliveryState, EnqueueReason, LifetimeStats, RemoveReason, StoreTransaction, StoredId, SubscriptionName,
 };
 

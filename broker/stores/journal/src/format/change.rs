@@ -5,7 +5,7 @@ use std::sync::Arc;
 use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Timestamp};
-use corriere_store::{
+use corriere_broker_store::{
     Addressee, DeliveryState, EnqueueReason, Fact, RemoveReason, StoreTransaction, StoredId, SubscriptionName,
 };
 
@@ -21,7 +21,7 @@ pub(crate) struct Entry {
     pub(crate) change: Change,
 }
 
-/// A [`StoreOperation`](corriere_store::StoreOperation) without the message body.
+/// A [`StoreOperation`](corriere_broker_store::StoreOperation) without the message body.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Change {
     Append(AppendMeta),

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use corriere_core::Timestamp;
 use corriere_core::message::Priority;
-use corriere_store::StoredId;
-use corriere_store::codec::fields::{DecodeError, FieldReader, put_u32, put_u64};
+use corriere_broker_store::StoredId;
+use corriere_broker_store::codec::fields::{DecodeError, FieldReader, put_u32, put_u64};
 
 use super::lsn::Lsn;
 

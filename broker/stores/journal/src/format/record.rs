@@ -6,15 +6,15 @@ use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::{ConnectionId, Message, Timestamp};
-use corriere_store::codec::fields::{
+use corriere_broker_store::codec::fields::{
     DecodeError, FieldReader, TooLong, put_attributes, put_bytes, put_option, put_u32, put_u64,
 };
-use corriere_store::codec::message::{
+use corriere_broker_store::codec::message::{
     Summary, put_destination, put_payload, put_text, put_timestamp, read_destination, read_message,
     read_timestamp,
 };
-use corriere_store::producers::{qualify, send_id, sender};
-use corriere_store::{
+use corriere_broker_store::producers::{qualify, send_id, sender};
+use corriere_broker_store::{
     Addressee, DeliveryState, EnqueueReason, Fact, RemoveReason, StoreOperation, StoreTransaction, StoredId,
     group_key, readdress,
 };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use corriere_store::{Fact, StoreTransaction, StoredId};
+use corriere_broker_store::{Fact, StoreTransaction, StoredId};
 
 use super::{
     Counters, Facts, Index, Operation, Owner, Page, PageKey, Producer, QueueState, Reference, SizeEstimate,

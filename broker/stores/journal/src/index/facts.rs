@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use corriere_store::{Fact, StoredId};
+use corriere_broker_store::{Fact, StoredId};
 
 use super::size_estimate;
 

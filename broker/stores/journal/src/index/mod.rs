@@ -32,7 +32,7 @@ pub(crate) use producers::Producer;
 pub(crate) use salvage::CorruptPage;
 pub(crate) use size_estimate::{SizeEstimate, max_change_size, max_transaction_size};
 
-use corriere_store::{
+use corriere_broker_store::{
     Attempt, DeliveryState, EnqueueReason, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
     RemoveReason, StoreError, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
 };

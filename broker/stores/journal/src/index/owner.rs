@@ -6,7 +6,7 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use corriere_core::{Destination, Timestamp};
-use corriere_store::{
+use corriere_broker_store::{
     LifetimeStats, PageSummary, Recipient, Recovered, RecoveredMessage, RecoveredQueue,
     RecoveredSubscription, ScanRange, StoreError, StoredId, SubscriptionName,
 };

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use corriere_core::Timestamp;
 use corriere_core::collections::LookupMap;
 use corriere_core::message::Priority;
-use corriere_store::{DeliveryState, Fact, PageSummary, StoreError, StoredId};
+use corriere_broker_store::{DeliveryState, Fact, PageSummary, StoreError, StoredId};
 
 use super::reader::read_page;
 use super::{Index, Operation, Reference, size_estimate};

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use corriere_store::producers::{RecentProducers, Sequences};
+use corriere_broker_store::producers::{RecentProducers, Sequences};
 
 use super::size_estimate::of_producer;
 

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use corriere_core::Message;
 use corriere_core::message::Headers;
-use corriere_store::codec::fields::DecodeError;
-use corriere_store::fs::is_out_of_handles;
-use corriere_store::{StoreError, StoredId};
+use corriere_broker_store::codec::fields::DecodeError;
+use corriere_broker_store::fs::is_out_of_handles;
+use corriere_broker_store::{StoreError, StoredId};
 
 use super::Reference;
 use crate::error::io_hint;

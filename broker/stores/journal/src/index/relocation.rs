@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_core::collections::LookupMap;
-use corriere_store::{StoreError, StoredId};
+use corriere_broker_store::{StoreError, StoredId};
 
 use super::{Index, Operation, Reference, Transaction};
 use crate::format::change::AppendMeta;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use corriere_store::{DeliveryState, StoredId};
+use corriere_broker_store::{DeliveryState, StoredId};
 
 use super::{Index, Page, PageKey, Reference};
 use crate::format::change::{Change, Entry};

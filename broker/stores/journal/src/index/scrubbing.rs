@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use corriere_core::Destination;
-use corriere_store::{StoreError, StoredId};
+use corriere_broker_store::{StoreError, StoredId};
 
 use super::reader::read_page;
 use super::{Index, Owner, Page, PageKey, Reference};

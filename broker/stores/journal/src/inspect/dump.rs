@@ -4,8 +4,8 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-use corriere_store::StoredId;
-use corriere_store::fs::FileSystem;
+use corriere_broker_store::StoredId;
+use corriere_broker_store::fs::FileSystem;
 use serde_json::json;
 
 use super::view::DirectoryView;

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use corriere_core::collections::LookupMap;
-use corriere_store::StoredId;
-use corriere_store::fs::FileSystem;
+use corriere_broker_store::StoredId;
+use corriere_broker_store::fs::FileSystem;
 
 use super::InspectError;
 use super::describe::format_size;

@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 
-use corriere_store::fs::{FileSystem, Lock, OpenMode};
-use corriere_store::{
+use corriere_broker_store::fs::{FileSystem, Lock, OpenMode};
+use corriere_broker_store::{
     EnqueueReason, RETAINED_QUEUE, StoreError, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
 };
 

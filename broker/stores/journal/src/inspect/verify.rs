@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use corriere_store::fs::FileSystem;
+use corriere_broker_store::fs::FileSystem;
 
 use super::view::DirectoryView;
 use super::walk::{CorruptRange, Piece, WalkStart, walk};

@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use corriere_store::StoreError;
-use corriere_store::fs::{FileSystem, Lock, OpenMode};
+use corriere_broker_store::StoreError;
+use corriere_broker_store::fs::{FileSystem, Lock, OpenMode};
 
 use super::InspectError;
 use crate::attempts::AttemptsFile;

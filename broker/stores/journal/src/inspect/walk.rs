@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use corriere_store::StoredId;
+use corriere_broker_store::StoredId;
 
 use crate::error::ScanError;
 use crate::format::batch::{self, BatchHeader, BatchProbe, SECTOR_BYTES};

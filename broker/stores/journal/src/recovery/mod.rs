@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use corriere_store::fs::{FileSystem, OpenMode, is_full};
-use corriere_store::{Recovered, StoreError};
+use corriere_broker_store::fs::{FileSystem, OpenMode, is_full};
+use corriere_broker_store::{Recovered, StoreError};
 
 use self::scan::{Tail, check_lengths, scan};
 use super::attempts::AttemptsFile;

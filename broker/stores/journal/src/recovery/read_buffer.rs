@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use corriere_store::codec::fields::DecodeError;
-use corriere_store::fs::DataFile;
+use corriere_broker_store::codec::fields::DecodeError;
+use corriere_broker_store::fs::DataFile;
 
 use crate::error::ScanError;
 use crate::format::batch::{self, BatchHeader, BatchProbe};

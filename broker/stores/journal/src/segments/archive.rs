@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use corriere_store::fs::{FileSystem, OpenMode};
+use corriere_broker_store::fs::{FileSystem, OpenMode};
 
 /// Moves the segment file `from` to `archive/name`, creating the `archive` directory if necessary. The move
 /// is crash-safe: at least one of the two paths always holds the complete file.

@@ -4,8 +4,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use corriere_store::StoredId;
-use corriere_store::fs::{DataFile, OpenMode};
+use corriere_broker_store::StoredId;
+use corriere_broker_store::fs::{DataFile, OpenMode};
 
 use super::Segments;
 

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use corriere_store::fs::{OpenMode, is_out_of_handles};
+use corriere_broker_store::fs::{OpenMode, is_out_of_handles};
 
 use super::{Segments, State};
 use crate::options::JournalOptions;

@@ -9,8 +9,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use corriere_store::StoredId;
-use corriere_store::fs::{DataFile, FileSystem, OpenMode, fill_with_zeros, is_out_of_handles};
+use corriere_broker_store::StoredId;
+use corriere_broker_store::fs::{DataFile, FileSystem, OpenMode, fill_with_zeros, is_out_of_handles};
 use parking_lot::Mutex;
 
 use super::dir_lock::DirLock;

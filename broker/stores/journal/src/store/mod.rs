@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use corriere_store::fs::{FileSystem, is_full, is_out_of_handles};
-use corriere_store::{
+use corriere_broker_store::fs::{FileSystem, is_full, is_out_of_handles};
+use corriere_broker_store::{
     Attempt, AttemptSlot, Backup, BackupError, Completion, DiskUsage, Durability, LoadCallback, MessageStore,
     OpenedStore, Recovered, ScanCallback, ScanRange, ScrubStatus, StoreError, StoreOperation,
     StoreTransaction, StoreWatcher, StoredId, WriteBatch,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use corriere_store::{Backup, Recovered, StoreError, StoreOperation};
+use corriere_broker_store::{Backup, Recovered, StoreError, StoreOperation};
 
 use super::JournalStore;
 use crate::attempts::InFlight;

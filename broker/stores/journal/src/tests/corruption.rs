@@ -3,8 +3,8 @@
 
 use std::ops::Range;
 
-use corriere_store::StoreError;
-use corriere_store::fs::{FileSystem, OpenMode};
+use corriere_broker_store::StoreError;
+use corriere_broker_store::fs::{FileSystem, OpenMode};
 use proptest::prelude::*;
 
 use super::*;

@@ -1,7 +1,7 @@
 //! Repeatedly crashes and recovers a journal, to check that stale records left in its segment files are never
 //! replayed.
 
-use corriere_simulation::CrashMode;
+use corriere_broker_simulation::CrashMode;
 
 use super::*;
 

@@ -10,7 +10,7 @@ use corriere_core::message::{
     Body, BytesBody, DeliveryMode, MapBody, ObjectBody, Priority, StreamBody, Value, set_amqp_sections,
 };
 use corriere_core::{ConnectionId, Destination, DestinationKind, Message, MessageId, Timestamp};
-use corriere_store::{DeliveryState, Fact, Hold, RemoveReason, SubscriptionName, readdress};
+use corriere_broker_store::{DeliveryState, Fact, Hold, RemoveReason, SubscriptionName, readdress};
 use proptest::option;
 use proptest::prelude::*;
 
@@ -227,7 +227,7 @@ fn appended(
         priority: headers.priority,
         expiration: headers.expiration,
         size: message.size() as u64,
-        producer: corriere_store::send_id(message).map(|id| (id.producer, id.sequence)),
+        producer: corriere_broker_store::send_id(message).map(|id| (id.producer, id.sequence)),
         transaction,
         large: match found {
             Change::Append(found) => found.large,
@@ -305,7 +305,7 @@ fn delivery_count_header_is_not_written_to_the_journal() {
 
 #[test]
 fn decoder_skips_unknown_optional_records_and_unknown_attributes() {
-    use corriere_store::codec::fields;
+    use corriere_broker_store::codec::fields;
 
     use crate::format::record;
 

@@ -3,8 +3,8 @@
 use std::io;
 
 use corriere_core::internal::ConnectionIdInternals;
-use corriere_simulation::{CrashMode, Fault, Operation};
-use corriere_store::StoreError;
+use corriere_broker_simulation::{CrashMode, Fault, Operation};
+use corriere_broker_store::StoreError;
 
 use super::*;
 use crate::format::change::AppendMeta;

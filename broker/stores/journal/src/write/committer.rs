@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use corriere_store::fs::{DataFile, is_full};
-use corriere_store::{Completion, Durability, StoreError, StoreTransaction};
+use corriere_broker_store::fs::{DataFile, is_full};
+use corriere_broker_store::{Completion, Durability, StoreError, StoreTransaction};
 
 use super::queue::{Rejection, Waiter, WriteGroup, WriteQueue};
 use super::submission::Submission;

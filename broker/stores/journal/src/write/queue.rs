@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use corriere_store::{Completion, Durability, StoreError, StoreTransaction};
+use corriere_broker_store::{Completion, Durability, StoreError, StoreTransaction};
 
 use super::submission::Submission;
 use super::sync::{Condvar, Instant, Mutex, MutexGuard};

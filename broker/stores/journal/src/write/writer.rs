@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use corriere_store::fs::{DataFile, is_full, is_out_of_handles, rewrite};
+use corriere_broker_store::fs::{DataFile, is_full, is_out_of_handles, rewrite};
 
 use super::submission::Submission;
 use crate::error::io_hint;

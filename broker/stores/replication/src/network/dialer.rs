@@ -52,7 +52,7 @@ impl Dialer {
             Some(Tls { certificate, private_key, ca }) => {
                 let files =
                     TlsFiles { ca: Some(ca), certificate: Some(certificate), private_key: Some(private_key) };
-                corriere_net::tls::connect(TcpStream::connect(&resolved[..]).await?, host(address), files)
+                corriere_broker_net::tls::connect(TcpStream::connect(&resolved[..]).await?, host(address), files)
                     .await?
             }
             None => {

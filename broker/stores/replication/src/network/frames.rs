@@ -11,7 +11,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use corriere_net::Stream;
+use corriere_broker_net::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};

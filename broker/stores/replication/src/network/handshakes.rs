@@ -3,7 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 
-use corriere_net::source;
+use corriere_broker_net::source;
 use tokio::sync::oneshot;
 
 /// Strangers must not use up the file descriptors.

@@ -376,8 +376,8 @@ impl RaftNetworkV2<Types> for Peer {
 
 #[cfg(test)]
 mod tests {
-    use corriere_journal::JournalOptions;
-    use corriere_simulation::SimFileSystem;
+    use corriere_broker_journal::JournalOptions;
+    use corriere_broker_simulation::SimFileSystem;
 
     use super::*;
     use crate::error::Failure;

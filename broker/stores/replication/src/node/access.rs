@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use corriere_net::Stream;
+use corriere_broker_net::Stream;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
@@ -33,7 +33,7 @@ impl Credentials {
     fn is_valid_for(&self, address: &str) -> bool {
         match self {
             Self::Loopback => true,
-            Self::Certificate(der) => corriere_net::tls::is_valid_for_host(der, host(address)),
+            Self::Certificate(der) => corriere_broker_net::tls::is_valid_for_host(der, host(address)),
         }
     }
 
@@ -102,8 +102,8 @@ fn not_a_member(name: &str) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use corriere_journal::JournalOptions;
-    use corriere_simulation::SimFileSystem;
+    use corriere_broker_journal::JournalOptions;
+    use corriere_broker_simulation::SimFileSystem;
 
     use super::*;
     use crate::{Node, Options};

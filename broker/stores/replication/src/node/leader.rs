@@ -5,9 +5,9 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_journal::JournalStore;
-use corriere_journal::replica::encode_operations;
-use corriere_store::{StoreError, StoreEvent};
+use corriere_broker_journal::JournalStore;
+use corriere_broker_journal::replica::encode_operations;
+use corriere_broker_store::{StoreError, StoreEvent};
 use openraft::impls::ProgressResponder;
 use openraft::{LogIdOptionExt, ServerState};
 use tokio::sync::mpsc;

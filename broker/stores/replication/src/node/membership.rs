@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use corriere_store::MessageStore;
+use corriere_broker_store::MessageStore;
 use openraft::{ChangeMembers, LogIdOptionExt};
 use tokio::time::{sleep, timeout};
 

@@ -17,8 +17,8 @@ use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use corriere_journal::{JournalOptions, OpenError};
-use corriere_store::fs::FileSystem;
+use corriere_broker_journal::{JournalOptions, OpenError};
+use corriere_broker_store::fs::FileSystem;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::Mutex;

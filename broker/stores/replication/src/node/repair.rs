@@ -11,7 +11,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corriere_store::fs::FileSystem;
+use corriere_broker_store::fs::FileSystem;
 use tokio::time::sleep;
 
 use super::{Context, Running, discovery, membership};

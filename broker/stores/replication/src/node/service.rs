@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corriere_net::tls::ServerTls;
+use corriere_broker_net::tls::ServerTls;
 use openraft::Snapshot;
 use openraft::raft::StreamAppendError;
 use serde::Serialize;

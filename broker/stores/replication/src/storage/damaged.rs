@@ -10,8 +10,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use corriere_journal::replica::{REPLICATION_DIRECTORY, store_directories};
-use corriere_store::fs::{FileSystem, LockError, OpenMode};
+use corriere_broker_journal::replica::{REPLICATION_DIRECTORY, store_directories};
+use corriere_broker_store::fs::{FileSystem, LockError, OpenMode};
 
 use crate::Error;
 

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use corriere_core::Message;
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_store::fs::FileSystem;
-use corriere_store::{
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_store::fs::FileSystem;
+use corriere_broker_store::{
     Completion, MessageStore, Recipient, Recovered, RecoveredMessage, ScanRange, StoreError, StoreEvent,
     StoreOperation, StoredId,
 };

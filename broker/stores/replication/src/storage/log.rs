@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use corriere_core::{Destination, Message};
-use corriere_journal::JournalStore;
-use corriere_store::{
+use corriere_broker_journal::JournalStore;
+use corriere_broker_store::{
     Addressee, Completion, EnqueueReason, MessageStore, RemoveReason, StoreError, StoreOperation, StoredId,
 };
 use futures_util::{Stream, StreamExt, stream};

@@ -12,9 +12,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_store::fs::FileSystem;
-use corriere_store::{MessageStore, Recovered, StoreOperation};
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_store::fs::FileSystem;
+use corriere_broker_store::{MessageStore, Recovered, StoreOperation};
 use futures_util::{Stream, TryStreamExt};
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::{EntryResponder, RaftStateMachine};

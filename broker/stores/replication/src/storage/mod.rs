@@ -20,10 +20,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use corriere_journal::JournalOptions;
-use corriere_journal::replica::{JOURNAL_DIRECTORY, REPLICATION_DIRECTORY, check_format, store_directories};
-use corriere_store::MessageStore;
-use corriere_store::fs::FileSystem;
+use corriere_broker_journal::JournalOptions;
+use corriere_broker_journal::replica::{JOURNAL_DIRECTORY, REPLICATION_DIRECTORY, check_format, store_directories};
+use corriere_broker_store::MessageStore;
+use corriere_broker_store::fs::FileSystem;
 use futures_util::TryStreamExt;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{LogIdOptionExt, RaftLogReader, StorageHelper};

@@ -9,8 +9,8 @@
 
 use std::collections::BTreeMap;
 
-use corriere_journal::InFlight;
-use corriere_store::{Attempt, AttemptSlot, DispatchMark, StoredId};
+use corriere_broker_journal::InFlight;
+use corriere_broker_store::{Attempt, AttemptSlot, DispatchMark, StoredId};
 
 use crate::types::NodeId;
 

@@ -7,12 +7,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use corriere_journal::JournalOptions;
-use corriere_journal::replica::{
+use corriere_broker_journal::JournalOptions;
+use corriere_broker_journal::replica::{
     CHECKPOINT_PATH, Export, ExportedFile, JOURNAL_DIRECTORY, REPLICATION_DIRECTORY, Replacement,
 };
-use corriere_store::MessageStore;
-use corriere_store::fs::{FileSystem, OpenMode};
+use corriere_broker_store::MessageStore;
+use corriere_broker_store::fs::{FileSystem, OpenMode};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 

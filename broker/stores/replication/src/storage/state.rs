@@ -5,9 +5,9 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use corriere_journal::replica::decode_operations;
-use corriere_journal::{InFlight, JournalStore};
-use corriere_store::{Fact, REPLICA_PREFIX, Recovered, StoreError, StoreOperation};
+use corriere_broker_journal::replica::decode_operations;
+use corriere_broker_journal::{InFlight, JournalStore};
+use corriere_broker_store::{Fact, REPLICA_PREFIX, Recovered, StoreError, StoreOperation};
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 

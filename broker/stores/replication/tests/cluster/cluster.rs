@@ -8,10 +8,10 @@ use std::time::Duration;
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::{Clock, RedeliveryPolicy};
-use corriere_journal::JournalOptions;
-use corriere_replication::{ClusterClient, ClusterStatus, Error, LinkFaults, Member, Node, Options};
-use corriere_simulation::{CrashMode, SimFileSystem};
-use corriere_store::{
+use corriere_broker_journal::JournalOptions;
+use corriere_broker_replication::{ClusterClient, ClusterStatus, Error, LinkFaults, Member, Node, Options};
+use corriere_broker_simulation::{CrashMode, SimFileSystem};
+use corriere_broker_store::{
     Completion, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreWatcher,
     StoredId, WriteBatch,
 };

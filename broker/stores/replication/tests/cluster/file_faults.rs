@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_replication::ClusterStatus;
-use corriere_store::fs::{FileSystem, OpenMode};
+use corriere_broker_replication::ClusterStatus;
+use corriere_broker_store::fs::{FileSystem, OpenMode};
 
 use super::history::Id;
 use super::random::Random;

@@ -1,8 +1,8 @@
 //! Slow and stalled replication, and what the members report about it.
 
 use corriere_broker::Broker;
-use corriere_replication::{Condition, Role};
-use corriere_simulation::CrashMode;
+use corriere_broker_replication::{Condition, Role};
+use corriere_broker_simulation::CrashMode;
 
 use crate::cluster::{Cluster, DIRECTORY};
 use crate::uplinks::{Limit, Uplinks};

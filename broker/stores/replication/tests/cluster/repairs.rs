@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::{AcknowledgeMode, Destination, Message, SendOptions};
-use corriere_replication::Error;
-use corriere_simulation::CrashMode;
+use corriere_broker_replication::Error;
+use corriere_broker_simulation::CrashMode;
 
 use crate::cluster::{Cluster, DIRECTORY, has_partial_snapshot};
 use crate::history::Id;

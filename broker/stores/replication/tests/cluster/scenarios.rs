@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionId, Destination, Message, Schedule, SendOptions};
-use corriere_journal::JournalStore;
-use corriere_replication::{ClusterClient, Error, Member, Node, ReplicatedStore, Tls, promote};
-use corriere_simulation::{CrashMode, SimFileSystem};
-use corriere_store::fs::FileSystem;
-use corriere_store::{
+use corriere_broker_journal::JournalStore;
+use corriere_broker_replication::{ClusterClient, Error, Member, Node, ReplicatedStore, Tls, promote};
+use corriere_broker_simulation::{CrashMode, SimFileSystem};
+use corriere_broker_store::fs::FileSystem;
+use corriere_broker_store::{
     Addressee, Completion, EnqueueReason, MessageStore, RemoveReason, StoreEvent, StoreOperation,
     StoreTransaction, StoredId,
 };

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use corriere_replication::{ClusterStatus, Error};
-use corriere_simulation::CrashMode;
+use corriere_broker_replication::{ClusterStatus, Error};
+use corriere_broker_simulation::CrashMode;
 
 use crate::cluster::{Cluster, Machine};
 use crate::file_faults::{self, Directory, FileFault, Testbed};

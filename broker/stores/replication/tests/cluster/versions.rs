@@ -4,9 +4,9 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use corriere_journal::JournalOptions;
-use corriere_replication::{Node, Options};
-use corriere_simulation::SimFileSystem;
+use corriere_broker_journal::JournalOptions;
+use corriere_broker_replication::{Node, Options};
+use corriere_broker_simulation::SimFileSystem;
 
 use crate::workload::{DEADLINE, free_port, wait_for};
 

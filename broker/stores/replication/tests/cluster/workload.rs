@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use corriere_core::{
     AcknowledgeMode, ConnectionFactory, Destination, JmsError, Message, SendOptions, Session,
 };
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_replication::{ClusterStatus, Role};
-use corriere_store::fs::FileSystem;
-use corriere_store::{MessageStore, ScanRange};
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_replication::{ClusterStatus, Role};
+use corriere_broker_store::fs::FileSystem;
+use corriere_broker_store::{MessageStore, ScanRange};
 use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;

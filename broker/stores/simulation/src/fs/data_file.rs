@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use corriere_store::fs::{DataFile, Lock};
+use corriere_broker_store::fs::{DataFile, Lock};
 
 use super::contents::SECTOR_BYTES;
 use super::faults::{InjectedFailure, Operation};

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use corriere_store::fs::{DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode};
+use corriere_broker_store::fs::{DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode};
 
 use super::data_file::{SimFile, SimLock};
 use super::faults::Operation;

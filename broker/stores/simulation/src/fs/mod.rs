@@ -2,7 +2,7 @@
 //!
 //! File contents become durable when the file is synced. File names become durable when the parent directory
 //! is synced. New directories are durable immediately, as
-//! [`FileSystem::create_directory`](corriere_store::fs::FileSystem::create_directory) requires.
+//! [`FileSystem::create_directory`](corriere_broker_store::fs::FileSystem::create_directory) requires.
 
 mod contents;
 mod data_file;

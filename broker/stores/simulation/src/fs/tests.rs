@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use corriere_store::fs::{DataFile, FileSystem, LockError, OpenMode};
+use corriere_broker_store::fs::{DataFile, FileSystem, LockError, OpenMode};
 
 use super::{CrashMode, Fault, Operation, SimFileSystem};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use corriere_activemq::negotiation::WireFormatOptions;
 use corriere_activemq::structures::{ConnectionError, JavaException, Throwable};
-use corriere_net::CLOSE_LINGER;
+use corriere_broker_net::CLOSE_LINGER;
 use tokio::time::Instant;
 
 use super::datagram::{self, Content, DATAGRAM_BYTES, FIRST_COOKIE, RESET};

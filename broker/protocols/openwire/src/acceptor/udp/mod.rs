@@ -26,7 +26,7 @@ use corriere_activemq::{Structure, WireFormat};
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::{Charge, Resource};
 use corriere_core::url_option::UrlOption;
-use corriere_net::{Client, DatagramLink, Greeting, LinkedProtocol, ListenOptions, Protocol, Stream};
+use corriere_broker_net::{Client, DatagramLink, Greeting, LinkedProtocol, ListenOptions, Protocol, Stream};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::net::UdpSocket;
@@ -37,7 +37,7 @@ use self::datagram::{Content, DATAGRAM_BYTES, RESET};
 use self::link::{FREE_INPUT_BYTES, Link, RETRY_INTERVAL};
 use super::protocol::OpenWire;
 
-/// OpenWire over UDP, for use with [`Protocols`](corriere_net::Protocols).
+/// OpenWire over UDP, for use with [`Protocols`](corriere_broker_net::Protocols).
 #[derive(Debug)]
 pub struct OpenWireUdp {
     inner: Arc<OpenWire>,

@@ -1,6 +1,6 @@
 //! Applies the [file faults](crate::cluster::file_faults) to real processes.
 
-use corriere_replication::ClusterStatus;
+use corriere_broker_replication::ClusterStatus;
 
 use super::{AllClients, serve};
 use crate::cluster::file_faults::{Directory, Testbed};

@@ -5,7 +5,7 @@ mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use corriere_store::{Addressee, Recipient};
+use corriere_broker_store::{Addressee, Recipient};
 use proptest::prelude::*;
 
 use self::model::{Model, Staged};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_core::Destination;
-use corriere_store::{
+use corriere_broker_store::{
     Addressee, DeliveryState, EnqueueReason, LifetimeStats, Recipient, RecoveredMessage, RemoveReason,
     StoreTransaction, StoredId, SubscriptionName,
 };

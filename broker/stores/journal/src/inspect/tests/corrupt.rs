@@ -297,7 +297,7 @@ fn repair_rejects_a_target_directory_that_overlaps_the_source() {
 fn repair_drops_uncommitted_messages_sent_to_a_removed_subscription() {
     let files = SimFileSystem::new();
     let store = open(&files, DIRECTORY).unwrap();
-    let name = corriere_store::SubscriptionName { client_id: "c".into(), name: "s".into() };
+    let name = corriere_broker_store::SubscriptionName { client_id: "c".into(), name: "s".into() };
     let topic = Destination::topic("prices").unwrap();
     let create = StoreOperation::CreateSubscription {
         subscription: name.clone(),

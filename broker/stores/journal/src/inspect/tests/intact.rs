@@ -1,6 +1,6 @@
 //! Tests that the offline tools report no problems in an intact data directory and leave it unmodified.
 
-use corriere_store::readdress;
+use corriere_broker_store::readdress;
 
 use super::*;
 

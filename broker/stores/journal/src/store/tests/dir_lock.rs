@@ -1,6 +1,6 @@
 //! Tests that a running store detects when its files are deleted or replaced externally.
 
-use corriere_store::fs::{Disk, OpenMode};
+use corriere_broker_store::fs::{Disk, OpenMode};
 
 use super::*;
 

@@ -2,8 +2,8 @@
 //! available again.
 
 use corriere_core::internal::ConnectionIdInternals;
-use corriere_simulation::{Fault, Operation};
-use corriere_store::DispatchMark;
+use corriere_broker_simulation::{Fault, Operation};
+use corriere_broker_store::DispatchMark;
 
 use super::*;
 use crate::index::SizeEstimate;

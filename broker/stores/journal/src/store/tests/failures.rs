@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use corriere_simulation::{Fault, Operation};
+use corriere_broker_simulation::{Fault, Operation};
 
 use super::*;
 

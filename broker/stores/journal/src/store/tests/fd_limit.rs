@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicI64;
 
-use corriere_store::fs::{DataFile, FileEntry, Lock, LockError, NonFileEntry, OpenMode};
+use corriere_broker_store::fs::{DataFile, FileEntry, Lock, LockError, NonFileEntry, OpenMode};
 
 use super::*;
 

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use corriere_store::fs::Disk;
+use corriere_broker_store::fs::Disk;
 
 use super::*;
 use crate::inspect;

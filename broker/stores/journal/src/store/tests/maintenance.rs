@@ -1,7 +1,7 @@
 //! Tests journal compaction and index paging, including their effect on disk usage.
 
-use corriere_simulation::{Fault, Operation};
-use corriere_store::{CompletionHint, RecoveredMessage};
+use corriere_broker_simulation::{Fault, Operation};
+use corriere_broker_store::{CompletionHint, RecoveredMessage};
 
 use super::threads::wait_until;
 use super::*;

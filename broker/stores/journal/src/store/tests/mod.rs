@@ -24,8 +24,8 @@ use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::{ConnectionId, Destination, Message, MessageId, Timestamp};
-use corriere_simulation::{CrashMode, SimFileSystem};
-use corriere_store::{
+use corriere_broker_simulation::{CrashMode, SimFileSystem};
+use corriere_broker_store::{
     Addressee, DeliveryState, EnqueueReason, RecoveredQueue, RemoveReason, StoreEvent, SubscriptionName,
 };
 

@@ -3,8 +3,8 @@
 use std::sync::Mutex;
 
 use corriere_core::Timestamp;
-use corriere_store::internal::LifetimeStatsInternals;
-use corriere_store::{LifetimeStats, RecoveredMessage};
+use corriere_broker_store::internal::LifetimeStatsInternals;
+use corriere_broker_store::{LifetimeStats, RecoveredMessage};
 
 use super::*;
 

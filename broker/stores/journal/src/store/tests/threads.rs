@@ -2,8 +2,8 @@
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 
-use corriere_simulation::{Fault, Operation};
-use corriere_store::fs::Disk;
+use corriere_broker_simulation::{Fault, Operation};
+use corriere_broker_store::fs::Disk;
 
 use super::*;
 
