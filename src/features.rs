@@ -29,10 +29,14 @@ mod linked {
     use corriere_broker_amqp as _;
     #[cfg(feature = "broker-http")]
     use corriere_broker_http as _;
-    #[cfg(feature = "kafka")]
-    use corriere_kafka as _;
     #[cfg(feature = "broker-mqtt")]
     use corriere_broker_mqtt as _;
+    #[cfg(feature = "broker-stomp")]
+    use corriere_broker_stomp as _;
+    #[cfg(feature = "broker-xmpp")]
+    use corriere_broker_xmpp as _;
+    #[cfg(feature = "kafka")]
+    use corriere_kafka as _;
     #[cfg(feature = "nats")]
     use corriere_nats as _;
     #[cfg(feature = "opentelemetry")]
@@ -41,8 +45,4 @@ mod linked {
     use corriere_rabbitmq as _;
     #[cfg(feature = "schema-registry")]
     use corriere_schema_registry as _;
-    #[cfg(feature = "broker-stomp")]
-    use corriere_broker_stomp as _;
-    #[cfg(feature = "broker-xmpp")]
-    use corriere_broker_xmpp as _;
 }

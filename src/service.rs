@@ -2,7 +2,7 @@
 //! letters. Start with [`Application::service`](crate::Application::service).
 
 pub use corriere_container::service::{
-    Action, CauseGroup, Causes, Count, Counted, Edit, Instance, ListenerHandle, ListenerSummary, Page,
+    Action, CauseGroup, Causes, Count, Edit, Instance, ListenerHandle, ListenerSummary, Matches, Page,
     Progress, QueueHandle, QueueSummary, QueuedMessage, RecentError, RunningMessage, Selection, Service,
     ServiceError, State,
 };

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_broker_store::{Backup, BackupError, LifetimeStats, MessageStore, StoreError, SubscriptionName};
 use corriere_core::internal::QueueErrorInternals;
 use corriere_core::nearest::nearest;
 use corriere_core::provider::{
     ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, ProviderScheme,
 };
 use corriere_core::{Clock, Destination, DestinationKind, Message, RedeliveryPolicy, Xid};
-use corriere_broker_store::{Backup, BackupError, LifetimeStats, MessageStore, StoreError, SubscriptionName};
 use easy_ext::ext;
 use tokio::runtime::Handle;
 
-use crate::admin::{QueueCursor, QueueError, QueueHandle, job_senders, retained};
+use crate::admin::{QueueAdmin, QueueCursor, QueueError, job_senders, retained};
 use crate::config::BrokerConfig;
 use crate::machine::{AdminRequest, ConnectionKey};
 use crate::runtime::{BrokerRuntime, registry};
@@ -108,11 +108,11 @@ impl Broker {
     /// # Errors
     /// Returns [`QueueError::NotFound`] if the queue does not exist. The error suggests the most similar
     /// existing queue name.
-    pub fn queue(&self, name: &str) -> Result<QueueHandle, QueueError> {
+    pub fn queue(&self, name: &str) -> Result<QueueAdmin, QueueError> {
         let candidates = [Destination::queue(name), Destination::temporary(DestinationKind::Queue, name)];
         let exists = |queue: &Destination| queue.is_physical() && self.counts(queue).is_some();
         if let Some(found) = candidates.into_iter().flatten().find(exists) {
-            return Ok(QueueHandle::new(Arc::clone(&self.0), found.clone().into(), found));
+            return Ok(QueueAdmin::new(Arc::clone(&self.0), found.clone().into(), found));
         }
         let all = self.destinations();
         let names = all.iter().filter(|other| !other.is_topic()).map(Destination::name);
@@ -127,10 +127,10 @@ impl Broker {
     ///
     /// # Errors
     /// Returns [`ProviderError::UnknownSubscription`] if the subscription does not exist.
-    pub fn subscription(&self, client_id: &str, name: &str) -> Result<QueueHandle, ProviderError> {
+    pub fn subscription(&self, client_id: &str, name: &str) -> Result<QueueAdmin, ProviderError> {
         let name = SubscriptionName { client_id: client_id.into(), name: name.into() };
         let (recipient, topic) = self.0.query(|machine| machine.find_subscription(&name))?;
-        Ok(QueueHandle::new(Arc::clone(&self.0), recipient, topic))
+        Ok(QueueAdmin::new(Arc::clone(&self.0), recipient, topic))
     }
 
     /// Returns the number of scheduled messages for each destination that has any, sorted by kind and name.
@@ -147,8 +147,8 @@ impl Broker {
     ///
     /// # Errors
     /// Fails if the destination name is reserved, or too long for scheduled delivery.
-    pub fn scheduled(&self, destination: &Destination) -> Result<QueueHandle, ProviderError> {
-        QueueHandle::scheduled(Arc::clone(&self.0), destination.clone())
+    pub fn scheduled(&self, destination: &Destination) -> Result<QueueAdmin, ProviderError> {
+        QueueAdmin::scheduled(Arc::clone(&self.0), destination.clone())
     }
 
     /// Deletes a durable subscription and its messages. The deletion is durable when this method returns.

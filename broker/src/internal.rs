@@ -2,6 +2,6 @@
 //! application cannot name them, and they are exempt from semver.
 
 pub use crate::admin::browse::QueueCursorInternals;
-pub use crate::admin::queue_handle::QueueHandleInternals;
+pub use crate::admin::queue_admin::QueueAdminInternals;
 pub use crate::broker::BrokerInternals;
 pub use crate::status::stats::DestinationStatsInternals;

@@ -20,7 +20,7 @@ mod status;
 mod validation;
 mod vm;
 
-pub use admin::{PendingMessage, QueueCursor, QueueError, QueueHandle, all};
+pub use admin::{PendingMessage, QueueAdmin, QueueCursor, QueueError, all};
 pub use broker::{Broker, StartError};
 pub use config::BrokerConfig;
 pub use forwarding::ForwardRule;

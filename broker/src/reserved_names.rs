@@ -1,9 +1,9 @@
 //! The names of the broker's own destinations, which clients cannot use.
 
-use corriere_core::Destination;
-use corriere_core::provider::{Command, ProviderError};
 use corriere_broker_store::job_id::JOB_QUEUE_PREFIX;
 pub(crate) use corriere_broker_store::job_id::is_job_queue;
+use corriere_core::Destination;
+use corriere_core::provider::{Command, ProviderError};
 
 const PREFIX: &str = "$corriere.";
 /// Percent-encodings of the characters that have a special meaning in a queue name.

@@ -10,6 +10,7 @@ pub use crate::beans::registry::BeansInternals;
 pub use crate::listener::error::ListenerErrorInternals;
 pub use crate::listener::invocation::participant::InvocationParticipantInternals;
 pub use crate::listener_container::container::ListenerContainerInternals;
+pub use crate::listener_container::container::SuspendInternals;
 pub use crate::listener_container::inspection::ListenerContainerInspectionInternals;
 pub use crate::observability::health::ComponentHealthInternals;
 pub use crate::observability::health::HealthInternals;

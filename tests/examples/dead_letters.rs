@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
-use corriere_core::{Clock, Destination, Message};
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_store::fs::Disk;
+use corriere_core::{Clock, Destination, Message};
 
 /// Opens the broker journal in the data directory `data` and returns all messages on `queue`. The example
 /// that owns the directory must have exited.

@@ -1,8 +1,8 @@
 //! Formats the state machine's inputs and effects for the trace that is printed when a test fails.
 
 use corriere_broker::machine::{AdminRequest, Batch, Effects, Input};
-use corriere_core::provider::Command;
 use corriere_broker_store::StoreOperation;
+use corriere_core::provider::Command;
 use corriere_tests::model::id_of;
 
 /// Appends a description of each effect to `log`. Success responses to client requests are omitted.

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId, SlotUpdate, StepLimits};
 use corriere_broker::{BrokerConfig, DestinationStats};
+use corriere_broker_store::{Attempt, AttemptSlot, DispatchMark, Recovered, StoreTransaction, StoredId};
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Confirmation, Credit, Cursor, Dispatch,
@@ -21,7 +22,6 @@ use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryOverrides,
     RedeliveryPolicy, SessionId, SubscriptionId, Timestamp, TransactionId, Xid,
 };
-use corriere_broker_store::{Attempt, AttemptSlot, DispatchMark, Recovered, StoreTransaction, StoredId};
 use corriere_tests::model::{CheckResult, Model, Violation};
 
 use crate::describe;

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
+use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_broker_store::MemoryStore;
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::client::with_session;
 use corriere_core::{
     Clock, ConnectionFactory, DeliveryMode, Destination, JmsError, Message, SendOptions, Session,
 };
-use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
-use corriere_broker_store::MemoryStore;
 use corriere_templates::{JmsTemplate, TemplateError};
 use corriere_tests::broker_helpers::{broker_config, start_unique_broker, vm_connection};
 use corriere_tests::client_helpers::{next, queue, run_other_tasks};

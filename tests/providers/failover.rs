@@ -9,11 +9,11 @@ use corriere::observability::HealthStatus;
 use corriere::prelude::JmsTemplate;
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
+use corriere_broker_store::MemoryStore;
 use corriere_core::AcknowledgeMode::{Auto, Individual, Transacted};
 use corriere_core::internal::ConsumerInternals;
 use corriere_core::provider::ProviderError;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, JmsError, Message, SendOptions, Session};
-use corriere_broker_store::MemoryStore;
 use corriere_tests::fault_proxy::FaultProxy;
 use futures_util::FutureExt;
 

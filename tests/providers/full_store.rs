@@ -7,10 +7,10 @@ use ::corriere::listener::{ListenerDef, ListenerError};
 use ::corriere::listener_container::ListenerContainer;
 use ::corriere_container::listener::AckMode;
 use ::corriere_container::listener_container::ContainerSettings;
-use corriere_container::internal::ListenerContainerInternals;
-use corriere_core::{AcknowledgeMode, Delivery, Destination, Message, SendOptions};
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_simulation::SimFileSystem;
+use corriere_container::internal::ListenerContainerInternals;
+use corriere_core::{AcknowledgeMode, Delivery, Destination, Message, SendOptions};
 use corriere_templates::JsonConverter;
 
 use crate::peer::*;

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
+use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_broker_store::{MemoryStore, MessageStore};
 use corriere_core::internal::DeliveryInternals;
 use corriere_core::provider::Cause;
 use corriere_core::{
     AcknowledgeMode, Clock, Connection, ConnectionFactory, Consumer, Delivery, Destination, Message, Release,
     Session,
 };
-use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
-use corriere_broker_store::{MemoryStore, MessageStore};
 use corriere_tests::artemis::Artemis;
 use corriere_tests::broker_helpers::assert_conserved;
 use corriere_tests::databases::Database;

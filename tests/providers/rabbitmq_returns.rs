@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
 use corriere::prelude::*;
-use corriere_container::listener_container::{HoldReason, Suspend};
+use corriere_container::internal::SuspendInternals;
+use corriere_container::listener_container::HoldReason;
 use corriere_core::internal::ConsumerInternals;
 use corriere_core::{AcknowledgeMode, Destination};
 use corriere_tests::fault_proxy::FaultProxy;

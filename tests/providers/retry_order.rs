@@ -9,7 +9,7 @@ use ::corriere::listener_container::ListenerContainer;
 use ::corriere_container::listener::AckMode;
 use ::corriere_container::listener_container::ContainerSettings;
 use corriere_container::internal::ListenerContainerInternals;
-use corriere_container::listener_container::Suspend;
+use corriere_container::internal::SuspendInternals;
 use corriere_core::message::GROUP_ID;
 use corriere_core::{AcknowledgeMode, Delivery, Destination, Message, SendOptions};
 use corriere_templates::JsonConverter;

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use corriere_broker::internal::{BrokerInternals, DestinationStatsInternals};
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
+use corriere_broker_store::{MemoryStore, MessageStore};
 use corriere_core::{
     AcknowledgeMode, Clock, Connection, ConnectionFactory, Consumer, Destination, RedeliveryPolicy, Session,
     Timestamp,
 };
-use corriere_broker_store::{MemoryStore, MessageStore};
 
 use crate::client_helpers::{DeliverySummary, eventually, receive_available, send_text};
 

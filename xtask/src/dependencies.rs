@@ -218,7 +218,10 @@ mod tests {
         for name in ["corriere-container", "corriere-sql", "corriere-nats", "corriere-activemq"] {
             let mut package = package(name);
             package.dependencies.push(dependency(FACADE, "corriere-broker-store"));
-            assert_eq!(violations(&package), [format!("`{name}` must not depend on `corriere-broker-store`")]);
+            assert_eq!(
+                violations(&package),
+                [format!("`{name}` must not depend on `corriere-broker-store`")]
+            );
         }
     }
 

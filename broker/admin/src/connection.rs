@@ -4,10 +4,10 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use corriere_broker::Broker;
+use corriere_broker_net::{Client, Registration};
 use corriere_core::internal::ConnectionFactoryConnectionInternals;
 use corriere_core::provider::{ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError};
 use corriere_core::{Clock, Connection, ConnectionFactory};
-use corriere_broker_net::{Client, Registration};
 
 use crate::error::ApiResult;
 

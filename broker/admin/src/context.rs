@@ -8,14 +8,14 @@ use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use corriere_broker::internal::BrokerInternals;
-use corriere_broker::{Broker, BrokerStatus, DurableSubscription, QueueHandle};
+use corriere_broker::{Broker, BrokerStatus, DurableSubscription, QueueAdmin};
+use corriere_broker_net::security::{AccessDenied, Permission, Principal};
+use corriere_broker_net::{Client, Network};
 use corriere_core::internal::ClockInternals;
 use corriere_core::provider::{Provider, RemotePeer};
 use corriere_core::quota::Account;
 use corriere_core::time::Moment;
 use corriere_core::{ConnectionFactory, Destination, DestinationKind, Timestamp};
-use corriere_broker_net::security::{AccessDenied, Permission, Principal};
-use corriere_broker_net::{Client, Network};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 
@@ -245,7 +245,7 @@ impl Caller {
         Ok(regular)
     }
 
-    pub(crate) fn queue(&self, name: &str, permissions: &[Permission]) -> ApiResult<QueueHandle> {
+    pub(crate) fn queue(&self, name: &str, permissions: &[Permission]) -> ApiResult<QueueAdmin> {
         let queue = self.destination(DestinationKind::Queue, name, permissions)?;
         match self.broker().queue(name) {
             Ok(handle) if *handle.destination() == queue => Ok(handle),
@@ -259,7 +259,7 @@ impl Caller {
     /// permission is not enough, because a subscription is private to its subscriber.
     ///
     /// The error is the same as for a missing subscription, so that it reveals neither the subscription nor its topic.
-    pub(crate) fn subscription(&self, client_id: &str, name: &str) -> ApiResult<QueueHandle> {
+    pub(crate) fn subscription(&self, client_id: &str, name: &str) -> ApiResult<QueueAdmin> {
         if let Ok(handle) = self.broker().subscription(client_id, name) {
             match self.require(Permission::Admin, handle.destination()) {
                 Ok(()) => return Ok(handle),

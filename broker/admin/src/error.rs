@@ -6,10 +6,10 @@ use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use corriere_broker::QueueError;
-use corriere_core::provider::ProviderError;
-use corriere_core::{Destination, DestinationError, MessageError, SelectorError};
 use corriere_broker_net::BindError;
 use corriere_broker_net::security::AccessDenied;
+use corriere_core::provider::ProviderError;
+use corriere_core::{Destination, DestinationError, MessageError, SelectorError};
 
 use crate::model::{ErrorResponse, InvalidMessage};
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::http::StatusCode;
-use corriere_core::{Destination, Session};
 use corriere_broker_net::security::{Permission, Principal};
+use corriere_core::{Destination, Session};
 use parking_lot::Mutex;
 
 use crate::connection::CallerConnection;

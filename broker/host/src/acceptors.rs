@@ -6,10 +6,10 @@
 use std::sync::Arc;
 
 use corriere_broker::{Broker, ScheduleGuard};
+use corriere_broker_net::{BrokerContext, Listener, Network, Protocols};
 use corriere_config::internal::LocationInternals;
 use corriere_config::{ConfigErrors, Document};
 use corriere_container::application::Error;
-use corriere_broker_net::{BrokerContext, Listener, Network, Protocols};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::bind_error::invalid_address;

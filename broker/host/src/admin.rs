@@ -7,14 +7,14 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
+use corriere_broker::Broker;
 use corriere_broker_admin::model::MemberInfo;
 use corriere_broker_admin::{AdminAddress, AdminOptions, AdminServer, ManagedApplication, StartError};
-use corriere_broker::Broker;
+use corriere_broker_net::Network;
 use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::{ConfigError, Setting};
 use corriere_container::application::Application;
 use corriere_container::observability::Health;
-use corriere_broker_net::Network;
 
 use crate::bind_error::invalid_address;
 use crate::cluster::Cluster;

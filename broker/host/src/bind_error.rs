@@ -1,10 +1,10 @@
 //! Error messages for invalid listen addresses.
 
+use corriere_broker_net::BindError;
 use corriere_config::internal::{ConfigErrorInternals, LocationInternals};
 use corriere_config::{ConfigError, Location};
 use corriere_core::cargo_feature;
 use corriere_core::url_option::UrlOptionError;
-use corriere_broker_net::BindError;
 
 /// Returns the error for the invalid listen address at `location`.
 pub(crate) fn invalid_address(location: Location, error: &BindError) -> ConfigError {
@@ -35,7 +35,9 @@ fn redacted_bind_error(error: &BindError) -> String {
                 .to_owned()
         }
         BindError::Tls { reason, .. } => (*reason).to_owned(),
-        BindError::Io { error, .. } => format!("cannot bind: {}", corriere_broker_net::describe_bind_error(error)),
+        BindError::Io { error, .. } => {
+            format!("cannot bind: {}", corriere_broker_net::describe_bind_error(error))
+        }
         _ => "expected addresses such as `tcp://127.0.0.1:61616`".to_owned(),
     }
 }

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker_bridge::{Bridge, BridgeOptions, BridgeStatus, Peer};
+use corriere_broker_discovery::{Announcer, Broker, Group, MAX_BROKERS, Watcher};
+use corriere_broker_net::Network;
 use corriere_config::internal::{ConfigErrorInternals, LocationInternals};
 use corriere_config::{ConfigError, ConfigErrors, Location};
 use corriere_core::ConnectionFactory;
 use corriere_core::broker_url::{is_discovery, openwire_url, split_options};
 use corriere_core::internal::ConnectionFactoryInternals;
-use corriere_broker_discovery::{Announcer, Broker, Group, MAX_BROKERS, Watcher};
-use corriere_broker_net::Network;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::sleep;

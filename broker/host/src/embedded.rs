@@ -5,14 +5,14 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
+use corriere_broker_journal::{JournalStore, OpenError};
+use corriere_broker_store::fs::Disk;
+use corriere_broker_store::{MemoryStore, MessageStore};
 use corriere_config::internal::{ConfigErrorInternals, LocationInternals};
 use corriere_config::{ConfigError, ConfigErrors};
 use corriere_container::application::{Application, Error};
 use corriere_container::extension::{RunningExtension, Startup};
 use corriere_container::internal::HealthInternals;
-use corriere_broker_journal::{JournalStore, OpenError};
-use corriere_broker_store::fs::Disk;
-use corriere_broker_store::{MemoryStore, MessageStore};
 use futures_util::future::BoxFuture;
 
 use crate::acceptors::Acceptors;

@@ -1,8 +1,5 @@
 //! Builds the broker's connection limits, users and certificates from the configuration.
 
-use corriere_config::ConfigError;
-#[cfg(any(feature = "security", feature = "tls"))]
-use corriere_config::internal::ConfigErrorInternals;
 #[cfg(feature = "security")]
 use corriere_broker_net::security::{ExternalLogin, Rule, Security, SecurityOptions, User, Users};
 #[cfg(feature = "ldap")]
@@ -12,6 +9,9 @@ use corriere_broker_net::security::{Oidc, OidcOptions};
 #[cfg(feature = "tls")]
 use corriere_broker_net::tls::ServerTls;
 use corriere_broker_net::{Network, NetworkOptions};
+use corriere_config::ConfigError;
+#[cfg(any(feature = "security", feature = "tls"))]
+use corriere_config::internal::ConfigErrorInternals;
 
 use crate::config::EmbeddedBrokerConfig;
 #[cfg(any(feature = "security", feature = "tls"))]

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use corriere_broker::Broker;
 use corriere_broker::internal::BrokerInternals;
+use corriere_broker_net::Network;
 use corriere_config::Document;
 #[cfg(feature = "security")]
 use corriere_config::internal::DocumentInternals;
-use corriere_broker_net::Network;
 use tokio_util::task::AbortOnDropHandle;
 
 #[cfg(feature = "security")]

@@ -5,8 +5,8 @@ use std::path::Path;
 use corriere_broker::{
     BrokerConfig, DeadLetterStrategy, DestinationLimits, DestinationPolicy, ForwardRule, FullPolicy,
 };
-use corriere_core::virtual_topics::VirtualTopics;
 use corriere_broker_journal::JournalOptions;
+use corriere_core::virtual_topics::VirtualTopics;
 
 use crate::config::{
     DeadLetterConfig, EmbeddedBrokerConfig, ForwardConfig, FullPolicyConfig, PolicyConfig, VirtualTopicConfig,

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use corriere_container::application::{Application, Error};
-use corriere_container::internal::ApplicationBuilderInternals;
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_simulation::{Fault, Operation, SimFileSystem};
 use corriere_broker_store::MessageStore;
+use corriere_container::application::{Application, Error};
+use corriere_container::internal::ApplicationBuilderInternals;
 use tempfile::TempDir;
 
 use crate::config::ReplicationConfig;

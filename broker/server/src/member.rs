@@ -13,11 +13,11 @@ use corriere::{Application, ApplicationBuilder};
 use corriere_broker_admin::model::MemberInfo;
 use corriere_broker_host::config::ReplicationConfig;
 use corriere_broker_host::{Cluster, MemberError, MemberState};
-use corriere_container::internal::ApplicationBuilderInternals;
 use corriere_broker_journal::JournalOptions;
 use corriere_broker_replication::{Condition, Error, Node, Options, ReplicatedStore, Tls};
 use corriere_broker_store::MessageStore;
 use corriere_broker_store::fs::Disk;
+use corriere_container::internal::ApplicationBuilderInternals;
 
 use crate::server::Server;
 

@@ -3,11 +3,11 @@
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
+use corriere_broker_store::{Recipient, StoreError, StoredId};
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::SUSPENDED;
 use corriere_core::{Message, Value};
-use corriere_broker_store::{Recipient, StoreError, StoredId};
 use easy_ext::ext;
 use tokio::sync::oneshot;
 
@@ -202,7 +202,7 @@ impl QueueCursor {
 #[ext(QueueCursorInternals)]
 pub impl QueueCursor {
     /// Returns a pagination token for the position after `message`. Pass the token to
-    /// [`QueueHandle::browse_from`](crate::QueueHandle::browse_from) to resume browsing from that position.
+    /// [`QueueAdmin::browse_from`](crate::QueueAdmin::browse_from) to resume browsing from that position.
     /// The token is valid until the broker restarts.
     ///
     /// Returns `None` if the broker has stopped.

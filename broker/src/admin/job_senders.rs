@@ -8,7 +8,7 @@ use std::sync::Arc;
 use corriere_core::provider::ConnectOptions;
 use corriere_core::quota::Ledger;
 
-use super::QueueHandle;
+use super::QueueAdmin;
 use crate::internal::QueueCursorInternals;
 use crate::machine::Machine;
 use crate::runtime::BrokerRuntime;
@@ -22,7 +22,7 @@ pub(crate) fn charge_once(runtime: &Arc<BrokerRuntime>, options: &ConnectOptions
 
 async fn charge(runtime: Arc<BrokerRuntime>, ledger: Ledger) {
     for (target, _) in runtime.query(Machine::schedules) {
-        let Ok(jobs) = QueueHandle::scheduled(Arc::clone(&runtime), target) else { continue };
+        let Ok(jobs) = QueueAdmin::scheduled(Arc::clone(&runtime), target) else { continue };
         let mut cursor = jobs.browse();
         while let Some(job) = cursor.next_with_state().await {
             if runtime.is_stopped() {

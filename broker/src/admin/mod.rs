@@ -2,11 +2,11 @@
 
 pub(crate) mod browse;
 pub(crate) mod job_senders;
-pub(crate) mod queue_handle;
+pub(crate) mod queue_admin;
 pub(crate) mod retained;
 mod scheduler;
 
 pub use browse::{PendingMessage, QueueCursor};
 pub use corriere_core::error::QueueError;
-pub use queue_handle::{QueueHandle, all};
+pub use queue_admin::{QueueAdmin, all};
 pub(crate) use scheduler::submit_scheduler_request;

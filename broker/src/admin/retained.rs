@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_broker_store::StoreError;
 use corriere_core::internal::MessageInternals;
 use corriere_core::{Destination, Message};
-use corriere_broker_store::StoreError;
 use tokio::sync::oneshot;
 
 use crate::runtime::BrokerRuntime;

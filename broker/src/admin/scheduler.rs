@@ -9,7 +9,7 @@ use corriere_core::provider::{Confirmation, ProviderError, Receipt};
 use corriere_core::schedule::{SchedulerAction, SchedulerRequest};
 use corriere_core::{DeliveryMode, Destination, Message, MessageId};
 
-use super::{QueueCursor, QueueError, QueueHandle};
+use super::{QueueAdmin, QueueCursor, QueueError};
 use crate::machine::{AdminAction, Machine, job};
 use crate::reserved_names;
 use crate::runtime::BrokerRuntime;
@@ -30,7 +30,7 @@ pub(crate) fn submit_scheduler_request(
     };
     // The cursors are created now, so that the request does not affect the client's later sends.
     let open = |target| {
-        let mut jobs = QueueHandle::scheduled(Arc::clone(runtime), target)?;
+        let mut jobs = QueueAdmin::scheduled(Arc::clone(runtime), target)?;
         if let Some(id) = job_id {
             jobs = jobs.with_ids([id.clone()]);
         }
@@ -53,7 +53,7 @@ pub(crate) fn submit_scheduler_request(
 }
 
 async fn remove(
-    queues: Vec<(QueueCursor, QueueHandle)>,
+    queues: Vec<(QueueCursor, QueueAdmin)>,
     request: &SchedulerRequest,
 ) -> Result<(), QueueError> {
     let mut counts = OperationCounts::default();
@@ -76,13 +76,13 @@ async fn remove(
 
 async fn browse(
     runtime: Arc<BrokerRuntime>,
-    queues: Vec<(QueueCursor, QueueHandle)>,
+    queues: Vec<(QueueCursor, QueueAdmin)>,
     request: &SchedulerRequest,
     reply_to: &Destination,
     request_id: Arc<str>,
 ) -> Result<(), QueueError> {
     reserved_names::check(reply_to)?;
-    let replies = QueueHandle::new(runtime, reply_to.clone().into(), reply_to.clone());
+    let replies = QueueAdmin::new(runtime, reply_to.clone().into(), reply_to.clone());
     let mut sequence = 0;
     for (mut cursor, _) in queues {
         while let Some(listed) = cursor.next().await.transpose()? {

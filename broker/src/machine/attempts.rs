@@ -20,9 +20,9 @@
 
 use std::collections::BTreeSet;
 
+use corriere_broker_store::{Attempt, AttemptSlot};
 use corriere_core::TransactionId;
 use corriere_core::collections::LookupMap;
-use corriere_broker_store::{Attempt, AttemptSlot};
 
 use super::clients::{Consumer, Unacked};
 use super::destinations::Destinations;

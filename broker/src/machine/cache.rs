@@ -8,11 +8,11 @@ use std::collections::{HashMap, hash_map};
 use std::hash::BuildHasher;
 use std::sync::{Arc, OnceLock, Weak};
 
+use corriere_broker_store::{RecoveredMessage, StoredId, job_id, readdress};
 use corriere_core::collections::LookupMap;
 use corriere_core::message::{self, Headers, Priority};
 use corriere_core::quota::Charge;
 use corriere_core::{Destination, Message, Timestamp};
-use corriere_broker_store::{RecoveredMessage, StoredId, job_id, readdress};
 use hashlink::DefaultHashBuilder;
 
 use super::accounts::{Debit, Terms};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use corriere_core::{Destination, Message, MessageId, Timestamp};
 use corriere_broker_store::StoredId;
+use corriere_core::{Destination, Message, MessageId, Timestamp};
 
 use super::admission::{DuplicateKey, SendRequest};
 use super::cache::RoutedMessage;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::panic::Location;
 
+use corriere_broker_store::StoreError;
 use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
-use corriere_broker_store::StoreError;
 use parking_lot::Mutex;
 
 /// Extension trait for asserting that a lookup succeeded. A failure indicates a bug in the state machine.

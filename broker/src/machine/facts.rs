@@ -7,8 +7,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use corriere_core::Destination;
 use corriere_broker_store::{Fact, StoreOperation};
+use corriere_core::Destination;
 
 /// The key of a fact. Stores persist its text, so that must not change.
 #[derive(Clone, Debug, PartialEq, Eq)]

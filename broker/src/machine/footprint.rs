@@ -1,8 +1,8 @@
 //! Estimates of the memory that a client's objects occupy, for quotas.
 
+use corriere_broker_store::SubscriptionName;
 use corriere_core::provider::{MailboxFilter, Subscribe};
 use corriere_core::{Destination, Selector};
-use corriere_broker_store::SubscriptionName;
 
 /// The size for which an object counts once more. It is about the size of an ordinary consumer.
 const UNIT_BYTES: usize = 4_096;

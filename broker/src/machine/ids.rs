@@ -1,8 +1,8 @@
 //! Key and id types shared by the state machine's components.
 
+use corriere_broker_store::StoredId;
 use corriere_core::message::Priority;
 use corriere_core::{ProducerId, SubscriptionId, TransactionId};
-use corriere_broker_store::StoredId;
 
 /// Key of a connection. The runtime assigns keys starting at 1 and never reuses them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

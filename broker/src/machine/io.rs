@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use corriere_core::id::ConnectionId;
-use corriere_core::provider::{Command, Confirmation, Dispatch, Event, ProviderError, RemotePeer};
-use corriere_core::{Destination, DiscardReason, Message, Timestamp};
 use corriere_broker_store::{
     Attempt, AttemptSlot, DispatchMark, Recipient, RecoveredMessage, ScanRange, StoreError, StoreOperation,
     StoredId, SubscriptionName,
 };
+use corriere_core::id::ConnectionId;
+use corriere_core::provider::{Command, Confirmation, Dispatch, Event, ProviderError, RemotePeer};
+use corriere_core::{Destination, DiscardReason, Message, Timestamp};
 
 use super::ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
 use super::queue::BrowseCursor;

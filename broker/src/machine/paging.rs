@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
-use corriere_core::collections::LookupMap;
 use corriere_broker_store::StoredId;
+use corriere_core::collections::LookupMap;
 
 use super::ids::{ConsumerKey, EntryKey, PageKey, RequestId, TransactionKey};
 use super::queue::MAX_PAGE_SPAN;

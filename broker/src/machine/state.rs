@@ -1,8 +1,8 @@
 //! The [`Machine`] type and its read-only queries.
 
+use corriere_broker_store::{LifetimeStats, Recipient, SubscriptionName};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, MessageId, Timestamp, TransactionId};
-use corriere_broker_store::{LifetimeStats, Recipient, SubscriptionName};
 
 use super::accounts::SpaceAccount;
 use super::admission::{Admission, DuplicateDetector, DuplicateIds};

@@ -7,9 +7,9 @@
 
 use std::mem::take;
 
+use corriere_broker_store::StoreOperation;
 use corriere_core::collections::LookupMap;
 use corriere_core::provider::ProviderError;
-use corriere_broker_store::StoreOperation;
 
 use super::budget::StepLimits;
 use super::errors::Expected;

@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use corriere_broker_store::{StoreOperation, StoreTransaction, StoredId};
 use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::id::Xid;
 use corriere_core::provider::{ProviderError, RollbackReason};
 use corriere_core::quota::{Account, Charge, Resource};
 use corriere_core::xa::XaCode;
 use corriere_core::{ConnectionId, MessageId, Timestamp, TransactionId};
-use corriere_broker_store::{StoreOperation, StoreTransaction, StoredId};
 
 use super::cache::{MessageCache, MessageRef, RoutedMessage, SpillState};
 use super::destinations::{Destinations, RetainedMessages};

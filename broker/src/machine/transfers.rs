@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use corriere_broker_store::{RemoveReason, StoreOperation};
 use corriere_core::collections::LookupMap;
 use corriere_core::provider::Cause;
 use corriere_core::{Destination, Message, Timestamp, dead_letter};
-use corriere_broker_store::{RemoveReason, StoreOperation};
 
 use super::cache::RoutedMessage;
 use super::errors::Expected;

@@ -11,11 +11,11 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use corriere_broker_store::StoredId;
 use corriere_core::collections::LookupMap;
 use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, MessageId};
-use corriere_broker_store::StoredId;
 
 use super::cache::{MessageCache, MessageRef, RoutedMessage, SpillState};
 use super::destinations::{Destinations, RetainedMessages};

@@ -4,8 +4,8 @@
 
 use std::sync::{Arc, Weak};
 
-use corriere_core::Timestamp;
 use corriere_broker_store::StoredId;
+use corriere_core::Timestamp;
 use tokio::sync::oneshot;
 
 use super::BrokerRuntime;

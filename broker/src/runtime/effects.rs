@@ -1,10 +1,10 @@
 //! Executes the state machine's effects by calling the store and the delivery sinks, and catches any panics
 //! in those calls.
 
+use corriere_broker_store::Completion;
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Event, ProviderError};
 use corriere_core::text::Escaped;
-use corriere_broker_store::Completion;
 
 use super::BrokerRuntime;
 use super::recorder::Updates;

@@ -23,15 +23,15 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Once, Weak, mpsc};
 use std::thread;
 
+use corriere_broker_store::{
+    Backup, BackupError, CompletionHint, DiskUsage, LoadCallback, MessageStore, OpenedStore, ScanCallback,
+    ScanRange, ScrubStatus, StoreError, StoreEvent, StoredId,
+};
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Command, ConnectOptions, DeliverySink, ProviderError, Receipt};
 use corriere_core::quota::Ledger;
 use corriere_core::time::Moment;
 use corriere_core::{Clock, Destination, Message};
-use corriere_broker_store::{
-    Backup, BackupError, CompletionHint, DiskUsage, LoadCallback, MessageStore, OpenedStore, ScanCallback,
-    ScanRange, ScrubStatus, StoreError, StoreEvent, StoredId,
-};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};

@@ -9,9 +9,9 @@ use std::collections::{BTreeSet, VecDeque};
 use std::mem::take;
 use std::sync::Arc;
 
+use corriere_broker_store::DispatchMark;
 use corriere_core::SubscriptionId;
 use corriere_core::provider::{AcceptorCommand, Command, DeliverySink, Dispatch, Event};
-use corriere_broker_store::DispatchMark;
 
 use super::work::Work;
 use crate::machine::{ConnectionKey, ConsumerKey, SlotUpdate};

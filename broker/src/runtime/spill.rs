@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::{io, thread};
 
-use corriere_core::collections::LookupMap;
-use corriere_core::{Destination, Message};
 use corriere_broker_store::codec::message::{decode_message, encode_message};
 use corriere_broker_store::fs::{DataFile, Disk, FileSystem, OpenMode};
 use corriere_broker_store::{DiskUsage, LoadCallback, MessageStore, StoreError, StoredId};
+use corriere_core::collections::LookupMap;
+use corriere_core::{Destination, Message};
 use parking_lot::Mutex;
 
 use crate::machine::SpillRequest;
@@ -332,8 +332,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = SpillStore::start(directory.path(), 8 * LIMIT_BYTES_PER_ENTRY).unwrap();
         let shared = Arc::new(Message::from_bytes(vec![7; 20_000]));
-        let copy =
-            |id| corriere_broker_store::readdress(&shared, Destination::queue(&format!("q{id}")).ok().as_ref());
+        let copy = |id| {
+            corriere_broker_store::readdress(&shared, Destination::queue(&format!("q{id}")).ok().as_ref())
+        };
         for id in 0..3 {
             let (sender, result) = mpsc::channel();
             let request = SpillRequest { id: StoredId(id), message: copy(id), shared: Arc::clone(&shared) };

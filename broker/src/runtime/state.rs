@@ -4,11 +4,11 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_broker_store::{StoreError, WriteBatch};
 use corriere_core::Timestamp;
 use corriere_core::collections::LookupMap;
 use corriere_core::provider::{AcceptorCommand, Command, ConnectOptions, DeliverySink, Event, ProviderError};
 use corriere_core::time::Moment;
-use corriere_broker_store::{StoreError, WriteBatch};
 use hashlink::LinkedHashMap;
 
 use super::effect_queue::EffectQueue;

@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 
+use corriere_broker_store::MemoryStore;
 use corriere_core::provider::{
     AcknowledgeMode, Credit, Cursor, Dispatch, Event, SendMessage, Subscribe, SubscriptionKind,
     SubscriptionOptions,
@@ -13,7 +14,6 @@ use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
     Timestamp,
 };
-use corriere_broker_store::MemoryStore;
 
 use super::*;
 

@@ -8,9 +8,9 @@ pub(crate) mod traffic;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_broker_store::{DiskUsage, ScrubStatus};
 use corriere_core::provider::RemotePeer;
 use corriere_core::{ConnectionId, Destination, Selector, Timestamp, Xid};
-use corriere_broker_store::{DiskUsage, ScrubStatus};
 
 use self::stats::DestinationStats;
 use self::traffic::MessageCounter;

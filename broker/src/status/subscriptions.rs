@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use corriere_core::{Destination, Selector};
 use corriere_broker_store::LifetimeStats;
+use corriere_core::{Destination, Selector};
 
 use super::stats::DestinationStats;
 

@@ -19,7 +19,8 @@ use super::retries::stored::StoredRetryConflict;
 use super::state::Shared;
 use super::state::chain::Chain;
 use super::{
-    ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, drain, due_retries, holds,
+    ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, drain, holds,
+    stored_retry_poller,
 };
 use crate::hold::Hold;
 use crate::internal::BeansInternals;
@@ -90,7 +91,8 @@ impl ListenerContainer {
         shared.chain().rate_limited.end();
         shared.runtime().spawn(watchdog::watch(Arc::clone(shared)));
         if let Some(retries) = shared.chain().stored_retries.clone() {
-            let task = shared.runtime().spawn(due_retries::poll_stored_retries(Arc::clone(shared), retries));
+            let task =
+                shared.runtime().spawn(stored_retry_poller::poll_stored_retries(Arc::clone(shared), retries));
             *shared.lifecycle.stored_retry_task.lock() = Some(AbortOnDropHandle::new(task));
         }
         shared.fill();
@@ -415,7 +417,7 @@ where
 }
 
 /// Suspends one container, without the service's knowledge. Applications [pause the listener](crate::service::ListenerHandle::pause).
-pub trait Suspend {
+pub trait SuspendInternals {
     /// Suspends receiving. Running handlers continue. Prefetched queue messages are released to other consumers, except
     /// on RabbitMQ. A topic subscription stays open, so no messages are missed.
     ///
@@ -430,7 +432,7 @@ pub trait Suspend {
     fn resume(&self) -> Result<(), ContainerError>;
 }
 
-impl Suspend for ListenerContainer {
+impl SuspendInternals for ListenerContainer {
     fn pause(&self) -> Result<(), ContainerError> {
         self.set_state("pause", ContainerState::Paused)
     }

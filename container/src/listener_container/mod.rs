@@ -13,7 +13,7 @@
 //! | --- | --- |
 //! | `worker` | Receives messages, and calls the handler |
 //! | `container`, `registry`, `inspection` | The handles that applications and the console hold |
-//! | `drain`, `due_retries`, `holds` | The tasks beside the workers: stopping, leasing stored retries, and watching |
+//! | `drain`, `stored_retry_poller`, `holds` | The tasks beside the workers: stopping, leasing stored retries, and watching |
 //! | `settle` | Sends a handler's outputs, acknowledges, and reports the outcome |
 //! | `state` | What all of these share |
 //! | `connection`, `retries` | The connections to the broker, and the messages that wait outside it |
@@ -22,7 +22,6 @@
 mod connection;
 pub(crate) mod container;
 mod drain;
-mod due_retries;
 mod error;
 mod failure;
 mod holds;
@@ -34,9 +33,10 @@ mod settings;
 mod settle;
 mod state;
 mod status;
+mod stored_retry_poller;
 mod worker;
 
-pub use container::{ListenerContainer, Suspend};
+pub use container::ListenerContainer;
 pub use error::ContainerError;
 pub use observer::{DeliveryObserver, DeliveryReport, SlowListener};
 pub(crate) use registry::{ContainerSet, WeakContainerSet};

@@ -35,7 +35,6 @@ pub struct Action {
     operation: Operation,
     edit: Edit,
     report: Option<Report>,
-    stop_signal: BoxFuture<'static, ()>,
 }
 
 impl Action {
@@ -46,26 +45,12 @@ impl Action {
         edit: Edit,
     ) -> Self {
         let id = RandomState::new().hash_one(std::process::id()) % 1_000_000_000_000;
-        Self {
-            components,
-            id,
-            criteria,
-            operation,
-            edit,
-            report: None,
-            stop_signal: Box::pin(std::future::pending()),
-        }
+        Self { components, id, criteria, operation, edit, report: None }
     }
 
     /// Calls `report` after each dead letter, or after each step of other messages. `report` must not block.
     pub fn on_progress(self, report: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         Self { report: Some(Box::new(report)), ..self }
-    }
-
-    /// Ends the action early when `signal` completes. Unlike dropping its future, this waits for the running handlers, so
-    /// the output counts them.
-    pub fn stop_on(self, signal: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self { stop_signal: Box::pin(signal), ..self }
     }
 
     /// Returns the number under which the log and the console show the action.
@@ -101,25 +86,13 @@ impl IntoFuture for Action {
             let stop = components.stopping.child_token();
             let _stop_when_dropped = stop.clone().drop_guard();
             let logged = components.member.actions.add(self.summary(), stop.clone());
-            let Self { criteria, operation, edit, report, stop_signal, .. } = self;
-            let run = RunningAction {
-                components: Arc::clone(&components),
-                criteria,
-                operation,
-                logged: Arc::clone(&logged),
-                stop,
-            };
+            let Self { criteria, operation, edit, report, .. } = self;
+            let run =
+                RunningAction { components: Arc::clone(&components), criteria, operation, logged, stop };
             // The action runs in a task, so that a letter whose handler is running is still removed if the caller goes away.
-            let mut task = components.tasks.spawn(run.execute(edit, report));
+            let task = components.tasks.spawn(run.execute(edit, report));
             drop(components);
-            let ended = tokio::select! {
-                ended = &mut task => ended,
-                () = stop_signal => {
-                    logged.stop();
-                    task.await
-                }
-            };
-            ended.map_err(unavailable)?
+            task.await.map_err(unavailable)?
         })
     }
 }

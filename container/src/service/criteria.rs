@@ -54,7 +54,7 @@ impl fmt::Display for Scope {
 /// The messages that [`Selection::count`](super::Selection::count) has found.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Counted {
+pub struct Matches {
     /// The number of messages.
     pub messages: u64,
     /// `false` if the selection may have more. A count ends after 20 s, or at about a million messages.

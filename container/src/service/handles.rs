@@ -17,7 +17,8 @@ use super::selection::Selection;
 use crate::controls::{EntryKind, service_of};
 use crate::hold::Hold;
 use crate::internal::ListenerContainerInternals;
-use crate::listener_container::{ContainerState, ListenerContainer, Suspend};
+use crate::internal::SuspendInternals;
+use crate::listener_container::{ContainerState, ListenerContainer};
 
 /// How long a pause waits for the other instances. An instance that has died stays listed for a while.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);

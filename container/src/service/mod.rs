@@ -31,7 +31,7 @@ pub(crate) mod selection;
 pub mod source;
 
 pub use self::action::Action;
-pub use self::criteria::Counted;
+pub use self::criteria::Matches;
 pub use self::dead_letters::{CauseGroup, Causes, Edit};
 pub use self::error::ServiceError;
 pub use self::handles::{ListenerHandle, QueueHandle, Service};

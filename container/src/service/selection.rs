@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::action::Action;
 use super::components::ServiceComponents;
 use super::condition::Condition;
-use super::criteria::{Counted, Criteria, Scope};
+use super::criteria::{Criteria, Matches, Scope};
 use super::dead_letters::{Causes, Edit};
 use super::error::{Result, ServiceError};
 use super::model::{Operation, Page, QueuedMessage, State};
@@ -132,7 +132,7 @@ impl Selection {
     /// An action then spares whatever has arrived since the count. That includes a message that has
     /// replaced a counted one. If dead letters cannot be listed, this keeps the counted number of
     /// the oldest letters.
-    pub fn only(mut self, counted: Counted) -> Self {
+    pub fn only(mut self, counted: Matches) -> Self {
         let Some(ids) = counted.ids else {
             return self.limit(counted.messages);
         };
@@ -180,7 +180,7 @@ impl Selection {
     ///
     /// # Errors
     /// See [`Self::list`].
-    pub async fn count(&self) -> Result<Counted> {
+    pub async fn count(&self) -> Result<Matches> {
         let components = ServiceComponents::of(&self.components)?;
         let Criteria { state, conditions, cause, ids, limit, .. } = &self.criteria;
         if *state == State::Dead && conditions.is_empty() && cause.is_none() && ids.is_none() {
@@ -188,12 +188,12 @@ impl Selection {
             if components.letters.listed(&listener).await?.is_err() {
                 let messages =
                     components.letters.causes(&listener).await?.messages.min(limit.unwrap_or(u64::MAX));
-                return Ok(Counted { messages, is_complete: true, ids: None, conditions: Vec::new() });
+                return Ok(Matches { messages, is_complete: true, ids: None, conditions: Vec::new() });
             }
         }
         let sources = self.criteria.sources(&components, Operation::List).await?;
         let (ids, is_complete) = self.criteria.count(&components, &sources).await?;
-        Ok(Counted {
+        Ok(Matches {
             messages: ids.len() as u64,
             is_complete,
             ids: Some(ids),

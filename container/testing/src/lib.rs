@@ -45,9 +45,9 @@ mod transport;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, OnceLock};
 
+use corriere_broker_simulation::SimFileSystem;
 use corriere_container::config::{ConfigValue, Document};
 use corriere_core::{Clock, Timestamp};
-use corriere_broker_simulation::SimFileSystem;
 #[cfg(feature = "sql")]
 use corriere_sql::harness::default_queues;
 use tempfile::TempDir;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::Broker;
+use corriere_broker_simulation::SimFileSystem;
 use corriere_core::panic::catch_panic;
 use corriere_core::{Clock, Destination, Message, dead_letter, identity};
-use corriere_broker_simulation::SimFileSystem;
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, ReceiveTimeout};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

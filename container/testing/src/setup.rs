@@ -9,9 +9,9 @@ use std::time::Duration;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_broker_host::config::EmbeddedBrokerConfig;
 use corriere_broker_host::{broker_settings, journal_options};
-use corriere_core::{Clock, ConnectionFactory};
 use corriere_broker_journal::JournalStore;
 use corriere_broker_simulation::SimFileSystem;
+use corriere_core::{Clock, ConnectionFactory};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use corriere_broker::Broker;
-use corriere_core::provider::{Provider, ProviderError, provider_for};
 #[cfg(feature = "openwire")]
 use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_core::provider::{Provider, ProviderError, provider_for};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Transport {

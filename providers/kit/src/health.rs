@@ -49,7 +49,6 @@ struct State {
     doubt: Option<String>,
     /// The error that ended the previous receiver. It stands until this one has been confirmed.
     refusal: Option<String>,
-    blocked: Option<String>,
     suspended: Option<String>,
     stuck: Option<String>,
     dead_letters: Option<ConsumerProblem>,
@@ -90,11 +89,6 @@ impl Health {
     /// reconnect.
     pub fn wait(&self, reason: impl Into<String>) {
         self.update(|state| (state.unanswered_ticks, state.doubt) = (0, Some(reason.into())));
-    }
-
-    /// Sets or clears the reason why nothing can be received. The listener is down meanwhile.
-    pub fn set_blocked(&self, reason: Option<String>) {
-        self.update(|state| state.blocked = reason);
     }
 
     /// Sets or clears the reason why the broker may have given the receiver's messages to another consumer. The listener
@@ -186,7 +180,7 @@ impl Health {
         if let Some(reason) = &state.suspended {
             return Some(ConsumerProblem::Suspended(self.cannot_receive(Some(reason)).into()));
         }
-        let outage = if let Some(reason) = state.blocked.as_deref().or(state.refusal.as_deref()) {
+        let outage = if let Some(reason) = state.refusal.as_deref() {
             Some(reason)
         } else if state.unconfirmed_ticks >= TICKS_UNTIL_DOWN || state.ticks_in_call >= TICKS_UNTIL_DOWN {
             state.doubt.as_deref()

@@ -4,13 +4,13 @@
 use std::ops::RangeInclusive;
 use std::sync::{Arc, mpsc};
 
-use corriere_core::id::Xid;
-use corriere_core::message::Priority;
-use corriere_core::{Destination, Message, Timestamp};
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_simulation::SimFileSystem;
 use corriere_broker_store::StoreOperation::*;
 use corriere_broker_store::*;
+use corriere_core::id::Xid;
+use corriere_core::message::Priority;
+use corriere_core::{Destination, Message, Timestamp};
 
 type Factory<'a> = &'a dyn Fn() -> Box<dyn MessageStore>;
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
+use corriere_broker_simulation::SimFileSystem;
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Message, SendOptions};
-use corriere_broker_simulation::SimFileSystem;
 
 use crate::support::{counting_journal, orders, with_timeout};
 

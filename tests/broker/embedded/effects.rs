@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use corriere_broker::internal::{BrokerInternals, DestinationStatsInternals};
 use corriere_broker::{Broker, BrokerConfig};
+use corriere_broker_simulation::FakeStore;
+use corriere_broker_store::{MemoryStore, MessageStore, StoreError};
 use corriere_core::provider::{
     AckKind, Command, DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError, Receipt,
 };
 use corriere_core::{Clock, DeliveryMode};
-use corriere_broker_simulation::FakeStore;
-use corriere_broker_store::{MemoryStore, MessageStore, StoreError};
 
 use crate::support::*;
 

@@ -7,11 +7,11 @@ use std::task::{Context, Wake, Waker};
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
-use corriere_core::Clock;
-use corriere_core::provider::{AckKind, Command, DeliverySink, Dispatch, Event, Provider};
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_simulation::{FakeStore, SimFileSystem};
 use corriere_broker_store::{MessageStore, StoreError, StoreEvent};
+use corriere_core::Clock;
+use corriere_core::provider::{AckKind, Command, DeliverySink, Dispatch, Event, Provider};
 
 use crate::support::*;
 

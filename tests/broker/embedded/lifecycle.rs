@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, DestinationPolicy, StartError};
-use corriere_core::provider::{AckKind, Capability, Cause, Command, Provider, ProviderError, provider_for};
-use corriere_core::{Clock, ConnectionFactory, DestinationPattern, Timestamp};
 use corriere_broker_simulation::FakeStore;
 use corriere_broker_store::{MemoryStore, MessageStore};
+use corriere_core::provider::{AckKind, Capability, Cause, Command, Provider, ProviderError, provider_for};
+use corriere_core::{Clock, ConnectionFactory, DestinationPattern, Timestamp};
 
 use crate::support::*;
 

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, all};
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_simulation::{FakeStore, SimFileSystem};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{MANAGEMENT_TOPIC, SchedulerAction, SchedulerRequest};
 use corriere_core::{
     AcknowledgeMode, Clock, Connection, ConnectionFactory, Destination, JmsError, Message, Priority,
     Schedule, SendOptions, Session,
 };
-use corriere_broker_journal::{JournalOptions, JournalStore};
-use corriere_broker_simulation::{FakeStore, SimFileSystem};
 
 use crate::support::{connect_sender, counting_journal, message, orders, send, start, with_timeout};
 

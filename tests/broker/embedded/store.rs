@@ -7,6 +7,10 @@ use std::time::Duration;
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
+use corriere_broker_simulation::FakeStore;
+use corriere_broker_store::{
+    Attempt, AttemptSlot, Completion, MessageStore, StoreError, StoreEvent, StoredId,
+};
 use corriere_core::provider::{
     AckKind, Command, DeliverySink, Event, Provider, ProviderError, Receipt, SendMessage, Subscribe,
 };
@@ -14,8 +18,6 @@ use corriere_core::{
     Clock, DeliveryMode, Destination, DestinationKind, Message, ProducerId, SessionId, SubscriptionId,
     Timestamp, TransactionId,
 };
-use corriere_broker_simulation::FakeStore;
-use corriere_broker_store::{Attempt, AttemptSlot, Completion, MessageStore, StoreError, StoreEvent, StoredId};
 
 use crate::support::*;
 

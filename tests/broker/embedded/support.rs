@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
+use corriere_broker_journal::{JournalOptions, JournalStore};
+use corriere_broker_simulation::{FakeStore, SimFileSystem};
+use corriere_broker_store::MemoryStore;
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, Cursor, DeliverySink,
     Dispatch, Event, ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, SubscriptionKind,
@@ -15,9 +18,6 @@ use corriere_core::provider::{
 use corriere_core::{
     Clock, ConnectionId, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
 };
-use corriere_broker_journal::{JournalOptions, JournalStore};
-use corriere_broker_simulation::{FakeStore, SimFileSystem};
-use corriere_broker_store::MemoryStore;
 use tokio::sync::Notify;
 
 pub(crate) const DONE: Result<Confirmation, ProviderError> = Ok(Confirmation::Done);

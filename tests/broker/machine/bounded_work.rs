@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId};
 use corriere_broker::{BrokerConfig, DeadLetterStrategy, DestinationLimits};
+use corriere_broker_store::{
+    DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription,
+    StoreError, StoredId, SubscriptionName,
+};
 use corriere_core::internal::{MessageInternals, PropertiesInternals, SelectorInternals};
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{AckKind, Command, Confirmation, Credit, ProviderError, Subscribe};
 use corriere_core::{
     Destination, Message, MessageError, Priority, Schedule, Selector, SessionId, SubscriptionId,
-};
-use corriere_broker_store::{
-    DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription,
-    StoreError, StoredId, SubscriptionName,
 };
 
 use super::durable::prices;

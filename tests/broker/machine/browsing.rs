@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::Input;
+use corriere_broker_store::StoreError;
 use corriere_core::provider::{AckKind, AcknowledgeMode, Command, Confirmation, ProviderError};
 use corriere_core::{Destination, SessionId, TransactionId};
-use corriere_broker_store::StoreError;
 
 use super::harness::*;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use corriere_broker::machine::Input;
-use corriere_core::{Schedule, Timestamp};
 use corriere_broker_store::StoreOperation;
+use corriere_core::{Schedule, Timestamp};
 
 use super::harness::*;
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use corriere_broker::machine::Input;
+use corriere_broker_store::StoreError;
 use corriere_core::Destination;
 use corriere_core::provider::{AckKind, Command, ProviderError};
-use corriere_broker_store::StoreError;
 
 use super::harness::*;
 

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input};
+use corriere_broker_store::{StoreError, StoreOperation};
 use corriere_core::provider::{Command, Subscribe, SubscriptionKind};
 use corriere_core::{Destination, SubscriptionId};
-use corriere_broker_store::{StoreError, StoreOperation};
 
 use super::harness::*;
 

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId, StepLimits};
+use corriere_broker_store::StoreOperation;
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{
     AcceptorCommand, AccessCheck, AckKind, Cause, Command, Confirmation, Credit, ProviderError, SendMessage,
 };
 use corriere_core::{Destination, ProducerId, SessionId, SubscriptionId, TransactionId, Xid};
-use corriere_broker_store::StoreOperation;
 
 use super::harness::*;
 

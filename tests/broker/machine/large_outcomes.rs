@@ -1,9 +1,9 @@
 //! Tests of large XA branches, and of store failures in the batches of a large operation.
 
 use corriere_broker::machine::{ConnectionKey, Input};
+use corriere_broker_store::{StoreError, StoreOperation};
 use corriere_core::provider::{AckKind, Command, Confirmation, Credit, ProviderError};
 use corriere_core::{TransactionId, Xid};
-use corriere_broker_store::{StoreError, StoreOperation};
 
 use super::harness::*;
 

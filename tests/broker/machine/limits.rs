@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use corriere_broker::machine::{Input, RequestId};
 use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy, FullPolicy};
+use corriere_broker_store::{StoreError, StoreOperation};
 use corriere_core::provider::{
     AcceptorCommand, AckKind, Command, Confirmation, Event, MAX_PREFETCH_BYTES, ProviderError, SendMessage,
 };
 use corriere_core::{Destination, DestinationPattern, Message, ProducerId, TransactionId};
-use corriere_broker_store::{StoreError, StoreOperation};
 
 use super::harness::*;
 use super::spill::complete_spill;

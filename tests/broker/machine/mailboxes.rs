@@ -7,6 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input, Machine};
+use corriere_broker_store::{
+    EnqueueReason, Fact, LifetimeStats, Recipient, Recovered, RecoveredSubscription, ScanRange, StoreError,
+    StoreOperation, StoredId,
+};
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{
@@ -15,10 +19,6 @@ use corriere_core::provider::{
 };
 use corriere_core::{
     Body, DeliveryMode, Destination, DiscardReason, Message, SessionId, SubscriptionId, Value,
-};
-use corriere_broker_store::{
-    EnqueueReason, Fact, LifetimeStats, Recipient, Recovered, RecoveredSubscription, ScanRange, StoreError,
-    StoreOperation, StoredId,
 };
 
 use crate::harness::{Consumer, Harness, message, non_persistent, sequences, window};

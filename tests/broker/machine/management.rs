@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use corriere_broker::machine::{AdminAction, AdminRequest, Input, MessageOperation, RequestId};
 use corriere_broker::{BrokerConfig, DestinationStats, OperationCounts};
+use corriere_broker_store::{EnqueueReason, StoreError, StoreOperation};
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::{AckKind, Cause, Command};
 use corriere_core::{Destination, Message};
-use corriere_broker_store::{EnqueueReason, StoreError, StoreOperation};
 
 use super::harness::*;
 

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Effects, Input, Machine, RequestId};
+use corriere_broker_store::{
+    DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, StoreError, StoredId,
+};
 use corriere_core::provider::{
     AcknowledgeMode, Command, Credit, Cursor, Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{ConnectionId, Priority, SessionId, SubscriptionId, Timestamp};
-use corriere_broker_store::{
-    DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, StoreError, StoredId,
-};
 
 use crate::harness::{NOW, message, queue, sequences, window};
 

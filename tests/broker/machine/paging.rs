@@ -2,9 +2,9 @@
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::Input;
+use corriere_broker_store::StoreError;
 use corriere_core::provider::{AckKind, Command, Confirmation};
 use corriere_core::{Destination, Message, TransactionId};
-use corriere_broker_store::StoreError;
 
 use super::harness::*;
 

@@ -4,6 +4,10 @@ use std::time::Duration;
 
 use corriere_broker::machine::{AdminRequest, ConnectionKey, Input, Machine, RequestId};
 use corriere_broker::{BrokerConfig, ScheduleGuard};
+use corriere_broker_store::{
+    DeliveryState, PreparedTransaction, Recovered, RecoveredMessage, StoreOperation, StoredId,
+    SubscriptionName,
+};
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::message::Priority;
 use corriere_core::provider::{
@@ -14,10 +18,6 @@ use corriere_core::quota::{Account, Ledger, Quotas, Resource};
 use corriere_core::{
     ConnectionId, Destination, DestinationKind, Message, MessageId, ProducerId, Schedule, Selector,
     SessionId, SubscriptionId, TransactionId, Xid,
-};
-use corriere_broker_store::{
-    DeliveryState, PreparedTransaction, Recovered, RecoveredMessage, StoreOperation, StoredId,
-    SubscriptionName,
 };
 
 use crate::harness::*;

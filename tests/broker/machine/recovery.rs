@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use corriere_broker::BrokerConfig;
 use corriere_broker::internal::DestinationStatsInternals;
 use corriere_broker::machine::{Input, Machine};
-use corriere_core::message::Priority;
-use corriere_core::provider::{AckKind, Cause, CauseKind, Command, Confirmation, Credit};
-use corriere_core::{MessageId, Timestamp};
 use corriere_broker_store::internal::LifetimeStatsInternals;
 use corriere_broker_store::{
     Addressee, Attempt, AttemptSlot, DeliveryState, LifetimeStats, Recovered, RecoveredMessage,
     RecoveredQueue, StoreOperation, StoredId,
 };
+use corriere_core::message::Priority;
+use corriere_core::provider::{AckKind, Cause, CauseKind, Command, Confirmation, Credit};
+use corriere_core::{MessageId, Timestamp};
 
 use super::harness::*;
 

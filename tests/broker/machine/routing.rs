@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use corriere_broker::machine::{AdminAction, AdminRequest, Input, RequestId};
 use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy, FullPolicy};
+use corriere_broker_store::StoreError;
 use corriere_core::provider::{AckKind, Command, Confirmation, Credit, SubscriptionKind};
 use corriere_core::{
     DeliveryMode, Destination, DestinationPattern, Message, Schedule, SubscriptionId, TransactionId,
 };
-use corriere_broker_store::StoreError;
 
 use super::harness::*;
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use corriere_broker::machine::{Input, RequestId};
 use corriere_broker::{BrokerConfig, DestinationLimits};
+use corriere_broker_store::StoreError;
 use corriere_core::Destination;
 use corriere_core::provider::{AcceptorCommand, AckKind, Command, Dispatch};
-use corriere_broker_store::StoreError;
 use proptest::prelude::*;
 
 use super::harness::*;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::Input;
-use corriere_core::provider::{AckKind, Command, Confirmation, ProviderError};
 use corriere_broker_store::StoreError;
+use corriere_core::provider::{AckKind, Command, Confirmation, ProviderError};
 
 use super::harness::*;
 

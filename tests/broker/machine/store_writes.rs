@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use corriere_broker_store::{RemoveReason, StoreError, StoreOperation, StoredId};
 use corriere_core::Timestamp;
 use corriere_core::provider::{AckKind, Confirmation, ProviderError};
-use corriere_broker_store::{RemoveReason, StoreError, StoreOperation, StoredId};
 
 use super::harness::*;
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId};
 use corriere_broker::{BrokerConfig, DeadLetterStrategy};
+use corriere_broker_store::StoreError;
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::provider::{
     AckKind, AcknowledgeMode, Command, Confirmation, Event, ProviderError, Subscribe,
@@ -12,7 +13,6 @@ use corriere_core::{
     ConnectionId, Destination, DestinationKind, ProducerId, SessionId, SubscriptionId, Timestamp,
     TransactionId, Xid,
 };
-use corriere_broker_store::StoreError;
 
 use super::harness::*;
 

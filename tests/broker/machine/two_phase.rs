@@ -2,14 +2,14 @@
 
 use corriere_broker::machine::{ConnectionKey, Input, Machine};
 use corriere_broker::{BrokerConfig, DestinationPolicy};
-use corriere_core::message::Priority;
-use corriere_core::provider::{AckKind, Command, Confirmation, ProviderError};
-use corriere_core::xa::XaCode;
-use corriere_core::{DestinationPattern, RedeliveryOverrides, TransactionId, Xid};
 use corriere_broker_store::{
     Addressee, Attempt, AttemptSlot, DeliveryState, LifetimeStats, PreparedTransaction, Recovered,
     RecoveredMessage, RecoveredQueue, StoreError, StoreOperation, StoredId,
 };
+use corriere_core::message::Priority;
+use corriere_core::provider::{AckKind, Command, Confirmation, ProviderError};
+use corriere_core::xa::XaCode;
+use corriere_core::{DestinationPattern, RedeliveryOverrides, TransactionId, Xid};
 
 use super::harness::*;
 

@@ -4,7 +4,7 @@
 use corriere::prelude::*;
 use corriere_broker::WaitReason;
 use corriere_broker::internal::BrokerInternals;
-use corriere_container::listener_container::Suspend;
+use corriere_container::internal::SuspendInternals;
 use corriere_core::provider::Cause;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Release};
 use corriere_tests::admin_client::{AdminClient, admin_application};

@@ -7,9 +7,9 @@ use std::time::Duration;
 use corriere::core::{AcknowledgeMode, Clock, ConnectionFactory, Destination, Session, Timestamp};
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, DestinationPolicy, FullPolicy};
-use corriere_core::DestinationPattern;
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_simulation::{CrashMode, SimFileSystem};
+use corriere_core::DestinationPattern;
 use corriere_tests::client_helpers::{eventually, next, queue, send_text, text, wait_until};
 
 struct Fixture {

@@ -7,7 +7,7 @@ use corriere::listener::ListenerDef;
 use corriere::observability::HealthStatus::{self, Degraded, Down, Up};
 use corriere::observability::{Health, HealthReport};
 use corriere::prelude::*;
-use corriere_container::listener_container::Suspend;
+use corriere_container::internal::SuspendInternals;
 use corriere_tests::client_helpers::or_timeout;
 use corriere_tests::fault_proxy::FaultProxy;
 use tokio::sync::Notify;

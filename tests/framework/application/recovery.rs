@@ -6,7 +6,7 @@ use std::time::Duration;
 use corriere::core::{Destination, SendOptions};
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
-use corriere_container::listener_container::Suspend;
+use corriere_container::internal::SuspendInternals;
 use corriere_tests::client_helpers::wait_until;
 use tokio::sync::{Notify, Semaphore};
 

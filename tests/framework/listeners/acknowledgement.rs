@@ -2,7 +2,7 @@
 
 use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;
-use corriere_container::listener_container::Suspend;
+use corriere_container::internal::SuspendInternals;
 
 use crate::listeners::support::{Fixture, Log, with_timeout};
 

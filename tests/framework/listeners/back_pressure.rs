@@ -4,9 +4,9 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 
 use corriere::prelude::*;
+use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_core::client::{Access, Output, OwnedSession, SessionOwner};
 use corriere_core::{AcknowledgeMode, ConnectionFactory, SendOptions};
-use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_tests::client_helpers::{next, or_timeout, queue, wait_until};
 
 #[corriere::test]

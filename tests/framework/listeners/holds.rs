@@ -7,7 +7,7 @@ use corriere::listener::Outcome;
 use corriere::listener_container::{Hold, HoldReason, ListenerContainer};
 use corriere::middleware::{Middleware, Next, Pause, async_trait};
 use corriere::prelude::*;
-use corriere_container::listener_container::Suspend;
+use corriere_container::internal::SuspendInternals;
 use corriere_tests::log_capture::LogCapture;
 
 use crate::listeners::support::{Log, wait_until, with_timeout};

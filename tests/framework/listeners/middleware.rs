@@ -6,7 +6,7 @@ use corriere::listener::Outcome;
 use corriere::middleware::{KeyStore, Middleware, Next, async_trait};
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
-use corriere_container::listener_container::Suspend;
+use corriere_container::internal::SuspendInternals;
 use corriere_core::DiscardReason;
 
 use crate::listeners::support::{Log, json, queue, text_of, text_property, wait_until};

@@ -13,15 +13,15 @@ use corriere::listener_container::{DeliveryOutcome, ListenerContainer};
 use corriere::middleware::{ErrorHandler, async_trait};
 use corriere::prelude::*;
 use corriere_broker::{BrokerConfig, DestinationPolicy};
+use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_container::internal::SuspendInternals;
 use corriere_container::listener::AckMode;
 use corriere_container::listener_container::ContainerSettings;
-use corriere_container::listener_container::Suspend;
 use corriere_core::DestinationPattern;
 use corriere_core::provider::{
     Capabilities, Capability, Command, Confirmation, Confirmer, ProviderConnection, ProviderError,
     ProviderScheme, Receipt,
 };
-use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_tests::client_helpers::run_other_tasks;
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 use tokio::sync::watch;

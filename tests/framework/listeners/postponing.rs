@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use corriere::listener_container::{HoldReason, ListenerContainer};
 use corriere::prelude::*;
+use corriere_container::internal::SuspendInternals;
 use corriere_container::listener_container::ContainerSettings;
-use corriere_container::listener_container::Suspend;
 
 use crate::listeners::support::{Fixture, Log, json, wait_until};
 

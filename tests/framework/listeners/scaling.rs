@@ -4,8 +4,8 @@ use corriere::listener::Concurrency;
 use corriere::listener_container::{ContainerError, ContainerState, ListenerContainer};
 use corriere::prelude::*;
 use corriere_container::internal::ListenerContainerInternals;
+use corriere_container::internal::SuspendInternals;
 use corriere_container::listener::AckMode;
-use corriere_container::listener_container::Suspend;
 use corriere_tests::application_helpers::DeadLettersOf;
 
 use crate::listeners::support::{Fixture, Log, wait_until, with_timeout};

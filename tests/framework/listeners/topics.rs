@@ -5,7 +5,7 @@ use corriere::listener::Concurrency;
 use corriere::listener_container::{ContainerError, ContainerState, ListenerContainer};
 use corriere::prelude::*;
 use corriere_container::internal::ListenerContainerInternals;
-use corriere_container::listener_container::Suspend;
+use corriere_container::internal::SuspendInternals;
 use corriere_core::provider::SubscriptionKind;
 
 use crate::listeners::support::{Fixture, Log, json};

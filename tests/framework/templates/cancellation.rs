@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 
+use corriere_broker_simulation::FakeStore;
 use corriere_core::client::with_session;
 use corriere_core::{AcknowledgeMode, JmsError};
-use corriere_broker_simulation::FakeStore;
 use corriere_templates::{JmsTemplate, ReceiveTimeout};
 
 use crate::templates::support::{Fixture, or_timeout, wait_until};

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use corriere_broker::Broker;
 use corriere_broker::internal::BrokerInternals;
-use corriere_core::provider::ProviderError;
-use corriere_core::{ConnectionFactory, JmsError};
 use corriere_broker_simulation::FakeStore;
 use corriere_broker_store::MemoryStore;
+use corriere_core::provider::ProviderError;
+use corriere_core::{ConnectionFactory, JmsError};
 use corriere_templates::{JmsTemplate, TemplateError};
 use corriere_tests::log_capture::LogCapture;
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
-use corriere_core::{AcknowledgeMode, Clock, Message, with_session};
 use corriere_broker_simulation::FakeStore;
 use corriere_broker_store::MemoryStore;
+use corriere_core::{AcknowledgeMode, Clock, Message, with_session};
 use corriere_templates::{JmsTemplate, TemplateError};
 use corriere_tests::client_helpers::queue;
 use futures_util::FutureExt;

@@ -4,9 +4,9 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_core::internal::ConsumerInternals;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, Message, with_session};
-use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_templates::internal::JmsTemplateRequestInternals;
 use corriere_templates::{JmsTemplate, JmsTemplateBuilder, ReceiveTimeout, TemplateError};
 use corriere_tests::client_helpers::{HANG_TIMEOUT, text};

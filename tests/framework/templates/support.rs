@@ -4,8 +4,8 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use corriere_broker::DestinationStats;
-use corriere_core::ConnectionFactory;
 use corriere_broker_store::{MemoryStore, MessageStore};
+use corriere_core::ConnectionFactory;
 use corriere_templates::{JmsTemplate, JmsTemplateBuilder, ReceiveTimeout};
 use corriere_tests::client_helpers::queue;
 

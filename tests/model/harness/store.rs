@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use corriere_broker::machine::{Input, Machine};
-use corriere_core::Timestamp;
 use corriere_broker_store::{EnqueueReason, StoreError, StoreOperation, StoreTransaction};
+use corriere_core::Timestamp;
 use corriere_tests::model::{CheckResult, Violation};
 
 use super::Harness;

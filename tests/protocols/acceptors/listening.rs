@@ -3,10 +3,10 @@
 use corriere::Application;
 use corriere::broker::BrokerAccess;
 use corriere::config::Document;
-use corriere_core::ConnectionFactory;
-use corriere_core::provider::TlsFiles;
 use corriere_broker_net::security::{Security, SecurityOptions, User, Users};
 use corriere_broker_net::{Network, NetworkOptions, Protocols};
+use corriere_core::ConnectionFactory;
+use corriere_core::provider::TlsFiles;
 use corriere_tests::certificates::Certificates;
 
 use crate::acceptors::clients::{Peer, socket};

@@ -1,9 +1,9 @@
 //! Tests that the memory which one user's connections hold is bounded, and that other users do not wait for it.
 
 use corriere_broker::BrokerConfig;
-use corriere_core::quota::{Quotas, Resource};
 use corriere_broker_net::security::{Security, SecurityOptions, User, Users};
 use corriere_broker_net::{Network, NetworkOptions};
+use corriere_core::quota::{Quotas, Resource};
 use corriere_tests::client_helpers::wait_until;
 use tokio::io::AsyncWriteExt;
 use tokio::task::JoinSet;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
-use corriere_core::quota::{Quotas, Resource};
 use corriere_broker_net::{Network, NetworkOptions};
+use corriere_core::quota::{Quotas, Resource};
 use corriere_tests::client_helpers::wait_until;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
-use corriere_core::{Clock, Timestamp};
 use corriere_broker_net::{BrokerContext, Listener, Network, Protocols};
 use corriere_broker_store::MemoryStore;
+use corriere_core::{Clock, Timestamp};
 use corriere_tests::broker_helpers::start_unique_broker;
 use corriere_tests::client_helpers::{queue, wait_until};
 

@@ -6,9 +6,9 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use corriere::Application;
 use corriere::broker::BrokerAccess;
 use corriere_broker::internal::BrokerInternals;
+use corriere_broker_net::Stream;
 use corriere_core::provider::{AcknowledgeMode, TlsFiles};
 use corriere_core::{Destination, Message, SendOptions, Value};
-use corriere_broker_net::Stream;
 use corriere_tests::application_helpers::start_application;
 use corriere_tests::broker_helpers::vm_connection;
 use corriere_tests::certificates::Certificates;
@@ -220,7 +220,8 @@ async fn direct_tls_needs_no_starttls_and_offers_no_login_without_tls() {
     assert!(!String::from_utf8_lossy(&response).contains("stream"), "{response:?}");
 
     let trusting = TlsFiles { ca: Some(files.path("ca").into()), ..TlsFiles::default() };
-    let stream = corriere_broker_net::tls::connect(Peer::open(&app).await.0, "127.0.0.1", trusting).await.unwrap();
+    let stream =
+        corriere_broker_net::tls::connect(Peer::open(&app).await.0, "127.0.0.1", trusting).await.unwrap();
     let mut ann = Peer(stream).log_in("ann").await;
     assert_eq!(ann.exchange(PING, PONG).await, PONG);
 }

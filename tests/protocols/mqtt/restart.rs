@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use corriere_broker::{Broker, BrokerConfig};
-use corriere_core::Clock;
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_net::{BrokerContext, Listener, Network, Protocols};
 use corriere_broker_simulation::{CrashMode, SimFileSystem};
 use corriere_broker_store::fs::{Disk, FileSystem};
+use corriere_core::Clock;
 use corriere_tests::broker_helpers::start_unique_broker;
 use rmqtt_codec::types::Publish;
 use rmqtt_codec::v5::{Packet, QoS};

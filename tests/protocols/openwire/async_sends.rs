@@ -7,12 +7,12 @@ use corriere_activemq::structures::{
     AckType, ConnectionInfo, FlushCommand, MessageDispatch, ShutdownInfo, TransactionOperation,
 };
 use corriere_broker::BrokerConfig;
+use corriere_broker_net::{Network, NetworkOptions};
+use corriere_broker_openwire::acceptor::AcceptorOptions;
 use corriere_core::provider::{
     AcknowledgeMode, Command, ConnectOptions, DeliverySink, Dispatch, Event, Provider, SendMessage,
 };
 use corriere_core::{ConnectionId, Message, MessageId, ProducerId, SessionId};
-use corriere_broker_net::{Network, NetworkOptions};
-use corriere_broker_openwire::acceptor::AcceptorOptions;
 
 use crate::openwire::log::{capture_warnings, logged_for};
 use crate::openwire::peer::{Peer, queue};

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use corriere_activemq::Structure;
 use corriere_activemq::structures::{ConnectionInfo, ShutdownInfo};
-use corriere_core::provider::Password;
 use corriere_broker_net::BindError;
 use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_core::provider::Password;
 
 use crate::openwire::peer::{Peer, queue};
 use crate::openwire::server::{Server, broker_config};

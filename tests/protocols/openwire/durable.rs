@@ -6,9 +6,9 @@ use corriere_activemq::Structure;
 use corriere_activemq::structures::{
     ConnectionInfo, ConsumerControl, ConsumerInfo, MessageDispatch, RemoveSubscriptionInfo,
 };
+use corriere_broker_openwire::acceptor::Acceptor;
 use corriere_core::provider::{Capability, Dispatch, ProviderError};
 use corriere_core::{Message, MessageId};
-use corriere_broker_openwire::acceptor::Acceptor;
 
 use crate::openwire::log::{capture_warnings, logged};
 use crate::openwire::mock_provider::MockProvider;

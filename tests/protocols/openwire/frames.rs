@@ -5,10 +5,10 @@ use std::io::Write;
 
 use corriere_activemq::structures::{self as wire, ConnectionInfo};
 use corriere_broker::BrokerConfig;
-use corriere_core::Message;
-use corriere_core::quota::{Quotas, Resource};
 use corriere_broker_net::{Network, NetworkOptions};
 use corriere_broker_openwire::acceptor::AcceptorOptions;
+use corriere_core::Message;
+use corriere_core::quota::{Quotas, Resource};
 use flate2::Compression;
 use flate2::write::ZlibEncoder;
 use tokio::io::AsyncWriteExt;

@@ -3,12 +3,12 @@
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
+use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_core::SubscriptionId;
 use corriere_core::provider::{
     AcceptorCommand, Capabilities, Capability, Command, Confirmation, ConnectOptions, DeliverySink, Dispatch,
     Event, Provider, ProviderConnection, ProviderError, Receipt, Subscribe,
 };
-use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
 
 use crate::openwire::peer::Peer;
 

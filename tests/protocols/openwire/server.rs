@@ -7,11 +7,11 @@ use std::time::Duration;
 use corriere_activemq::structures::{self as wire, FlushCommand};
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
-use corriere_core::{Clock, Destination, Timestamp};
 use corriere_broker_net::driver::Limits;
 use corriere_broker_net::{Network, NetworkOptions};
 use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_broker_store::{MemoryStore, MessageStore};
+use corriere_core::{Clock, Destination, Timestamp};
 
 use super::peer::Peer;
 

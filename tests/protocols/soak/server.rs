@@ -10,8 +10,8 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use corriere_core::provider::TlsFiles;
 use corriere_broker_net::Stream;
+use corriere_core::provider::TlsFiles;
 use corriere_tests::certificates::Certificates;
 use corriere_tests::free_port;
 use corriere_tests::process::KillOnDrop;

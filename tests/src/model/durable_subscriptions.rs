@@ -5,9 +5,9 @@ use std::sync::Arc;
 use corriere_broker::DurableSubscription;
 use corriere_broker::internal::DestinationStatsInternals;
 use corriere_broker::machine::{BatchId, ConnectionKey, RequestId};
+use corriere_broker_store::{Recipient, SubscriptionName};
 use corriere_core::provider::Subscribe;
 use corriere_core::{Destination, Message};
-use corriere_broker_store::{Recipient, SubscriptionName};
 
 use super::dedup::is_stored;
 use super::entry::{QueueKey, SubscriptionKey};

@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 
 use corriere_broker::machine::{BatchId, Effects, Machine};
+use corriere_broker_store::{
+    EnqueueReason, Recipient, RemoveReason, StoreOperation, StoreTransaction, StoredId,
+};
 use corriere_core::{Destination, Message, Timestamp};
-use corriere_broker_store::{EnqueueReason, Recipient, RemoveReason, StoreOperation, StoreTransaction, StoredId};
 
 use super::entry::{DeadLetter, DeadLetterCause, QueueKey, id_of};
 use super::session::{CommitPhase, Origin};

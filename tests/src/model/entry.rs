@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use corriere_broker::machine::ConnectionKey;
+use corriere_broker_store::{DeliveryState, Recipient, StoredId, SubscriptionName};
 use corriere_core::provider::Cause;
 use corriere_core::{Destination, Message, MessageId, SubscriptionId, Timestamp, TransactionId};
-use corriere_broker_store::{DeliveryState, Recipient, StoredId, SubscriptionName};
 
 /// A broker-wide subscription identifier.
 pub type SubscriptionKey = (ConnectionKey, SubscriptionId);

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use corriere_broker::DeadLetterStrategy;
+use corriere_broker_store::{DeliveryState, EnqueueReason, StoredId, readdress};
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Destination, Message, RedeliveryPolicy, Timestamp, Value};
-use corriere_broker_store::{DeliveryState, EnqueueReason, StoredId, readdress};
 
 use super::Model;
 use super::entry::{DeadLetter, DeadLetterCause, Entry, QueueKey, SubscriptionKey};

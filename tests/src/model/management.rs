@@ -6,10 +6,10 @@ use corriere_broker::OperationCounts;
 use corriere_broker::machine::{
     AdminAction, AdminRequest, ConnectionKey, Effects, Location, MessageOperation, RequestId,
 };
+use corriere_broker_store::{EnqueueReason, Recipient, StoreOperation, StoredId};
 use corriere_core::internal::MessageInternals;
 use corriere_core::provider::Confirmation;
 use corriere_core::{Destination, DestinationKind, Message, Value};
-use corriere_broker_store::{EnqueueReason, Recipient, StoreOperation, StoredId};
 
 use super::dedup::is_stored;
 use super::entry::{Entry, QueueKey, id_of};

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_broker::machine::{ConnectionKey, Effects, Machine, RequestId};
+use corriere_broker_store::{EnqueueReason, StoreOperation, StoredId};
 use corriere_core::provider::{ProviderError, SendMessage};
 use corriere_core::{Destination, Message, ProducerId};
-use corriere_broker_store::{EnqueueReason, StoreOperation, StoredId};
 
 use super::dedup::is_stored;
 use super::entry::{Entry, TransactionKey, id_of, transaction_key};

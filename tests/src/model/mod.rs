@@ -36,9 +36,9 @@ use std::ops::Range;
 
 use corriere_broker::machine::{BatchId, ConnectionKey, RequestId};
 use corriere_broker::{BrokerConfig, DestinationStats, OperationCounts};
+use corriere_broker_store::{StoreOperation, StoredId};
 use corriere_core::provider::Event;
 use corriere_core::{Destination, MessageId, Timestamp};
-use corriere_broker_store::{StoreOperation, StoredId};
 
 pub use browsers::Browser;
 pub use durable_subscriptions::DurableSub;

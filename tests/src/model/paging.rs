@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use corriere_broker::machine::{Effects, RequestId};
+use corriere_broker_store::{Hold, StoreError, StoreOperation, StoredId};
 use corriere_core::Message;
 use corriere_core::provider::Credit;
-use corriere_broker_store::{Hold, StoreError, StoreOperation, StoredId};
 
 use super::entry::{DeadLetterCause, QueueKey, SubscriptionKey};
 use super::session::{Origin, PendingEnqueue};

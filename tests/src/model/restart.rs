@@ -1,8 +1,8 @@
 //! Models a broker crash and the subsequent recovery.
 
 use corriere_broker::machine::ConnectionKey;
-use corriere_core::{SubscriptionId, Timestamp, TransactionId};
 use corriere_broker_store::{Attempt, Recipient, Recovered, StoredId};
+use corriere_core::{SubscriptionId, Timestamp, TransactionId};
 
 use super::entry::{Entry, Holder, QueueKey, TransactionKey, transaction_key};
 use super::session::{CommitPhase, TransactedSend, Transaction};

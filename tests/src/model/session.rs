@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corriere_broker::machine::{BatchId, ConnectionKey, RequestId};
+use corriere_broker_store::{EnqueueReason, StoredId};
 use corriere_core::provider::Credit;
 use corriere_core::{
     ConnectionId, Destination, Message, ProducerId, RedeliveryPolicy, SessionId, Timestamp, TransactionId,
 };
-use corriere_broker_store::{EnqueueReason, StoredId};
 
 use super::entry::{QueueKey, SubscriptionKey, TransactionKey};
 

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use corriere_core::id::Xid;
-use corriere_core::{Destination, Message, MessageId, Timestamp};
 use corriere_broker_store::{
     Addressee, Attempt, DeliveryState, EnqueueReason, Hold, LifetimeStats, PreparedTransaction, Recipient,
     Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription, RemoveReason, StoreOperation,
     StoreTransaction, StoredId, SubscriptionName, readdress,
 };
+use corriere_core::id::Xid;
+use corriere_core::{Destination, Message, MessageId, Timestamp};
 
 use super::{CheckResult, Model, violation};
 

@@ -1,8 +1,8 @@
 //! Updates the reference model when the store reports that a batch has succeeded or failed.
 
 use corriere_broker::machine::BatchId;
-use corriere_core::{Destination, MessageId};
 use corriere_broker_store::{EnqueueReason, StoreError, StoreOperation, StoreTransaction, StoredId};
+use corriere_core::{Destination, MessageId};
 
 use super::entry::{QueueKey, id_of};
 use super::session::{Origin, PendingEnqueue};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use corriere_broker::machine::{ConnectionKey, RequestId};
+use corriere_broker_store::{EnqueueReason, StoreOperation, StoreTransaction};
 use corriere_core::TransactionId;
 use corriere_core::provider::{Cause, CauseKind};
-use corriere_broker_store::{EnqueueReason, StoreOperation, StoreTransaction};
 
 use super::commands::dead_letter_cause;
 use super::entry::{QueueKey, TransactionKey, transaction_key};

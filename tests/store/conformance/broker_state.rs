@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{WaitReason, all};
+use corriere_broker_store::SubscriptionName;
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{DUPLICATE_ID, REPLACE_KEY, RETAIN};
@@ -22,7 +23,6 @@ use corriere_core::virtual_topics::VirtualTopics;
 use corriere_core::{
     Clock, Destination, DestinationPattern, Message, Schedule, SessionId, SubscriptionId, Timestamp, Value,
 };
-use corriere_broker_store::SubscriptionName;
 
 use crate::durability::subscriber::{Client, PRODUCER, create_subscriptions};
 use crate::durability::support::{

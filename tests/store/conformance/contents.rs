@@ -4,15 +4,15 @@
 
 use std::sync::Arc;
 
-use corriere_core::internal::{ConnectionIdInternals, MessageInternals, PropertiesInternals};
-use corriere_core::message::{MapBody, StreamBody};
-use corriere_core::{Body, ConnectionId, Destination, Message, Timestamp, Value};
 use corriere_broker_store::StoreOperation::{Commit, Prepare, RemoveQueue, RemoveSubscription, Rollback};
 use corriere_broker_store::internal::LifetimeStatsInternals;
 use corriere_broker_store::{
     Addressee, Attempt, AttemptSlot, DeliveryState, DispatchMark, EnqueueReason, LifetimeStats, OpenedStore,
     Recipient, RemoveReason, StoreOperation, StoreTransaction, StoredId, readdress,
 };
+use corriere_core::internal::{ConnectionIdInternals, MessageInternals, PropertiesInternals};
+use corriere_core::message::{MapBody, StreamBody};
+use corriere_core::{Body, ConnectionId, Destination, Message, Timestamp, Value};
 
 use crate::conformance::harness::Store;
 use crate::conformance::operations::*;

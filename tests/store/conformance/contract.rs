@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use corriere_core::{Message, MessageId, Timestamp};
 use corriere_broker_store::StoreOperation::{Commit, Prepare, RemoveQueue, RemoveSubscription, Rollback};
 use corriere_broker_store::internal::LifetimeStatsInternals;
 use corriere_broker_store::{
     Attempt, AttemptSlot, DeliveryState, DispatchMark, Hold, LifetimeStats, Recipient, StoreError,
     StoreOperation, StoredId, readdress, send_id,
 };
+use corriere_core::{Message, MessageId, Timestamp};
 
 use crate::conformance::harness::{Backend, wait_until};
 use crate::conformance::operations::*;

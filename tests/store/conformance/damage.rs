@@ -9,7 +9,6 @@ use std::process::Command;
 use std::sync::{Arc, mpsc};
 use std::time::SystemTime;
 
-use corriere_core::Message;
 use corriere_broker_journal::inspect::{self, RepairReport};
 use corriere_broker_journal::{JournalOptions, JournalStore, OpenError, restore};
 use corriere_broker_simulation::{CrashMode, SimFileSystem};
@@ -17,6 +16,7 @@ use corriere_broker_store::fs::{Disk, FileSystem};
 use corriere_broker_store::{
     Completion, DeliveryState, Fact, MessageStore, Recipient, ScanRange, StoreOperation, StoredId,
 };
+use corriere_core::Message;
 use corriere_tests::random::{Random, env_u64};
 
 use crate::conformance::contents::{ROUNDS, dispatch, round};

@@ -3,7 +3,6 @@
 use std::sync::{Arc, LazyLock, mpsc};
 use std::time::{Duration, Instant};
 
-use corriere_core::Message;
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_sql_store::{DataSource, SqlStore, SqlStoreError, SqlStoreOptions};
 use corriere_broker_store::fs::Disk;
@@ -11,6 +10,7 @@ use corriere_broker_store::{
     Backup, BackupError, Completion, DeliveryState, MessageStore, OpenedStore, PageSummary, Recipient,
     Recovered, RecoveredMessage, ScanRange, StoreError, StoreOperation, StoredId,
 };
+use corriere_core::Message;
 use sqlx::{AnyConnection, Connection, Executor, Row};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;

@@ -1,10 +1,10 @@
 //! Applies the same random operations and crashes to the store under test and to a reference journal store,
 //! and compares the results.
 
-use corriere_core::{Destination, Timestamp};
 use corriere_broker_store::{
     Addressee, DeliveryState, EnqueueReason, Hold, Recipient, RemoveReason, StoreOperation, StoredId,
 };
+use corriere_core::{Destination, Timestamp};
 use corriere_tests::random::{Random, env_u64};
 
 use crate::conformance::harness::{Backend, wait_until};

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use corriere_core::id::Xid;
-use corriere_core::internal::{MessageInternals, PropertiesInternals};
-use corriere_core::message::Priority;
-use corriere_core::{Destination, Message, MessageId, Timestamp};
 use corriere_broker_store::{
     Addressee, EnqueueReason, Fact, RemoveReason, StoreOperation, StoreTransaction, StoredId,
     SubscriptionName,
 };
+use corriere_core::id::Xid;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
+use corriere_core::message::Priority;
+use corriere_core::{Destination, Message, MessageId, Timestamp};
 
 pub(crate) fn orders() -> Destination {
     Destination::queue("orders").unwrap()

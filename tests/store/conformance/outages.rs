@@ -3,9 +3,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use corriere_core::{Message, MessageId};
 use corriere_broker_store::StoreOperation::{self, Commit};
 use corriere_broker_store::{DeliveryState, StoredId};
+use corriere_core::{Message, MessageId};
 use corriere_tests::databases::Database;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

@@ -8,11 +8,11 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
-use corriere_core::{Destination, Message};
 use corriere_broker_journal::{JournalOptions, JournalStore, inspect, restore};
 use corriere_broker_replication::{ClusterClient, Member, Node, Options};
 use corriere_broker_store::fs::{Disk, FileSystem};
 use corriere_broker_store::{Addressee, Completion, EnqueueReason, MessageStore, StoreOperation, StoredId};
+use corriere_core::{Destination, Message};
 use corriere_tests::free_port;
 use flate2::Compression;
 use flate2::read::GzDecoder;

@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use corriere_core::Message;
 use corriere_broker_simulation::{CrashMode, Fault};
 use corriere_broker_store::{
     Attempt, AttemptSlot, Completion, DispatchMark, Durability, LoadCallback, MessageStore, OpenedStore,
     ScanCallback, ScanRange, StoreError, StoreOperation, StoreWatcher, StoredId, WriteBatch,
 };
+use corriere_core::Message;
 use corriere_tests::model::appended_copies;
 use corriere_tests::random::Random;
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
+use corriere_broker_store::{Recovered, readdress};
 use corriere_core::id::Xid;
 use corriere_core::internal::{ConnectionIdInternals, MessageInternals, PropertiesInternals};
 use corriere_core::message::FORWARDED_FROM;
@@ -19,7 +20,6 @@ use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryPolicy,
     Selector, SessionId, SubscriptionId, TransactionId, Value,
 };
-use corriere_broker_store::{Recovered, readdress};
 use corriere_tests::random::Random;
 
 use crate::crash::harness::Harness;

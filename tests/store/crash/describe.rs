@@ -1,8 +1,8 @@
 //! Formats store batches and deliveries for the trace that is printed when a test fails.
 
 use corriere_broker::machine::ConnectionKey;
-use corriere_core::provider::Dispatch;
 use corriere_broker_store::{Addressee, StoreOperation};
+use corriere_core::provider::Dispatch;
 
 pub(crate) fn batch(number: u64, operations: &[StoreOperation]) -> String {
     let operations: Vec<_> = operations.iter().map(operation).collect();

@@ -14,13 +14,13 @@ use corriere_broker::internal::DestinationStatsInternals;
 use corriere_broker::machine::{
     Batch, BatchId, ConnectionKey, Effects, Input, Machine, RequestId, SlotUpdate, StepLimits,
 };
-use corriere_core::provider::Command;
-use corriere_core::{Message, Timestamp};
 use corriere_broker_simulation::CrashMode;
 use corriere_broker_store::{
     Attempt, AttemptSlot, Completion, MessageStore, OpenedStore, StoreError, StoreEvent, StoreOperation,
     StoredId, WriteBatch,
 };
+use corriere_core::provider::Command;
+use corriere_core::{Message, Timestamp};
 
 use crate::crash::clients::Clients;
 use crate::crash::coverage::Coverage;

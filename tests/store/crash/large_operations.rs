@@ -16,6 +16,7 @@ use std::time::Duration;
 use corriere_broker::BrokerConfig;
 use corriere_broker::internal::DestinationStatsInternals;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId, StepLimits};
+use corriere_broker_simulation::CrashMode;
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, Command, Credit, Cursor, SendMessage, Subscribe, SubscriptionKind,
@@ -24,7 +25,6 @@ use corriere_core::provider::{
 use corriere_core::{
     ConnectionId, Destination, ProducerId, RedeliveryPolicy, SessionId, SubscriptionId, TransactionId, Xid,
 };
-use corriere_broker_simulation::CrashMode;
 use corriere_tests::random::{Random, env_u64};
 
 use self::ledger::{Change, Ledger};

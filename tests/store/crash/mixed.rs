@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy};
+use corriere_broker_simulation::CrashMode;
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::message::{DUPLICATE_ID, RETAIN};
 use corriere_core::provider::{
@@ -28,7 +29,6 @@ use corriere_core::{
     ConnectionId, DeliveryMode, DestinationPattern, Message, MessageId, ProducerId, RedeliveryPolicy,
     Schedule, Selector, SessionId, SubscriptionId, TransactionId,
 };
-use corriere_broker_simulation::CrashMode;
 use corriere_tests::random::{Random, env_u64};
 
 use self::model::{EXPIRING, LIMITED, Model, Outcome, ROUTES, Reader, Route, Sent, State};

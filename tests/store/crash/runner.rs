@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use corriere_broker::machine::StepLimits;
 use corriere_broker::{BrokerConfig, ForwardRule};
+use corriere_broker_simulation::CrashMode;
 use corriere_core::internal::SelectorInternals;
 use corriere_core::{Destination, DestinationPattern, RedeliveryPolicy, Selector};
-use corriere_broker_simulation::CrashMode;
 use corriere_tests::random::Random;
 
 use crate::crash::clients::MessageSpec;

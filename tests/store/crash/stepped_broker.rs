@@ -7,10 +7,10 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 use corriere_broker::machine::{Batch, ConnectionKey, Input, Machine, RequestId, StepLimits};
 use corriere_broker::{BrokerConfig, DestinationStats};
-use corriere_core::provider::{Confirmation, Dispatch, ProviderError};
-use corriere_core::{Destination, Message, Timestamp};
 use corriere_broker_simulation::CrashMode;
 use corriere_broker_store::{Completion, StoredId};
+use corriere_core::provider::{Confirmation, Dispatch, ProviderError};
+use corriere_core::{Destination, Message, Timestamp};
 
 use crate::crash::disk::{Disk, JournalDisk, SteppedStore};
 

@@ -8,14 +8,14 @@ mod diff;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use corriere_core::id::Xid;
-use corriere_core::message::Priority;
-use corriere_core::{Destination, Message, MessageId, Timestamp};
 use corriere_broker_store::{
     Addressee, DeliveryState, EnqueueReason, LifetimeStats, PreparedTransaction, Recipient, Recovered,
     RecoveredMessage, RecoveredQueue, RecoveredSubscription, RemoveReason, ScanRange, StoreOperation,
     StoreTransaction, StoredId, SubscriptionName, group_key,
 };
+use corriere_core::id::Xid;
+use corriere_core::message::Priority;
+use corriere_core::{Destination, Message, MessageId, Timestamp};
 use corriere_tests::model::appended_copies;
 
 use crate::crash::oracle::copy_id;

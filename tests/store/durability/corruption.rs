@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use corriere_core::Destination;
 use corriere_broker_journal::OpenError;
 use corriere_broker_journal::inspect::repair;
+use corriere_core::Destination;
 
 use crate::durability::support::{RunningBroker, Shutdown, TestEnv, queue, send_text};
 

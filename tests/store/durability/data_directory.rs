@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use corriere_core::AcknowledgeMode::Auto;
 use corriere_broker_journal::OpenError;
+use corriere_core::AcknowledgeMode::Auto;
 
 use crate::durability::support::{Shutdown, TestEnv, first_deliveries, queue, send_text};
 

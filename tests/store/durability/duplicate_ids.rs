@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_broker::internal::{BrokerInternals, QueueHandleInternals};
+use corriere_broker::internal::{BrokerInternals, QueueAdminInternals};
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{Command, ProviderError, SendMessage};

@@ -2,9 +2,9 @@
 
 use std::io::ErrorKind;
 
+use corriere_broker_simulation::{Fault, Operation};
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::{JmsError, Message, SendOptions};
-use corriere_broker_simulation::{Fault, Operation};
 
 use crate::durability::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue, send_text};
 

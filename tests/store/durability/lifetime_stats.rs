@@ -1,9 +1,9 @@
 //! Tests that the cumulative message counters of a destination survive broker restarts.
 
+use corriere_broker_store::LifetimeStats;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::Cause;
 use corriere_core::{Destination, Message, Release, SendOptions};
-use corriere_broker_store::LifetimeStats;
 
 use crate::durability::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, queue, send_text};
 

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use corriere_core::AcknowledgeMode::{Auto, Client};
-use corriere_core::internal::DeliveryInternals;
 use corriere_broker_journal::OpenError;
 use corriere_broker_journal::inspect::repair;
+use corriere_core::AcknowledgeMode::{Auto, Client};
+use corriere_core::internal::DeliveryInternals;
 
 use crate::durability::support::{Shutdown, TestEnv, next, or_timeout, queue, send_text, text};
 

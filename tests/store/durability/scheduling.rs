@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{BrokerConfig, all};
+use corriere_broker_store::MemoryStore;
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::message::REPLACE_KEY;
 use corriere_core::{Clock, Destination, Message, Schedule, SendOptions, Timestamp};
-use corriere_broker_store::MemoryStore;
 
 use crate::durability::support::*;
 

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use corriere_broker::DurableSubscription;
 use corriere_broker::internal::BrokerInternals;
+use corriere_broker_journal::inspect::{dump, repair, verify};
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::Message;
 use corriere_core::id::{ConnectionId, TransactionId, Xid};
 use corriere_core::provider::{
     Command, Confirmation, ConnectOptions, Provider as _, ProviderError, SendMessage,
 };
-use corriere_broker_journal::inspect::{dump, repair, verify};
 
 use crate::durability::subscriber::{Client, Inbox, PRODUCER, create_subscriptions, prices};
 use crate::durability::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue, send_text};

@@ -7,10 +7,10 @@ use std::process::Command;
 use std::sync::Arc;
 
 use corriere_broker::{BrokerConfig, DestinationStats};
-use corriere_core::{AcknowledgeMode, Clock, Destination, Message, Session, Timestamp};
 use corriere_broker_journal::{JournalOptions, JournalStore, OpenError};
 use corriere_broker_simulation::{CrashMode, SimFileSystem};
 use corriere_broker_store::fs::{Disk, FileSystem, OpenMode};
+use corriere_core::{AcknowledgeMode, Clock, Destination, Message, Session, Timestamp};
 use corriere_tests::random::env_u64;
 use tempfile::TempDir;
 

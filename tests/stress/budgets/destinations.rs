@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
-use corriere_core::{AcknowledgeMode, Clock, Destination, DestinationKind, Message, SendOptions, Timestamp};
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_store::fs::Disk;
 use corriere_broker_store::{MessageStore, ScanRange};
+use corriere_core::{AcknowledgeMode, Clock, Destination, DestinationKind, Message, SendOptions, Timestamp};
 use corriere_tests::broker_helpers::{start_unique_broker, vm_connection};
 use corriere_tests::client_helpers::{next, or_timeout, queue};
 use stats_alloc::Region;

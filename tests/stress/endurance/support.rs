@@ -7,8 +7,8 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use corriere_broker::{Broker, BrokerConfig};
-use corriere_core::{Clock, Connection};
 use corriere_broker_store::MemoryStore;
+use corriere_core::{Clock, Connection};
 
 pub(crate) use corriere_tests::broker_helpers::*;
 pub(crate) use corriere_tests::client_helpers::or_timeout;

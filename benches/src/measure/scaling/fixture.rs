@@ -11,11 +11,11 @@ use corriere::core::{
 };
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{BrokerConfig, DestinationPolicy};
-use corriere_core::DestinationPattern;
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_sql_store::{DataSource, SqlStore, SqlStoreOptions};
 use corriere_broker_store::MessageStore;
 use corriere_broker_store::fs::Disk;
+use corriere_core::DestinationPattern;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -1,7 +1,7 @@
 //! The endpoints that read pending messages without consuming them.
 
 use corriere_broker::internal::QueueCursorInternals;
-use corriere_broker::{PendingMessage, QueueHandle};
+use corriere_broker::{PendingMessage, QueueAdmin};
 use corriere_broker_net::security::Permission;
 
 use super::operations::compile_filter;
@@ -47,7 +47,7 @@ pub(super) async fn browse_subscription(
     browse(&subscription, query).await.map(Json)
 }
 
-pub(super) async fn browse(queue: &QueueHandle, query: BrowseQuery) -> ApiResult<BrowsePage> {
+pub(super) async fn browse(queue: &QueueAdmin, query: BrowseQuery) -> ApiResult<BrowsePage> {
     let BrowseQuery { selector, cause, limit, cursor } = query;
     let limit = in_range("limit", limit.unwrap_or(50), 1..=1000)? as usize;
     let matches = compile_filter(MessageFilter { selector, cause, ..MessageFilter::default() })?;

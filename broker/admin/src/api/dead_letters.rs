@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use corriere_broker_net::security::Permission;
 use corriere_core::dead_letter::cause_group;
 use corriere_core::{Message, Value};
-use corriere_broker_net::security::Permission;
 
 use crate::context::Caller;
 use crate::error::ApiResult;

@@ -5,10 +5,10 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{DestinationStats, DestinationStatus, WaitReason};
-use corriere_core::provider::SHARED_CLIENT_ID;
-use corriere_core::{DestinationKind, Timestamp};
 use corriere_broker_net::security::{Permission, scoped_name};
 use corriere_broker_store::SubscriptionName;
+use corriere_core::provider::SHARED_CLIENT_ID;
+use corriere_core::{DestinationKind, Timestamp};
 
 use crate::body::JsonBody;
 use crate::context::{Caller, Context, missing};

@@ -8,10 +8,10 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use corriere_broker::internal::{BrokerInternals, QueueCursorInternals};
 use corriere_broker::{BranchState, DestinationStatus, DurableSubscription, QueueCursor};
-use corriere_core::Destination;
-use corriere_core::provider::{MAILBOX_TOPIC_PREFIX, SHARED_CLIENT_ID};
 use corriere_broker_net::security::Permission;
 use corriere_broker_store::StoreError;
+use corriere_core::Destination;
+use corriere_core::provider::{MAILBOX_TOPIC_PREFIX, SHARED_CLIENT_ID};
 
 use crate::context::{Caller, missing};
 use crate::error::ApiResult;

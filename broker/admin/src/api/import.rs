@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use axum::body::{Body, BodyDataStream};
 use axum::http::StatusCode;
-use corriere_broker::QueueHandle;
-use corriere_broker::internal::{BrokerInternals, QueueHandleInternals};
+use corriere_broker::QueueAdmin;
+use corriere_broker::internal::{BrokerInternals, QueueAdminInternals};
 use corriere_core::provider::SHARED_CLIENT_ID;
 use corriere_core::{AcknowledgeMode, ConsumerOptions, Destination, Message};
 use futures_util::StreamExt;
@@ -68,7 +68,7 @@ struct Importer {
     has_header: bool,
     has_end: bool,
     /// The queue or subscription into which the messages in `batch` will be imported.
-    target: Option<QueueHandle>,
+    target: Option<QueueAdmin>,
     /// The messages and their duplicate ids.
     batch: Vec<(Message, Option<Arc<str>>)>,
     /// The retained messages of the batch, and their topics.

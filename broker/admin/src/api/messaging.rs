@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
-use corriere_core::{AcknowledgeMode, ConsumerOptions, DestinationKind, Message, SendOptions};
 use corriere_broker_net::security::Permission;
+use corriere_core::{AcknowledgeMode, ConsumerOptions, DestinationKind, Message, SendOptions};
 
 use crate::body::JsonBody;
 use crate::context::Caller;

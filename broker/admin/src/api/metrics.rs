@@ -12,11 +12,11 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{BranchState, BranchStatus, BrokerStatus, DestinationStatus, DurableSubscription};
+use corriere_broker_net::tls::ServerTls;
+use corriere_broker_store::fs::{FSYNC_LATENCY, Latency};
 use corriere_core::internal::ClockInternals;
 use corriere_core::log::DROPPED_LINES;
 use corriere_core::{Clock, DiscardReason};
-use corriere_broker_net::tls::ServerTls;
-use corriere_broker_store::fs::{FSYNC_LATENCY, Latency};
 
 use super::destinations::describe;
 use crate::application::BridgeMetrics;

@@ -1,8 +1,8 @@
 //! API endpoints for the filters of MQTT sessions and for retained messages.
 
 use corriere_broker::internal::BrokerInternals;
-use corriere_core::Body;
 use corriere_broker_net::security::Permission;
+use corriere_core::Body;
 use serde::Deserialize;
 
 use crate::context::Caller;

@@ -6,12 +6,12 @@
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use corriere_broker::internal::{QueueCursorInternals, QueueHandleInternals};
-use corriere_broker::{OperationCounts, QueueHandle};
+use corriere_broker::internal::{QueueAdminInternals, QueueCursorInternals};
+use corriere_broker::{OperationCounts, QueueAdmin};
+use corriere_broker_net::security::Permission;
 use corriere_core::dead_letter::cause_group;
 use corriere_core::internal::MessageInternals;
 use corriere_core::{Body, Destination, Headers, Message};
-use corriere_broker_net::security::Permission;
 
 use crate::body::JsonBody;
 use crate::context::Caller;
@@ -51,7 +51,7 @@ pub(super) async fn purge_subscription(
 
 pub(super) async fn purge(
     caller: &Caller,
-    queue: QueueHandle,
+    queue: QueueAdmin,
     filter: MessageFilter,
 ) -> ApiResult<Json<OperationResult>> {
     caller.audit.add("filter", &filter);
@@ -188,7 +188,7 @@ fn edit(original: &Message, request: EditRequest) -> ApiResult<Message> {
 
 /// Checks that the caller has read permission on the queue if the filter has a selector or a failure cause.
 /// Without this check, a user could infer message properties from the number of matches.
-fn authorize_filter(caller: &Caller, queue: &QueueHandle, filter: &MessageFilter) -> ApiResult<()> {
+fn authorize_filter(caller: &Caller, queue: &QueueAdmin, filter: &MessageFilter) -> ApiResult<()> {
     if filter.selector.is_some() || filter.cause.is_some() {
         caller.require(Permission::Read, queue.destination())?;
     }

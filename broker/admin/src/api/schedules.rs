@@ -1,6 +1,6 @@
 //! Listing and cancelling scheduled messages.
 
-use corriere_broker::QueueHandle;
+use corriere_broker::QueueAdmin;
 use corriere_broker_net::security::Permission;
 
 use super::browse::browse;
@@ -52,7 +52,7 @@ pub(super) async fn purge_scheduled(
     purge(&caller, jobs, filter).await
 }
 
-fn scheduled(caller: &Caller, destination: &str, permission: Permission) -> ApiResult<QueueHandle> {
+fn scheduled(caller: &Caller, destination: &str, permission: Permission) -> ApiResult<QueueAdmin> {
     let destination = destination.parse()?;
     caller.require(permission, &destination)?;
     Ok(caller.broker().scheduled(&destination)?)

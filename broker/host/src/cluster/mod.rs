@@ -6,13 +6,13 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_broker_journal::JournalOptions;
+use corriere_broker_journal::replica::REPLICATION_DIRECTORY;
+use corriere_broker_store::MessageStore;
 use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::{ConfigError, ConfigErrors, Setting};
 use corriere_container::application::Error;
 use corriere_container::internal::HealthInternals;
-use corriere_broker_journal::JournalOptions;
-use corriere_broker_journal::replica::REPLICATION_DIRECTORY;
-use corriere_broker_store::MessageStore;
 
 pub(crate) use self::member::MemberHealth;
 pub use self::member::MemberState;

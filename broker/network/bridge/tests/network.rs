@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use corriere_broker_bridge::{Bridge, BridgeOptions, Peer};
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
+use corriere_broker_bridge::{Bridge, BridgeOptions, Peer};
+use corriere_broker_store::MemoryStore;
 use corriere_core::provider::{
     Capabilities, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError,
     ProviderScheme, Receipt, provider_for,
@@ -20,7 +21,6 @@ use corriere_core::{
     AcknowledgeMode, Clock, ConnectionFactory, Consumer, ConsumerOptions, Destination, DestinationKind,
     DestinationPattern, Message, SendOptions, Session,
 };
-use corriere_broker_store::MemoryStore;
 use futures_util::future::join_all;
 
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use corriere_core::{Destination, DestinationKind};
 use corriere_broker_net::mapping::parse_destination;
+use corriere_core::{Destination, DestinationKind};
 
 use crate::error::{Condition, Result};
 

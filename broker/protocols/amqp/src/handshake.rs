@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use corriere_broker_net::Client;
 use corriere_core::ConnectionId;
 use corriere_core::provider::{ConnectOptions, Password};
-use corriere_broker_net::Client;
 use fe2o3_amqp_types::performatives::{Open, Performative};
 use fe2o3_amqp_types::sasl::{SaslChallenge, SaslCode, SaslInit, SaslMechanisms, SaslOutcome, SaslResponse};
 use serde::de::DeserializeOwned;

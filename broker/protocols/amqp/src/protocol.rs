@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::provider::{ConnectOptions, DeliverySink, ProviderError};
-use corriere_core::url_option::UrlOption;
 use corriere_broker_net::{
     BrokerContext, CLOSE_LINGER, Client, LinkedProtocol, ListenOptions, Protocol, Stream, Upstream,
     WebSocketMessage, inbound_channel,
 };
+use corriere_core::provider::{ConnectOptions, DeliverySink, ProviderError};
+use corriere_core::url_option::UrlOption;
 use fe2o3_amqp_types::definitions::{self, AmqpError, ErrorCondition, Fields};
 use fe2o3_amqp_types::performatives::{ChannelMax, Close, MaxFrameSize, Open};
 use serde_amqp::Value;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
-use corriere_core::provider::{ConnectOptions, Password, ProviderError};
-use corriere_core::{ConnectionId, Destination, Message, MessageId, Selector, TransactionId};
 use corriere_broker_net::driver::{BUFFERED_BYTES_SETTING, Meter};
 use corriere_broker_net::{BrokerContext, Client, Upstream, inbound_channel, web};
+use corriere_core::provider::{ConnectOptions, Password, ProviderError};
+use corriere_core::{ConnectionId, Destination, Message, MessageId, Selector, TransactionId};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use corriere_broker_net::{Client, Inbound, Upstream, inbound_channel, shutdown_requested};
 use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::{
     Ack, AckKind, Cause, Command, ConnectOptions, Credit, Cursor, Dispatch, Event, Provider, ProviderError,
     Receipt, Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{Destination, RedeliveryOverrides, Selector, SubscriptionId};
-use corriere_broker_net::{Client, Inbound, Upstream, inbound_channel, shutdown_requested};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedReceiver;

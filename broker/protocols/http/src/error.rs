@@ -4,8 +4,8 @@ use std::fmt::Display;
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use corriere_core::provider::ProviderError;
 use corriere_broker_net::mapping::MappingError;
+use corriere_core::provider::ProviderError;
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 

@@ -4,8 +4,8 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use corriere_core::{DestinationKind, Message, Timestamp};
 use corriere_broker_net::mapping::{self, BodyType, MAX_HEADER_BYTES, MappingError};
+use corriere_core::{DestinationKind, Message, Timestamp};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::error::{Error, Result};

@@ -1,8 +1,8 @@
 //! The options of `http://` listen URLs.
 
-use corriere_core::url_option::{UrlOption, flag};
 use corriere_broker_net::web::AllowedOrigins;
 use corriere_broker_net::{ListenOptions, parse_max_frame_size};
+use corriere_core::url_option::{UrlOption, flag};
 
 /// The settings of an HTTP listener, which are parsed from its URL.
 #[derive(Clone, Debug)]

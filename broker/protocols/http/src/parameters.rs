@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
-use corriere_core::{Destination, DestinationKind};
 use corriere_broker_net::mapping::{MAX_HEADERS, MappingError, excerpt, parse_destination, parse_value};
+use corriere_core::{Destination, DestinationKind};
 use percent_encoding::percent_decode;
 
 use crate::error::{Error, Result};

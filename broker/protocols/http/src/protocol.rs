@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::{Router, middleware};
-use corriere_core::url_option::UrlOption;
 use corriere_broker_net::mapping::MAX_HEADER_BYTES;
 use corriere_broker_net::web::rejection;
 use corriere_broker_net::{
     BrokerContext, Client, LinkedProtocol, ListenOptions, Protocol, Stream, shutdown_requested,
 };
+use corriere_core::url_option::UrlOption;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use corriere_core::{Clock, Destination, Timestamp};
 use corriere_broker_net::mapping::excerpt;
+use corriere_core::{Clock, Destination, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

@@ -3,12 +3,12 @@
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
-use corriere_core::Clock;
-use corriere_core::provider::Command;
 use corriere_broker_net::driver::{self, Demand, Event, Output, Reader, Writer};
 use corriere_broker_net::{
     BrokerContext, CLOSE_LINGER, Client, Inbound, Stream, inbound_channel, shutdown_requested,
 };
+use corriere_core::Clock;
+use corriere_core::provider::Command;
 use rmqtt_codec::types::Publish;
 use rmqtt_codec::v5::{ConnectAck, ConnectAckReason, Disconnect, DisconnectReasonCode, Packet};
 use tokio::sync::mpsc::UnboundedReceiver;

@@ -1,7 +1,7 @@
 //! Errors, with the MQTT 5 reason code that reports each to the client.
 
-use corriere_core::provider::ProviderError;
 use corriere_broker_net::driver;
+use corriere_core::provider::ProviderError;
 use rmqtt_codec::error::DecodeError;
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Error>;

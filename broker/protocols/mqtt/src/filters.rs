@@ -6,8 +6,8 @@ use std::ops::Bound;
 use std::str::Split;
 use std::sync::Arc;
 
-use corriere_core::{Destination, Message, SubscriptionId};
 use corriere_broker_net::ReadAccess;
+use corriere_core::{Destination, Message, SubscriptionId};
 use rmqtt_codec::v5::QoS;
 
 use crate::link::MAILBOX;

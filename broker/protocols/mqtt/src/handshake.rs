@@ -4,12 +4,12 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_broker_net::driver::{Driver, IdleTimeout, Pending, Reader};
+use corriere_broker_net::{BrokerContext, Client, Upstream};
 use corriere_core::provider::{
     Confirmation, ConnectOptions, DeliverySink, MailboxCommand, OpenMailbox, Password,
 };
 use corriere_core::{ConnectionId, Message};
-use corriere_broker_net::driver::{Driver, IdleTimeout, Pending, Reader};
-use corriere_broker_net::{BrokerContext, Client, Upstream};
 use rmqtt_codec::types::Publish;
 use rmqtt_codec::v5::{Connect, ConnectAck, LastWill, Packet, PublishProperties};
 use tokio::time::timeout;

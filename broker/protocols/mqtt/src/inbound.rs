@@ -7,10 +7,10 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::num::NonZeroU16;
 
+use corriere_broker_net::driver::Cost;
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::{Confirmation, MAILBOX_STATE_KEY, Receipt, SendMessage};
 use corriere_core::{Destination, Value};
-use corriere_broker_net::driver::Cost;
 use rmqtt_codec::types::Publish;
 use rmqtt_codec::v5::{Packet, PublishAck, PublishAck2, PublishAck2Reason, PublishAckReason, QoS};
 

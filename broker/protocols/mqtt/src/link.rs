@@ -3,10 +3,10 @@
 use std::num::NonZeroU16;
 
 use bytes::Bytes;
-use corriere_core::SubscriptionId;
-use corriere_core::provider::{AcceptorCommand, Ack, AckKind, Command, MailboxCommand, Receipt};
 use corriere_broker_net::Upstream;
 use corriere_broker_net::driver::{Cost, Driver};
+use corriere_core::SubscriptionId;
+use corriere_core::provider::{AcceptorCommand, Ack, AckKind, Command, MailboxCommand, Receipt};
 
 /// The consumer of the session's mailbox. Shared subscriptions have higher ids.
 pub(crate) const MAILBOX: SubscriptionId = SubscriptionId(1);

@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use bytestring::ByteString;
+use corriere_broker_net::mapping::{
+    MAX_HEADERS, content_type, encode_body, property_text, visible_properties,
+};
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{GROUP_ID, RETAIN, RETAINED};
 use corriere_core::provider::MAILBOX_STATE_KEY;
 use corriere_core::{Body, DeliveryMode, Destination, Message, Properties, Timestamp, Value};
-use corriere_broker_net::mapping::{MAX_HEADERS, content_type, encode_body, property_text, visible_properties};
 use rmqtt_codec::types::Publish;
 use rmqtt_codec::v5::{PublishProperties, QoS, UserProperties};
 

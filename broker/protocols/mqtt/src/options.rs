@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use corriere_core::url_option::{UrlOption, milliseconds};
 use corriere_broker_net::{ListenOptions, parse_max_frame_size};
+use corriere_core::url_option::{UrlOption, milliseconds};
 
 /// The settings for accepting MQTT connections, parsed from the listen URL.
 #[derive(Clone, Debug)]

@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::num::{NonZeroU16, NonZeroU32};
 
 use bytes::{Buf, BufMut, Bytes};
-use corriere_core::provider::{AcceptorCommand, AckKind, Command, Dispatch};
-use corriere_core::{DiscardReason, SubscriptionId, Timestamp};
 use corriere_broker_net::driver::Writer;
 use corriere_broker_net::release_subscription;
+use corriere_core::provider::{AcceptorCommand, AckKind, Command, Dispatch};
+use corriere_core::{DiscardReason, SubscriptionId, Timestamp};
 use rmqtt_codec::v5::{Packet, PublishAck2, PublishAck2Reason, QoS};
 
 use crate::codec::Codec;

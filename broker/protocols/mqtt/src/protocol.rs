@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::url_option::UrlOption;
 use corriere_broker_net::{BrokerContext, Client, LinkedProtocol, ListenOptions, Protocol, Stream};
+use corriere_core::url_option::UrlOption;
 
 use crate::connection;
 use crate::options::{MqttOptions, URL_OPTIONS};

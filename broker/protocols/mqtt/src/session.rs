@@ -4,9 +4,9 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_broker_net::driver::{Outcome, Writer};
 use corriere_core::provider::{Event, MailboxCommand, MailboxContents, MailboxFilter, Receipt};
 use corriere_core::{Destination, DiscardReason};
-use corriere_broker_net::driver::{Outcome, Writer};
 use rmqtt_codec::v5::{
     Disconnect, DisconnectReasonCode, Packet, QoS, RetainHandling, Subscribe, SubscribeAck,
     SubscribeAckReason, SubscriptionOptions, Unsubscribe, UnsubscribeAck, UnsubscribeAckReason,

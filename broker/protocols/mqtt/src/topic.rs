@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use corriere_core::{Destination, DestinationKind};
 use corriere_broker_net::mapping::excerpt;
+use corriere_core::{Destination, DestinationKind};
 
 use crate::error::{Code, Error, Result};
 

@@ -3,11 +3,11 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use corriere_broker_net::driver::{self, Cost, Demand, Driver, Event, Outcome, Output, Pending, Writer};
+use corriere_broker_net::{BrokerContext, Client, Inbound, Stream, inbound_channel, shutdown_requested};
 use corriere_core::Clock;
 use corriere_core::internal::CauseInternals;
 use corriere_core::provider::{Cause, Confirmation, ProviderError, Receipt};
-use corriere_broker_net::driver::{self, Cost, Demand, Driver, Event, Outcome, Output, Pending, Writer};
-use corriere_broker_net::{BrokerContext, Client, Inbound, Stream, inbound_channel, shutdown_requested};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
 

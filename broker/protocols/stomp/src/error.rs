@@ -1,9 +1,9 @@
 //! The errors that the broker reports in an `ERROR` frame.
 
+use corriere_broker_net::mapping::MappingError;
 use corriere_core::provider::ProviderError;
 use corriere_core::text::Escaped;
 use corriere_core::{DestinationError, SelectorError};
-use corriere_broker_net::mapping::MappingError;
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::ConnectionId;
-use corriere_core::provider::{ConnectOptions, DeliverySink, Password};
 use corriere_broker_net::driver::{IdleTimeout, Writer};
 use corriere_broker_net::mapping::MappingError;
 use corriere_broker_net::{BrokerContext, Client, Upstream};
+use corriere_core::ConnectionId;
+use corriere_core::provider::{ConnectOptions, DeliverySink, Password};
 use tokio::time::timeout;
 
 use crate::codec::{Encoder, Version};

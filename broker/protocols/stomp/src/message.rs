@@ -1,8 +1,8 @@
 //! Converts between JMS messages and the headers and bodies of frames. The session converts destinations,
 //! because the names of temporary destinations depend on the connection.
 
-use corriere_core::{DeliveryMode, Headers, Message};
 use corriere_broker_net::mapping::{self, BodyType};
+use corriere_core::{DeliveryMode, Headers, Message};
 
 use crate::codec::{Frame, FrameBuilder};
 use crate::error::{Error, Result};

@@ -3,8 +3,8 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use corriere_core::url_option::{UrlOption, milliseconds};
 use corriere_broker_net::{ListenOptions, parse_max_frame_size};
+use corriere_core::url_option::{UrlOption, milliseconds};
 
 /// The settings for accepting STOMP connections, parsed from the listen URL.
 #[derive(Clone, Debug)]

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::url_option::UrlOption;
 use corriere_broker_net::{
     BrokerContext, Client, LinkedProtocol, ListenOptions, Protocol, Stream, WebSocketMessage,
 };
+use corriere_core::url_option::UrlOption;
 
 use crate::codec::{Encoder, first_frame};
 use crate::connection;

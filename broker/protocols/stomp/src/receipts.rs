@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
+use corriere_broker_net::driver::Outcome;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DiscardReason, SubscriptionId};
-use corriere_broker_net::driver::Outcome;
 
 use crate::codec::Encoder;
 use crate::error::{Error, Result};

@@ -1,7 +1,7 @@
 //! XMPP addresses (JIDs), and the topics that they name.
 
-use corriere_core::Destination;
 use corriere_broker_net::mapping::excerpt;
+use corriere_core::Destination;
 
 use crate::error::Rejection;
 

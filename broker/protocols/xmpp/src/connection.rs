@@ -4,9 +4,11 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
-use corriere_core::Clock;
-use corriere_broker_net::driver::{self, Demand, Driver, Event, Output, Pending, Reader, SMALL_FRAME_BYTES, Writer};
+use corriere_broker_net::driver::{
+    self, Demand, Driver, Event, Output, Pending, Reader, SMALL_FRAME_BYTES, Writer,
+};
 use corriere_broker_net::{BrokerContext, Client, Inbound, Stream, inbound_channel, shutdown_requested};
+use corriere_core::Clock;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::decoder::{Decoder, Frame};

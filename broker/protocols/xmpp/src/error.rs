@@ -1,8 +1,8 @@
 //! The errors that the broker reports to a client.
 
+use corriere_broker_net::driver;
 use corriere_core::provider::ProviderError;
 use corriere_core::text::Escaped;
-use corriere_broker_net::driver;
 
 pub(crate) type Result<T = (), E = Error> = std::result::Result<T, E>;
 

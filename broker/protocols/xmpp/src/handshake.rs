@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::BytesMut;
+use corriere_broker_net::driver::SMALL_FRAME_BYTES;
+use corriere_broker_net::{BrokerContext, Client, Upstream};
 use corriere_core::ConnectionId;
 use corriere_core::provider::{ConnectOptions, DeliverySink, Password, ProviderError};
 use corriere_core::xml::Element;
-use corriere_broker_net::driver::SMALL_FRAME_BYTES;
-use corriere_broker_net::{BrokerContext, Client, Upstream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::url_option::UrlOption;
 use corriere_broker_net::{
     BrokerContext, Client, LinkedProtocol, ListenOptions, Protocol, Stream, parse_max_frame_size,
 };
+use corriere_core::url_option::UrlOption;
 use tokio::net::TcpStream;
 
 use crate::encoder::Encoder;

@@ -3,6 +3,9 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
+use corriere_broker_net::driver::{Cost, Driver, Outcome, Writer};
+use corriere_broker_net::mapping::{encode_body, excerpt};
+use corriere_broker_net::{BrokerContext, Inbound, Upstream};
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::{
     Ack, AckKind, Command, Confirmation, Credit, Cursor, Dispatch, Event, Receipt, SendMessage, Subscribe,
@@ -10,9 +13,6 @@ use corriere_core::provider::{
 };
 use corriere_core::xml::Element;
 use corriere_core::{Body, DeliveryMode, Destination, DiscardReason, Message, SubscriptionId, Value};
-use corriere_broker_net::driver::{Cost, Driver, Outcome, Writer};
-use corriere_broker_net::mapping::{encode_body, excerpt};
-use corriere_broker_net::{BrokerContext, Inbound, Upstream};
 
 use crate::address::{Address, bare_address, is_valid_name};
 use crate::encoder::{Encoder, Entity, Envelope, describe, empty, max_escaped_bytes};

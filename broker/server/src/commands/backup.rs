@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use corriere_broker_host::config::EmbeddedBrokerConfig;
-use corriere_config::internal::DocumentInternals;
 use corriere_broker_journal::backup;
 use corriere_broker_journal::replica::store_directories;
 use corriere_broker_store::fs::{Disk, FileSystem};
+use corriere_config::internal::DocumentInternals;
 use serde_json::json;
 use ureq::http::Method;
 

@@ -7,10 +7,10 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use corriere::config::Document;
 use corriere_broker_host::config::EmbeddedBrokerConfig;
-use corriere_config::internal::DocumentInternals;
 use corriere_broker_journal::JournalOptions;
 use corriere_broker_replication::{ClusterClient, Condition, Member, MemberStatus};
 use corriere_broker_store::fs::Disk;
+use corriere_config::internal::DocumentInternals;
 use serde_json::json;
 
 use super::Incomplete;
@@ -113,7 +113,8 @@ impl Options {
                     "make {} a new cluster, and lose the messages that only other members have",
                     dir.display()
                 ))?;
-                let others = corriere_broker_replication::promote(Arc::new(Disk), JournalOptions::new(dir)).await?;
+                let others =
+                    corriere_broker_replication::promote(Arc::new(Disk), JournalOptions::new(dir)).await?;
                 let text = format!(
                     "Promoted the member. Start it now. The other former members join when their directories have \
                      been moved away: {}.",

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-use corriere_core::{Destination, Message};
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_store::fs::Disk;
 use corriere_broker_store::{Addressee, Completion, EnqueueReason, MessageStore, StoreOperation, StoredId};
+use corriere_core::{Destination, Message};
 
 use crate::support::{corriere, finish};
 

@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use corriere_core::MessageId;
 use corriere_broker_store::producers::{RecentProducers, Sequences};
+use corriere_core::MessageId;
 use hashlink::DefaultHashBuilder;
 
 use super::blocked_sends::SendRequest;

@@ -7,14 +7,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
+use corriere_broker_store::producers::sender;
+use corriere_broker_store::{Recipient, StoreOperation};
 use corriere_core::collections::LookupMap;
 use corriere_core::internal::{MessageErrorInternals, MessageInternals};
 use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, DUPLICATE_ID};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, MessageError, MessageId, Timestamp, TransactionId, Xid};
-use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
-use corriere_broker_store::producers::sender;
-use corriere_broker_store::{Recipient, StoreOperation};
 use hashlink::LinkedHashMap;
 
 use crate::config::BrokerConfig;

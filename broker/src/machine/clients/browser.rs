@@ -7,11 +7,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use corriere_broker_store::StoredId;
 use corriere_core::internal::{MessageInternals, SelectorInternals};
 use corriere_core::provider::Dispatch;
 use corriere_core::quota::Charge;
 use corriere_core::{Message, Selector, SessionId, SubscriptionId, Timestamp};
-use corriere_broker_store::StoredId;
 
 use super::credit::ExplicitCredit;
 use crate::machine::budget::{MESSAGE_COST, WorkBudget};

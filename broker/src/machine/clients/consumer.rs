@@ -15,12 +15,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use corriere_broker_store::StoredId;
 use corriere_core::internal::RedeliveryOverridesInternals;
 use corriere_core::provider::{Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subscribe};
 use corriere_core::quota::Charge;
 use corriere_core::time::Moment;
 use corriere_core::{Destination, RedeliveryPolicy, Selector, SessionId, Timestamp, TransactionId};
-use corriere_broker_store::StoredId;
 
 use super::credit::ExplicitCredit;
 use super::dispatch_marks::DispatchMarks;

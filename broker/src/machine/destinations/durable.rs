@@ -14,10 +14,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use corriere_broker_store::SubscriptionName;
 use corriere_core::nearest::nearest;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Selector, Timestamp};
-use corriere_broker_store::SubscriptionName;
 
 use super::registry::Destinations;
 use super::renames::{Renames, Swap};

@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
-use corriere_core::collections::LookupMap;
 use corriere_broker_store::EnqueueReason;
+use corriere_core::collections::LookupMap;
 
 use crate::machine::cache::RoutedMessage;
 use crate::machine::ids::{ConnectionKey, QueueKey, TopicKey};

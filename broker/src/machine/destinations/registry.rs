@@ -4,12 +4,12 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::ops::{Bound, RangeInclusive};
 use std::sync::{Arc, Weak};
 
+use corriere_broker_store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction};
 use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::internal::{DestinationInternals, DestinationRoutingInternals};
 use corriere_core::provider::{Subscribe, SubscriptionKind};
 use corriere_core::quota::{Account, Charge};
 use corriere_core::{Destination, Message, Selector, Timestamp};
-use corriere_broker_store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction};
 use hashlink::{DefaultHashBuilder, LinkedHashMap};
 
 use super::bindings::{Binding, Bindings};

@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use corriere_core::collections::LookupMap;
 use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
 use corriere_broker_store::{StoreOperation, SubscriptionName};
+use corriere_core::collections::LookupMap;
 
 use crate::machine::facts::{FactKey, Fields};
 

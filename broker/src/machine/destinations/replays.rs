@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use corriere_core::collections::LookupMap;
-use corriere_core::{Destination, Selector};
 use corriere_broker_store::StoredId;
 use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
+use corriere_core::collections::LookupMap;
+use corriere_core::{Destination, Selector};
 
 use crate::machine::cache::RoutedMessage;
 use crate::machine::facts::{FactKey, Fields};

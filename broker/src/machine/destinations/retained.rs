@@ -11,6 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
+use corriere_broker_store::producers::sender;
+use corriere_broker_store::{Addressee, EnqueueReason, Fact, RETAINED_QUEUE, StoreOperation, StoredId};
 use corriere_core::collections::LookupMap;
 use corriere_core::internal::{
     DestinationInternals, MessageErrorInternals, MessageInternals, PropertiesInternals,
@@ -18,9 +21,6 @@ use corriere_core::internal::{
 use corriere_core::message::{RETAIN, RETAINED};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, MessageError, Timestamp, Value};
-use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
-use corriere_broker_store::producers::sender;
-use corriere_broker_store::{Addressee, EnqueueReason, Fact, RETAINED_QUEUE, StoreOperation, StoredId};
 use hashlink::LinkedHashMap;
 
 use super::replays::Replay;

@@ -6,9 +6,9 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use corriere_broker_store::{RemoveReason, StoreOperation};
 use corriere_core::TransactionId;
 use corriere_core::provider::{Ack, AckKind, Cause, ProviderError};
-use corriere_broker_store::{RemoveReason, StoreOperation};
 
 use crate::machine::clients::Consumer;
 use crate::machine::continuation::OnStored;

@@ -9,14 +9,14 @@
 
 use std::sync::Arc;
 
+use corriere_broker_store::{
+    DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, SubscriptionName, group_key,
+};
 use corriere_core::dead_letter::{CLIENT_ID, SUBSCRIPTION, remove_failure};
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{Cause, ProviderError, SHARED_CLIENT_ID};
 use corriere_core::{Destination, DiscardReason, Message, Value};
-use corriere_broker_store::{
-    DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, SubscriptionName, group_key,
-};
 
 use super::routing::{check_physical, check_sendable};
 use crate::machine::admission::{Claim, Demand, DuplicateKey, Origin, Persistence};

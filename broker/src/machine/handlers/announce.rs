@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use corriere_core::provider::Subscribe;
 use corriere_broker_store::EnqueueReason;
+use corriere_core::provider::Subscribe;
 
 use super::advisory::connection_notice;
 use crate::machine::advisories::{Endpoint, EndpointKey, Notice, Subscriber, subscribed_topics};

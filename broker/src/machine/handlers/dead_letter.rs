@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
+use corriere_broker_store::{EnqueueReason, RemoveReason};
 use corriere_core::dead_letter::{Subscriber, is_returning};
 use corriere_core::internal::MessageInternals;
 use corriere_core::provider::{Cause, Confirmation, ProviderError, SubscriptionKind};
 use corriere_core::{Destination, DiscardReason, RedeliveryPolicy};
-use corriere_broker_store::{EnqueueReason, RemoveReason};
 
 use crate::machine::budget::{COPY_COST, TIMER_COST};
 use crate::machine::cache::RoutedMessage;

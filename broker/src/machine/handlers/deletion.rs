@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
+use corriere_broker_store::{StoreOperation, SubscriptionName};
 use corriere_core::collections::LookupSet;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DiscardReason, Timestamp};
-use corriere_broker_store::{StoreOperation, SubscriptionName};
 
 use super::routing::check_physical;
 use crate::machine::errors::{Expected, invalid_destination};

@@ -1,7 +1,7 @@
 //! Reports the messages that the broker drops without their being consumed or dead-lettered.
 
-use corriere_core::{Destination, DiscardReason};
 use corriere_broker_store::SubscriptionName;
+use corriere_core::{Destination, DiscardReason};
 
 use crate::machine::cache::RoutedMessage;
 use crate::machine::ids::{QueueKey, Target};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use corriere_core::DiscardReason;
 use corriere_broker_store::{EnqueueReason, RemoveReason};
+use corriere_core::DiscardReason;
 
 use crate::machine::accounts::Debit;
 use crate::machine::cache::{MessageRef, RoutedMessage, SpillState};

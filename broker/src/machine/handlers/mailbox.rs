@@ -1,7 +1,7 @@
 //! Passes commands, timers and completed writes to the mailboxes, and does what they ask of the machine.
 
-use corriere_core::provider::{Confirmation, MailboxCommand, ProviderError};
 use corriere_broker_store::EnqueueReason;
+use corriere_core::provider::{Confirmation, MailboxCommand, ProviderError};
 
 use super::reply::Reply;
 use crate::machine::continuation::MailboxWrite;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use corriere_core::Message;
 use corriere_broker_store::{StoreError, StoredId};
+use corriere_core::Message;
 
 use crate::machine::errors::Expected;
 use crate::machine::ids::{EntryKey, Position, QueueKey};

@@ -8,8 +8,8 @@
 //! A *scan* reads a page's entries back from the store. A page is scanned when a consumer or browser reaches
 //! it, or when one of its messages may have expired. Unloading and scanning never write to the store.
 
-use corriere_core::provider::Confirmation;
 use corriere_broker_store::{RecoveredMessage, StoreError};
+use corriere_core::provider::Confirmation;
 
 use crate::machine::errors::Expected;
 use crate::machine::ids::{EntryKey, PageKey, Position, QueueKey};

@@ -2,9 +2,9 @@
 //!
 //! Each is a fact. To add one, extend [`QueueSetting`] and `apply_queue_setting`, and call `change_queue_setting`.
 
+use corriere_broker_store::codec::fields::DecodeError;
 use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
-use corriere_broker_store::codec::fields::DecodeError;
 
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination};

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use corriere_broker_store::SubscriptionName;
 use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::{ProviderError, SHARED_CLIENT_ID, Subscribe};
 use corriere_core::quota::{Account, Charge, Ledger, Resource};
 use corriere_core::{Destination, Message};
-use corriere_broker_store::SubscriptionName;
 
 use crate::config::BrokerConfig;
 use crate::forwarding::ForwardRule;

@@ -6,15 +6,15 @@
 
 use std::sync::Arc;
 
-use corriere_core::Selector;
-use corriere_core::collections::LookupMap;
-use corriere_core::internal::SelectorInternals;
-use corriere_core::time::Moment;
 use corriere_broker_store::producers::split_user;
 use corriere_broker_store::{
     Fact, Hold, LifetimeStats, PageSummary, PreparedTransaction, RETAINED_QUEUE, Recipient, Recovered,
     RecoveredMessage, StoredId,
 };
+use corriere_core::Selector;
+use corriere_core::collections::LookupMap;
+use corriere_core::internal::SelectorInternals;
+use corriere_core::time::Moment;
 
 use crate::config::BrokerConfig;
 use crate::machine::admission::{DuplicateKey, RecoveredId};

@@ -1,7 +1,7 @@
 //! Renames durable subscriptions. See `destinations/renames.rs` for how a new name is stored.
 
-use corriere_core::provider::ProviderError;
 use corriere_broker_store::SubscriptionName;
+use corriere_core::provider::ProviderError;
 
 use super::subscribe::in_use;
 use crate::machine::continuation::OnStored;

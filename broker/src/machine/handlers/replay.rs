@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use corriere_broker_store::{EnqueueReason, StoreError, StoredId};
 use corriere_core::internal::{MessageInternals, SelectorInternals};
 use corriere_core::provider::{ProviderError, Subscribe};
 use corriere_core::{DeliveryMode, DiscardReason, Message, Timestamp};
-use corriere_broker_store::{EnqueueReason, StoreError, StoredId};
 
 use crate::machine::accounts::Ticket;
 use crate::machine::admission::{Demand, Limit, Origin};

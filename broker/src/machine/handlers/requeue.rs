@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use corriere_broker_store::{DeliveryState, Hold, RemoveReason, StoreOperation, StoredId};
 use corriere_core::provider::{Cause, CauseKind, Confirmation};
 use corriere_core::{Destination, DiscardReason, RedeliveryPolicy};
-use corriere_broker_store::{DeliveryState, Hold, RemoveReason, StoreOperation, StoredId};
 
 use crate::machine::budget::TIMER_COST;
 use crate::machine::continuation::OnStored;

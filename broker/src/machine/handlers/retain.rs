@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
+use corriere_broker_store::producers::sender;
+use corriere_broker_store::{StoreError, StoredId};
 use corriere_core::internal::MessageInternals;
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
 use corriere_core::{Body, Destination, DiscardReason, Message};
-use corriere_broker_store::producers::sender;
-use corriere_broker_store::{StoreError, StoredId};
 
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;

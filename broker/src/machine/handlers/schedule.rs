@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use corriere_core::{Destination, DiscardReason};
 use corriere_broker_store::{EnqueueReason, Recipient, RemoveReason, StoredId};
+use corriere_core::{Destination, DiscardReason};
 
 use crate::machine::accounts::Ticket;
 use crate::machine::admission::Origin;

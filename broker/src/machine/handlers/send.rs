@@ -11,11 +11,11 @@
 
 use std::sync::Arc;
 
+use corriere_broker_store::producers::{qualify, send_id, sender};
+use corriere_broker_store::{EnqueueReason, StoreError};
 use corriere_core::internal::MessageInternals;
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
 use corriere_core::{DiscardReason, Message, MessageId, Timestamp};
-use corriere_broker_store::producers::{qualify, send_id, sender};
-use corriere_broker_store::{EnqueueReason, StoreError};
 
 use super::routing::{check_sendable, no_destination};
 use super::transaction::rolled_back;

@@ -1,9 +1,9 @@
 //! The machine's entry point, which routes inputs to handlers and collects the effects.
 
+use corriere_broker_store::{StoreError, SubscriptionName};
 use corriere_core::provider::{AcceptorCommand, Cause, Command, Confirmation, ProviderError};
 use corriere_core::quota::Resource;
 use corriere_core::time::Moment;
-use corriere_broker_store::{StoreError, SubscriptionName};
 
 use super::reply::Reply;
 use crate::machine::accounts::Terms;

@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use corriere_broker_store::{StoreError, StoreOperation, SubscriptionName};
 use corriere_core::provider::{Cause, Event, ListedSubscription, ProviderError, Subscribe, SubscriptionKind};
 use corriere_core::quota::Resource;
 use corriere_core::{Destination, DiscardReason, Selector, SessionId, dead_letter};
-use corriere_broker_store::{StoreError, StoreOperation, SubscriptionName};
 
 use super::routing::check_physical;
 use crate::machine::clients::{Browser, Consumer};

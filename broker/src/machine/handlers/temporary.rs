@@ -7,10 +7,10 @@
 //! - A transacted send to a deleted temporary destination does not cause a rollback. As in ActiveMQ, the
 //!   transaction commits without that message.
 
+use corriere_broker_store::StoreOperation;
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Resource;
 use corriere_core::{Destination, DiscardReason, Timestamp};
-use corriere_broker_store::StoreOperation;
 
 use crate::machine::errors::{invalid_destination, missing_temporary};
 use crate::machine::ids::{ConnectionKey, QueueKey, Target};

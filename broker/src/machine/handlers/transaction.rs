@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
+use corriere_broker_store::{EnqueueReason, RemoveReason, StoreError};
 use corriere_core::internal::CauseInternals;
 use corriere_core::provider::{Cause, Confirmation, Event, ProviderError, RollbackReason};
 use corriere_core::{DiscardReason, TransactionId, Xid};
-use corriere_broker_store::{EnqueueReason, RemoveReason, StoreError};
 
 use crate::machine::admission::BlockedSend;
 use crate::machine::cache::RoutedMessage;

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use corriere_broker_store::{StoreOperation, SubscriptionName};
 use corriere_core::advisory::is_advisory_topic;
 use corriere_core::provider::{
     Ack, AckKind, Credit, Cursor, MailboxCommand, MailboxFilter, OpenMailbox, ProviderError, Subscribe,
     SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{Destination, DestinationKind, SessionId, SubscriptionId};
-use corriere_broker_store::{StoreOperation, SubscriptionName};
 
 use super::mailbox::{Filter, FilterKey, Mailbox, key_of};
 use super::wills::Will;

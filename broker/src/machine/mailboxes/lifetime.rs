@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use corriere_core::advisory::{Advisory, AdvisoryTopic};
-use corriere_core::{Destination, Message};
 use corriere_broker_store::SubscriptionName;
 use corriere_broker_store::codec::fields::DecodeError;
+use corriere_core::advisory::{Advisory, AdvisoryTopic};
+use corriere_core::{Destination, Message};
 
 use super::mailbox::{Filter, Mailbox};
 use super::{Attachment, GROUP_MARKER, MailboxStep, number_of};

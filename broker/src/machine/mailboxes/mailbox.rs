@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
 use corriere_core::provider::{MailboxContents, MailboxFilter, ProviderError};
 use corriere_core::quota::{Account, Charge, Resource};
 use corriere_core::time::Moment;
 use corriere_core::{Destination, SubscriptionId, Timestamp};
-use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
 
 use crate::machine::facts::{Fields, MailboxPart};
 use crate::machine::footprint;

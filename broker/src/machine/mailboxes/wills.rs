@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
+use corriere_broker_store::{EnqueueReason, StoreOperation, StoredId, decode_message, encode_message};
 use corriere_core::internal::MessageInternals;
 use corriere_core::message::RETAIN;
 use corriere_core::quota::Charge;
 use corriere_core::{Message, Timestamp};
-use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
-use corriere_broker_store::{EnqueueReason, StoreOperation, StoredId, decode_message, encode_message};
 
 use super::{MailboxStep, milliseconds};
 use crate::machine::accounts::Debit;

@@ -9,8 +9,8 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use corriere_core::Timestamp;
 use corriere_broker_store::{ScanRange, StoredId};
+use corriere_core::Timestamp;
 
 use crate::machine::ids::{Position, QueueKey};
 

@@ -9,11 +9,11 @@ use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_broker_store::{DeliveryState, PageSummary, Recipient, ScanRange, StoredId, group_key};
 use corriere_core::collections::LookupMap;
 use corriere_core::message::Priority;
 use corriere_core::provider::Cause;
 use corriere_core::{Message, Timestamp};
-use corriere_broker_store::{DeliveryState, PageSummary, Recipient, ScanRange, StoredId, group_key};
 
 use super::entry::{Entry, EntryState, Outgoing};
 use super::groups::{Access, Groups, Skipped};

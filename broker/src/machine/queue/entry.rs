@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_broker_store::{Attempt, DeliveryState, Hold, RecoveredMessage};
 use corriere_core::attempts::{Attempts, FailureOutcome};
 use corriere_core::internal::SelectorInternals;
 use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::time::Moment;
 use corriere_core::{Message, RedeliveryPolicy, Selector, Timestamp};
-use corriere_broker_store::{Attempt, DeliveryState, Hold, RecoveredMessage};
 
 use super::groups::{GroupHold, GroupKey};
 use crate::machine::cache::{MessageCache, MessageRef, SpillState};

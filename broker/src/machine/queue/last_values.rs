@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use corriere_broker_store::StoredId;
 use corriere_core::collections::LookupMap;
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::REPLACE_KEY;
 use corriere_core::{Message, Value};
-use corriere_broker_store::StoredId;
 
 use crate::machine::ids::Position;
 

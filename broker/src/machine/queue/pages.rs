@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use corriere_core::Timestamp;
 use corriere_broker_store::{PageSummary, RecoveredMessage, StoreError, StoredId};
+use corriere_core::Timestamp;
 
 use crate::machine::ids::{Position, QueueKey};
 use crate::machine::timers::{Timer, Timers};

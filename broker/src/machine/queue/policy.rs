@@ -6,10 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_broker_store::DeliveryState;
 use corriere_core::internal::RedeliveryOverridesInternals;
 use corriere_core::time::{Moment, Timestamp};
 use corriere_core::{Destination, RedeliveryPolicy};
-use corriere_broker_store::DeliveryState;
 
 use crate::config::BrokerConfig;
 use crate::policy::{

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_broker_store::{DeliveryState, EnqueueReason, RemoveReason, StoreOperation, StoredId};
 use corriere_core::internal::MessageInternals;
 use corriere_core::{Destination, Message, Schedule, Timestamp};
-use corriere_broker_store::{DeliveryState, EnqueueReason, RemoveReason, StoreOperation, StoredId};
 
 use super::{SchedulerStep, job};
 use crate::machine::admission::{Demand, Limit, Origin};

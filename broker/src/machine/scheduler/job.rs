@@ -3,13 +3,13 @@
 //! A job is a persistent message addressed to an internal job queue. Its expiration header holds the time of
 //! its first delivery. The original delivery mode and expiration are saved in private properties.
 
+pub(crate) use corriere_broker_store::job_id::{id, key, original_id};
 use corriere_core::internal::{MessageInternals, PropertiesInternals, ScheduleInternals};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::schedule::{
     CRON, DELAY, DELIVERIES, JOB_ID, NEXT_TIME, ORIGINAL_JOB_ID, OWNER, PERIOD, REPEAT, SUSPENDED,
 };
 use corriere_core::{DeliveryMode, Destination, Message, MessageId, Schedule, Timestamp, Value};
-pub(crate) use corriere_broker_store::job_id::{id, key, original_id};
 
 use crate::machine::ids::QueueKey;
 

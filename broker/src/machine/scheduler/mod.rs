@@ -17,11 +17,11 @@ mod suspended;
 
 use std::sync::Arc;
 
+use corriere_broker_store::StoredId;
 use corriere_core::internal::{MessageInternals, ScheduleInternals};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
 use corriere_core::{Message, Schedule, Timestamp};
-use corriere_broker_store::StoredId;
 
 use self::calendar::Calendar;
 pub(crate) use self::calendar::time_zone;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use corriere_core::Timestamp;
 use corriere_broker_store::RecoveredMessage;
+use corriere_core::Timestamp;
 
 use super::SchedulerStep;
 use crate::machine::ids::{EntryKey, QueueKey};

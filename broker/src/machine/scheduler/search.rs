@@ -1,7 +1,7 @@
 //! Finds the job with a given id, without loading its queue.
 
-use corriere_core::Destination;
 use corriere_broker_store::{Recipient, RecoveredMessage, ScanRange};
+use corriere_core::Destination;
 
 use crate::machine::ids::{EntryKey, Location};
 use crate::machine::queue::{BrowsedMessage, Queue};

@@ -8,8 +8,8 @@
 use std::mem::replace;
 use std::sync::{Arc, mpsc};
 
-use corriere_core::collections::LookupMap;
 use corriere_broker_store::{Completion, StoreError};
+use corriere_core::collections::LookupMap;
 use parking_lot::Mutex;
 
 use super::format::lsn::Lsn;

@@ -4,9 +4,9 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
-use corriere_core::panic::catch_panic_sync;
 use corriere_broker_store::fs::{FileSystem, OpenMode, fill_with_zeros};
 use corriere_broker_store::{Completion, MessageStore, StoreError, StoreOperation};
+use corriere_core::panic::catch_panic_sync;
 use thiserror::Error;
 
 use crate::backup::reader::Reader;

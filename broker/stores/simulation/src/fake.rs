@@ -5,11 +5,11 @@ use std::fmt::{self, Debug};
 use std::mem::take;
 use std::sync::Arc;
 
-use corriere_core::Message;
 use corriere_broker_store::{
     Attempt, AttemptSlot, Completion, DispatchMark, LoadCallback, MemoryStore, MessageStore, OpenedStore,
     ScanCallback, ScanRange, StoreError, StoreEvent, StoreOperation, StoreWatcher, StoredId, WriteBatch,
 };
+use corriere_core::Message;
 use parking_lot::Mutex;
 
 /// A store that records what the broker asks of it, and that a test can stall, corrupt or make panic.

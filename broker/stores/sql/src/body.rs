@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
-use corriere_core::Message;
 use corriere_broker_store::{Addressee, decode_message, encode_message, readdress};
+use corriere_core::Message;
 
 /// Returns `None` if a field is longer than 4 GiB.
 pub(super) fn encode(message: &Message, recipients: &[Addressee]) -> Option<Vec<u8>> {

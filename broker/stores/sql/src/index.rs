@@ -5,12 +5,12 @@ use std::mem::take;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use corriere_core::id::Xid;
-use corriere_core::{Destination, Message, Timestamp};
 use corriere_broker_store::{
     Addressee, Attempt, DeliveryState, EnqueueReason, Fact, Recipient, RecoveredMessage, StoreError,
     StoreOperation, StoreTransaction, StoredId, group_key, send_id,
 };
+use corriere_core::id::Xid;
+use corriere_core::{Destination, Message, Timestamp};
 
 use super::body;
 use super::changes::{Change, ChangeBuffer};

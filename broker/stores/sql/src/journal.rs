@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
-use corriere_core::message::Body;
-use corriere_core::{Destination, Message};
 use corriere_broker_journal::{AttemptsFile, JournalOptions, JournalStore};
 use corriere_broker_store::fs::Disk;
 use corriere_broker_store::{
     Addressee, Attempt, Completion, EnqueueReason, MessageStore, RemoveReason, ScanRange, ScrubStatus,
     StoreError, StoreOperation, StoredId, WriteBatch,
 };
+use corriere_core::message::Body;
+use corriere_core::{Destination, Message};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 

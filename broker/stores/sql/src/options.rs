@@ -3,8 +3,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use corriere_database::{DataSource, Dialect};
 use corriere_broker_journal::JournalOptions;
+use corriere_database::{DataSource, Dialect};
 
 use super::error::{Result, SqlStoreError};
 

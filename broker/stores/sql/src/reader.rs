@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use corriere_broker_store::{RecoveredMessage, ScanRange, StoreError, StoredId};
 use corriere_core::Message;
 use corriere_database::DataSource;
-use corriere_broker_store::{RecoveredMessage, ScanRange, StoreError, StoredId};
 
 use super::body::Body;
 use super::changes::Change;

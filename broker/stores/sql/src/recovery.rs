@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use corriere_core::{MessageId, Timestamp};
 use corriere_broker_store::{
     DeliveryState, Fact, PageSummary, PreparedTransaction, Recovered, RecoveredMessage, RecoveredQueue,
     RecoveredSubscription, StoreTransaction, StoredId,
 };
+use corriere_core::{MessageId, Timestamp};
 
 use super::changes::Change;
 use super::error::Result;

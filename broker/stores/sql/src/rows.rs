@@ -3,14 +3,14 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use corriere_core::id::Xid;
-use corriere_core::message::Priority;
-use corriere_core::{Destination, Timestamp};
 use corriere_broker_store::internal::LifetimeStatsInternals;
 use corriere_broker_store::{
     Attempt, AttemptSlot, DeliveryState, DispatchMark, Fact, LifetimeStats, Recipient, RecoveredMessage,
     RemoveReason, StoredId, SubscriptionName,
 };
+use corriere_core::id::Xid;
+use corriere_core::message::Priority;
+use corriere_core::{Destination, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::tables::Row;

@@ -7,9 +7,9 @@ use std::mem::take;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use corriere_broker_store::fs::FileId;
 use corriere_database::internal::DialectInternals;
 use corriere_database::{DataSource, Dialect};
-use corriere_broker_store::fs::FileId;
 use futures_util::TryStreamExt;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Connection, Executor, Row as _};

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::panic::catch_panic_sync;
 use corriere_broker_store::{Recovered, StoreError};
+use corriere_core::panic::catch_panic_sync;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 

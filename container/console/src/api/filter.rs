@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use corriere_container::internal::SelectionInternals;
 use corriere_container::service::condition::Condition;
-use corriere_container::service::{Counted, QueuedMessage, Selection, State};
+use corriere_container::service::{Matches, QueuedMessage, Selection, State};
 use corriere_core::Message;
 use serde::{Deserialize, Deserializer, de};
 use serde_json::Value;
@@ -189,7 +189,7 @@ impl<'a> Selected<'a> {
         Ok(viewed)
     }
 
-    pub(super) async fn count(&self) -> ApiResult<Counted> {
+    pub(super) async fn count(&self) -> ApiResult<Matches> {
         let (selection, is_complete) = self.resolve().await?;
         let mut counted = selection.count().await?;
         counted.is_complete &= is_complete;

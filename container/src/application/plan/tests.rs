@@ -6,11 +6,11 @@ use std::time::Duration;
 use corriere_broker::BrokerConfig;
 use corriere_broker_host::config::EmbeddedBrokerConfig;
 use corriere_broker_host::{broker_settings, journal_options};
+use corriere_broker_journal::JournalOptions;
 use corriere_config::internal::DocumentInternals;
 use corriere_config::schema::{KeyKind, KeySchema, Shape, TABLES, TableSchema};
 use corriere_core::client::has_bounded_extension;
 use corriere_core::internal::ConnectionFactoryInternals;
-use corriere_broker_journal::JournalOptions;
 
 use super::*;
 use crate::config::Document;

@@ -2,7 +2,7 @@
 //!
 //! Most brokers cannot delay a redelivery, so the message would stay unacknowledged in this process. That limits the number of
 //! waiting messages, and a restart forgets their delays. The row commits before the message is acknowledged. The module
-//! `due_retries` hands the message back to a worker when it is due.
+//! `stored_retry_poller` hands the message back to a worker when it is due.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};

@@ -3,6 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use corriere_core::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::actions::ActionSummary;
@@ -99,8 +100,8 @@ pub struct RunningMessage {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RecentError {
-    /// The time of the failure, in milliseconds since the Unix epoch.
-    pub at: u64,
+    /// The time of the failure.
+    pub at: Timestamp,
     /// The `JMSMessageID`.
     pub message_id: Option<String>,
     /// The delivery count, starting at 1.
@@ -168,7 +169,7 @@ impl Summarizer {
             running: running_messages(container),
             errors: errors
                 .map(|it| RecentError {
-                    at: it.at.0,
+                    at: it.at,
                     message_id: it.message_id,
                     attempt: it.attempt,
                     error: it.error,

@@ -1,9 +1,9 @@
 //! Tests of creating and recreating durable subscriptions.
 
 use corriere_broker::machine::{AdminRequest, Input, RequestId};
+use corriere_broker_store::{StoreError, SubscriptionName};
 use corriere_core::provider::{Command, Confirmation, ProviderError, Subscribe, SubscriptionKind};
 use corriere_core::{Destination, SubscriptionId};
-use corriere_broker_store::{StoreError, SubscriptionName};
 
 use super::{prices, transient};
 use crate::harness::*;

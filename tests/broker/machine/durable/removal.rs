@@ -1,7 +1,7 @@
 //! Tests of unsubscribing from durable subscriptions.
 
-use corriere_core::provider::{Command, Confirmation, ProviderError};
 use corriere_broker_store::StoreOperation;
+use corriere_core::provider::{Command, Confirmation, ProviderError};
 
 use super::{prices, unsubscribe};
 use crate::harness::*;

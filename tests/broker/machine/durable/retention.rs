@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::Input;
-use corriere_core::provider::{AckKind, Command, Confirmation, ProviderError};
 use corriere_broker_store::{StoreError, StoreOperation};
+use corriere_core::provider::{AckKind, Command, Confirmation, ProviderError};
 
 use super::{prices, transient};
 use crate::harness::*;

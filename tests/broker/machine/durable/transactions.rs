@@ -3,13 +3,13 @@
 use corriere_broker::BrokerConfig;
 use corriere_broker::internal::DestinationStatsInternals;
 use corriere_broker::machine::Machine;
-use corriere_core::provider::{Command, Confirmation, ProviderError};
-use corriere_core::{TransactionId, Xid};
 use corriere_broker_store::internal::LifetimeStatsInternals;
 use corriere_broker_store::{
     DeliveryState, LifetimeStats, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
     RecoveredSubscription, StoredId, SubscriptionName,
 };
+use corriere_core::provider::{Command, Confirmation, ProviderError};
+use corriere_core::{TransactionId, Xid};
 
 use super::{prices, transient, unsubscribe};
 use crate::harness::*;

@@ -13,13 +13,13 @@ use corriere_broker::machine::{
     QuarantinedMessage, RequestId,
 };
 use corriere_broker::{BrokerConfig, DestinationStats, OperationCounts as Managed};
-use corriere_core::provider::{Command, Confirmation, Dispatch, Event, ProviderError};
-use corriere_core::time::Moment;
-use corriere_core::{Destination, Message, RedeliveryPolicy, SessionId, SubscriptionId, Timestamp};
 use corriere_broker_store::{
     Attempt, AttemptSlot, DeliveryState, DispatchMark, EnqueueReason, Recovered, RecoveredMessage, ScanRange,
     StoreError, StoreOperation, StoredId, group_key, readdress,
 };
+use corriere_core::provider::{Command, Confirmation, Dispatch, Event, ProviderError};
+use corriere_core::time::Moment;
+use corriere_core::{Destination, Message, RedeliveryPolicy, SessionId, SubscriptionId, Timestamp};
 
 pub(crate) use self::commands::*;
 pub(crate) use super::messages::*;

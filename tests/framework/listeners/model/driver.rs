@@ -7,7 +7,7 @@ use corriere::core::{AcknowledgeMode, Clock, Consumer};
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
 use corriere_broker::Broker;
-use corriere_container::listener_container::Suspend;
+use corriere_container::internal::SuspendInternals;
 use corriere_tests::broker_helpers::vm_connection;
 use corriere_tests::client_helpers::{HANG_TIMEOUT, queue};
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::internal::BrokerInternals;
-use corriere_core::{Message, MessageId};
 use corriere_broker_net::Network;
+use corriere_core::{Message, MessageId};
 use corriere_tests::client_helpers::wait_until;
 use tokio::io::AsyncWriteExt;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
-use corriere_core::DiscardReason;
 use corriere_broker_net::Network;
+use corriere_core::DiscardReason;
 
 use crate::acceptors::clients::Peer;
 use crate::acceptors::server::Server;

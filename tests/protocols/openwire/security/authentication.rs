@@ -1,9 +1,9 @@
 use std::time::Duration;
 
-use corriere_core::{AcknowledgeMode, Message, SendOptions};
 use corriere_broker_net::security::{AuthenticationError, Security, SecurityOptions, User, Users};
 use corriere_broker_net::{Network, NetworkOptions};
 use corriere_broker_openwire::acceptor::AcceptorOptions;
+use corriere_core::{AcknowledgeMode, Message, SendOptions};
 use corriere_tests::client_helpers::{next, queue, send_text, wait_until};
 use futures_util::future::join_all;
 

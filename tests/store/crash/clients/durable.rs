@@ -1,9 +1,9 @@
 //! Client commands for durable subscriptions.
 
 use corriere_broker::machine::ConnectionKey;
+use corriere_broker_store::SubscriptionName;
 use corriere_core::RedeliveryPolicy;
 use corriere_core::provider::Command;
-use corriere_broker_store::SubscriptionName;
 
 use super::Clients;
 use crate::crash::harness::Harness;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use corriere_broker::machine::{Input, Machine};
-use corriere_core::Message;
 use corriere_broker_simulation::CrashMode;
 use corriere_broker_store::{Durability, Hold, Recipient, Recovered, ScanRange, StoreOperation, StoredId};
+use corriere_core::Message;
 
 use super::{AttemptWrite, Harness, LoadResult, SubmittedBatch, open_store};
 use crate::crash::disk::SteppedStore;

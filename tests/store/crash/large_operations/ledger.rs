@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use corriere_core::{DeliveryMode, Destination, Message, MessageId};
 use corriere_broker_simulation::CrashMode;
+use corriere_core::{DeliveryMode, Destination, Message, MessageId};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {

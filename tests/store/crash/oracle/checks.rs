@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use corriere_broker_store::{LifetimeStats, SubscriptionName};
 use corriere_core::id::Xid;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
-use corriere_broker_store::{LifetimeStats, SubscriptionName};
 
 use super::durable::{CopyKey, Definition};
 use super::message::Event;

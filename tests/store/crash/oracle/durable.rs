@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_broker::machine::RequestId;
+use corriere_broker_store::SubscriptionName;
 use corriere_core::provider::Dispatch;
 use corriere_core::{Destination, MessageId, Timestamp};
-use corriere_broker_store::SubscriptionName;
 
 use super::message::Event;
 use super::{

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{BrokerStatus, DestinationStats, DestinationStatus};
-use corriere_core::Destination;
 use corriere_broker_store::DiskUsage;
+use corriere_core::Destination;
 use serde_json::{Value, json};
 
 use super::name::{Name, Pattern};

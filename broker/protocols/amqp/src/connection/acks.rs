@@ -1,9 +1,9 @@
 //! Merges consecutive acknowledgements into one provider command. Most clients acknowledge each message in a
 //! separate frame.
 
+use corriere_broker_net::Upstream;
 use corriere_core::provider::{Ack, AckKind, Command};
 use corriere_core::{SubscriptionId, TransactionId};
-use corriere_broker_net::Upstream;
 
 #[derive(Default)]
 pub(super) struct AckBatch(Option<Ack>);

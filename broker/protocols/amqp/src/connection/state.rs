@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use corriere_core::{ProducerId, SubscriptionId};
 use corriere_broker_net::driver::{Driver, Pending};
 use corriere_broker_net::{BrokerContext, Inbound, Upstream};
+use corriere_core::{ProducerId, SubscriptionId};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::acks::AckBatch;

@@ -4,10 +4,10 @@ use std::ops::ControlFlow;
 use std::pin::pin;
 use std::time::Duration;
 
-use corriere_core::DiscardReason;
-use corriere_core::provider::Command;
 use corriere_broker_net::driver::{self, Demand, Event, Outcome, SMALL_FRAME_BYTES};
 use corriere_broker_net::{Client, shutdown_requested};
+use corriere_core::DiscardReason;
+use corriere_core::provider::Command;
 use fe2o3_amqp_types::performatives::{Close, Performative};
 use tokio::time::sleep;
 

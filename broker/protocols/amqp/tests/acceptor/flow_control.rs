@@ -1,7 +1,7 @@
 //! Link credit, session windows and multi-frame transfers.
 
-use corriere_core::quota::{Quotas, Resource};
 use corriere_broker_net::{Network, NetworkOptions};
+use corriere_core::quota::{Quotas, Resource};
 use fe2o3_amqp_types::definitions::{Handle, SenderSettleMode};
 
 use crate::support::*;

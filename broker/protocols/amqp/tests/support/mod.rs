@@ -5,12 +5,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_broker_amqp::Amqp;
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, DestinationPolicy, DestinationStats};
-use corriere_core::{Clock, ConnectionId, Destination};
+use corriere_broker_amqp::Amqp;
 use corriere_broker_net::{BrokerContext, Listener, Network};
 use corriere_broker_store::MemoryStore;
+use corriere_core::{Clock, ConnectionId, Destination};
 use fe2o3_amqp_types::definitions::{self, Handle, Role};
 use fe2o3_amqp_types::messaging::{DeliveryState, Source, Target, TargetArchetype};
 pub(crate) use fe2o3_amqp_types::performatives::*;

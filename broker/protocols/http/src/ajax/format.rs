@@ -1,8 +1,8 @@
 //! Reads the commands of a form, and writes the XML of a poll's response.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use corriere_core::{Body, Destination, DestinationKind, xml};
 use corriere_broker_net::mapping::{self, BodyType, MAX_HEADERS, MappingError};
+use corriere_core::{Body, Destination, DestinationKind, xml};
 
 use crate::error::{Error, Result};
 use crate::parameters::Parameters;

@@ -20,10 +20,10 @@ use axum::extract::RawQuery;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
-use corriere_core::internal::SelectorInternals;
-use corriere_core::{Clock, Selector};
 use corriere_broker_net::SMALL_FRAME_BYTES;
 use corriere_broker_net::driver::Meter;
+use corriere_core::internal::SelectorInternals;
+use corriere_core::{Clock, Selector};
 
 pub use self::format::fuzz_ajax;
 use self::format::{Command, Verb};

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use corriere_broker_net::driver::Meter;
 use corriere_core::provider::Dispatch;
 use corriere_core::{Clock, Destination, Selector, Timestamp};
-use corriere_broker_net::driver::Meter;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;

@@ -20,11 +20,11 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
+use corriere_broker_net::driver::Meter;
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::ProviderError;
 use corriere_core::soap::{Envelope, Fault, FaultCode, Version};
 use corriere_core::{Destination, Message, Properties, Timestamp, xml};
-use corriere_broker_net::driver::Meter;
 
 use self::request::{LEVELS, Operation};
 use self::resources::{Resources, Sink};

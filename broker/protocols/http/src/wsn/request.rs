@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use corriere_broker_net::mapping::excerpt;
 use corriere_core::soap::{Envelope, Fault, FaultCode};
 use corriere_core::xml::{self, Element};
 use corriere_core::{Destination, Timestamp};
-use corriere_broker_net::mapping::excerpt;
 use jiff::{Span, SpanRelativeTo};
 
 use super::response::{ADDRESSING, NOTIFICATION, SIMPLE_DIALECT, fault};

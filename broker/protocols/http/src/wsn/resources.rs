@@ -7,9 +7,9 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_broker_net::shutdown_requested;
 use corriere_core::internal::ClockInternals;
 use corriere_core::{Clock, Destination, Timestamp};
-use corriere_broker_net::shutdown_requested;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

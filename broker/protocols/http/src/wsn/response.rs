@@ -2,10 +2,10 @@
 
 use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use corriere_broker_net::mapping;
 use corriere_core::soap::{Fault, FaultCode, Version};
 use corriere_core::xml::{self, escape};
 use corriere_core::{Destination, Message, Timestamp};
-use corriere_broker_net::mapping;
 
 pub(super) const NOTIFICATION: &str = "http://docs.oasis-open.org/wsn/b-2";
 pub(super) const ADDRESSING: &str = "http://www.w3.org/2005/08/addressing";

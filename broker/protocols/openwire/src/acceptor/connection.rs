@@ -8,13 +8,15 @@ use std::sync::Arc;
 use corriere_activemq::dialect::Dialect;
 use corriere_activemq::link::{CommandReader, CommandWriter, LinkError, handshake};
 use corriere_activemq::{Structure, structures as wire};
+use corriere_broker_net::driver::{
+    self, Cost, Demand, Driver, Event, Outcome, Output, Pending, SMALL_FRAME_BYTES,
+};
+use corriere_broker_net::{Client, Registration, Stream, shutdown_requested};
 use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::provider::{
     AcceptorCommand, Ack, Command, Confirmation, ProviderConnection, ProviderError, Receipt,
 };
 use corriere_core::{DiscardReason, ProducerId, SessionId, SubscriptionId};
-use corriere_broker_net::driver::{self, Cost, Demand, Driver, Event, Outcome, Output, Pending, SMALL_FRAME_BYTES};
-use corriere_broker_net::{Client, Registration, Stream, shutdown_requested};
 use futures_util::FutureExt;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::sync::watch;

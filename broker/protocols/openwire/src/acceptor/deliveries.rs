@@ -11,10 +11,10 @@ use corriere_activemq::conversion::Envelope;
 use corriere_activemq::dialect::Dialect;
 use corriere_activemq::link::{CommandWriter, Outbox, OutboxItem};
 use corriere_activemq::structures as wire;
+use corriere_broker_net::driver::Budget;
 use corriere_core::internal::MessageInternals;
 use corriere_core::provider::{DeliverySink, Dispatch, Event, PREFETCH_REPORT_BYTES, ProviderError};
 use corriere_core::{Destination, MessageId, SubscriptionId, TransactionId};
-use corriere_broker_net::driver::Budget;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc::UnboundedSender;
 

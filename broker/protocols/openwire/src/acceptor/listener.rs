@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use corriere_core::provider::Provider;
 use corriere_broker_net::{BindError, Listener};
+use corriere_core::provider::Provider;
 
 use super::protocol::OpenWire;
 use super::shared::AcceptorOptions;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use corriere_activemq::extensions;
 use corriere_activemq::negotiation::WireFormatOptions;
-use corriere_core::ConnectionId;
-use corriere_core::provider::Provider;
-use corriere_core::url_option::{UrlOption, flag, milliseconds};
 use corriere_broker_net::{
     BrokerContext, Client, LinkedProtocol, ListenOptions, Protocol, Stream, parse_max_frame_size,
 };
+use corriere_core::ConnectionId;
+use corriere_core::provider::Provider;
+use corriere_core::url_option::{UrlOption, flag, milliseconds};
 
 use super::advisories::{AdvisoryPublisher, SharedTemporaries};
 use super::connection::serve;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_activemq::negotiation::WireFormatOptions;
-use corriere_core::provider::Provider;
 use corriere_broker_net::Network;
+use corriere_core::provider::Provider;
 
 use super::advisories::{AdvisoryPublisher, SharedTemporaries};
 

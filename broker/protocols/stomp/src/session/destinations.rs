@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 use std::fmt::{self, Display};
 
-use corriere_core::Destination;
-use corriere_core::DestinationKind::{self, Queue, TemporaryQueue, TemporaryTopic};
 use corriere_broker_net::Upstream;
 use corriere_broker_net::mapping::{destination_prefix, parse_destination};
+use corriere_core::Destination;
+use corriere_core::DestinationKind::{self, Queue, TemporaryQueue, TemporaryTopic};
 
 use super::limit;
 use crate::error::Result;

@@ -8,13 +8,13 @@ mod subscriptions;
 
 use std::collections::HashMap;
 
+use corriere_broker_net::driver::{Cost, Writer};
+use corriere_broker_net::mapping::excerpt;
+use corriere_broker_net::{Inbound, Network, Upstream};
 use corriere_core::provider::{
     AcceptorCommand, AckKind, Cause, Command, ProviderError, Receipt, SendMessage,
 };
 use corriere_core::{SubscriptionId, TransactionId};
-use corriere_broker_net::driver::{Cost, Writer};
-use corriere_broker_net::mapping::excerpt;
-use corriere_broker_net::{Inbound, Network, Upstream};
 
 use self::destinations::Destinations;
 use self::subscription::{Delivery, Mode, has_message_id, parse_ack_header};

@@ -1,12 +1,12 @@
 //! Translates the headers of a `SUBSCRIBE` frame into a provider subscription.
 
+use corriere_broker_net::Upstream;
+use corriere_broker_net::mapping::{MappingError, excerpt};
 use corriere_core::destination::MAXIMUM_PREFETCH;
 use corriere_core::internal::{DestinationInternals, SelectorInternals};
 use corriere_core::nearest::{did_you_mean, nearest};
 use corriere_core::provider::{Command, Credit, Cursor, Subscribe, SubscriptionKind, SubscriptionOptions};
 use corriere_core::{Destination, Selector, SubscriptionId};
-use corriere_broker_net::Upstream;
-use corriere_broker_net::mapping::{MappingError, excerpt};
 
 use super::subscription::{Mode, Subscription};
 use crate::codec::Frame;

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt::Display;
 use std::sync::Arc;
 
+use corriere_broker_net::{Upstream, abandon_subscription, release_subscription};
 use corriere_core::provider::{AcceptorCommand, Ack, AckKind, Command, Dispatch, Receipt};
 use corriere_core::{Destination, MessageId, SubscriptionId, TransactionId};
-use corriere_broker_net::{Upstream, abandon_subscription, release_subscription};
 
 /// A subscription's acknowledgement mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt;
 
-use corriere_core::internal::MessageInternals;
-use corriere_core::provider::{AckKind, Command, Dispatch, Event, Receipt};
-use corriere_core::{Destination, SubscriptionId};
 use corriere_broker_net::driver::Writer;
 use corriere_broker_net::mapping::excerpt;
 use corriere_broker_net::{Inbound, Upstream};
+use corriere_core::internal::MessageInternals;
+use corriere_core::provider::{AckKind, Command, Dispatch, Event, Receipt};
+use corriere_core::{Destination, SubscriptionId};
 
 use super::destinations::Destinations;
 use super::subscription::{Delivery, Mode, Subscription, parse_ack_header};

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use corriere_core::DestinationPattern;
 use corriere_broker_net::security::Users;
+use corriere_core::DestinationPattern;
 
 use super::USERS_FILE;
 use super::output::{array, quote};

@@ -5,8 +5,8 @@ use std::fmt::Display;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail};
-use corriere_core::DestinationPattern;
 use corriere_broker_net::security::Users;
+use corriere_core::DestinationPattern;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 

@@ -29,8 +29,8 @@ pub(crate) use self::remains::Remains;
 pub(crate) use self::scratch::Scratch;
 pub(crate) use super::error::CheckpointError;
 
-use corriere_core::panic::catch_panic_sync;
 use corriere_broker_store::fs::{DataFile, FileSystem, Lock, OpenMode};
+use corriere_core::panic::catch_panic_sync;
 
 use self::backend::Backend;
 use self::error::{io_error, is_corruption, unreadable};

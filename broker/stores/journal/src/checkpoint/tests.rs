@@ -1,15 +1,15 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use corriere_core::id::Xid;
-use corriere_core::internal::ConnectionIdInternals;
-use corriere_core::message::Priority;
-use corriere_core::{ConnectionId, Destination, Timestamp};
 use corriere_broker_simulation::{CrashMode, Fault, Operation as FileOperation, SimFileSystem};
 use corriere_broker_store::{
     Addressee, DeliveryState, EnqueueReason, Recovered, RemoveReason, StoreTransaction, StoredId,
     SubscriptionName,
 };
+use corriere_core::id::Xid;
+use corriere_core::internal::ConnectionIdInternals;
+use corriere_core::message::Priority;
+use corriere_core::{ConnectionId, Destination, Timestamp};
 
 use super::tables::META;
 use super::*;

@@ -1,14 +1,14 @@
 //! Encoding and decoding of checkpoint table values.
 
-use corriere_core::id::Xid;
-use corriere_core::internal::ConnectionIdInternals;
-use corriere_core::message::Priority;
-use corriere_core::{ConnectionId, Destination, DestinationKind, Timestamp};
 use corriere_broker_store::codec::fields::{DecodeError, FieldReader, put_u32, put_u64};
 use corriere_broker_store::internal::LifetimeStatsInternals;
 use corriere_broker_store::{
     DeliveryState, EnqueueReason, LifetimeStats, RemoveReason, StoreTransaction, StoredId, SubscriptionName,
 };
+use corriere_core::id::Xid;
+use corriere_core::internal::ConnectionIdInternals;
+use corriere_core::message::Priority;
+use corriere_core::{ConnectionId, Destination, DestinationKind, Timestamp};
 
 use super::CheckpointPosition;
 use super::rows::Digests;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use corriere_core::id::Xid;
-use corriere_core::message::Priority;
-use corriere_core::{Destination, Timestamp};
 use corriere_broker_store::{
     Addressee, DeliveryState, EnqueueReason, Fact, RemoveReason, StoreTransaction, StoredId, SubscriptionName,
 };
+use corriere_core::id::Xid;
+use corriere_core::message::Priority;
+use corriere_core::{Destination, Timestamp};
 
 use super::lsn::Lsn;
 use super::page::IndexPage;

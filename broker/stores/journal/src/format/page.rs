@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use corriere_core::Timestamp;
-use corriere_core::message::Priority;
 use corriere_broker_store::StoredId;
 use corriere_broker_store::codec::fields::{DecodeError, FieldReader, put_u32, put_u64};
+use corriere_core::Timestamp;
+use corriere_core::message::Priority;
 
 use super::lsn::Lsn;
 

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use corriere_core::Destination;
 use corriere_broker_store::codec::fields::{DecodeError, FieldReader, TooLong, put_count, put_option};
 use corriere_broker_store::codec::message::{put_destination, put_text, read_destination};
 use corriere_broker_store::{Addressee, SubscriptionName};
+use corriere_core::Destination;
 
 /// The tags that say which `JMSDestination` a recipient sees.
 const HEADER_OF_MESSAGE: u8 = 0;

@@ -3,9 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use corriere_core::id::Xid;
-use corriere_core::internal::ConnectionIdInternals;
-use corriere_core::{ConnectionId, Message, Timestamp};
 use corriere_broker_store::codec::fields::{
     DecodeError, FieldReader, TooLong, put_attributes, put_bytes, put_option, put_u32, put_u64,
 };
@@ -18,6 +15,9 @@ use corriere_broker_store::{
     Addressee, DeliveryState, EnqueueReason, Fact, RemoveReason, StoreOperation, StoreTransaction, StoredId,
     group_key, readdress,
 };
+use corriere_core::id::Xid;
+use corriere_core::internal::ConnectionIdInternals;
+use corriere_core::{ConnectionId, Message, Timestamp};
 
 use super::change::{AppendMeta, Change, LargeFile};
 use super::lsn::Lsn;

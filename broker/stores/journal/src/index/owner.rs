@@ -5,11 +5,11 @@ use std::fmt;
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
-use corriere_core::{Destination, Timestamp};
 use corriere_broker_store::{
     LifetimeStats, PageSummary, Recipient, Recovered, RecoveredMessage, RecoveredQueue,
     RecoveredSubscription, ScanRange, StoreError, StoredId, SubscriptionName,
 };
+use corriere_core::{Destination, Timestamp};
 
 use super::{Index, Reference, size_estimate};
 

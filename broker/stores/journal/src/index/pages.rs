@@ -14,10 +14,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use corriere_broker_store::{DeliveryState, Fact, PageSummary, StoreError, StoredId};
 use corriere_core::Timestamp;
 use corriere_core::collections::LookupMap;
 use corriere_core::message::Priority;
-use corriere_broker_store::{DeliveryState, Fact, PageSummary, StoreError, StoredId};
 
 use super::reader::read_page;
 use super::{Index, Operation, Reference, size_estimate};

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use corriere_core::Message;
-use corriere_core::message::Headers;
 use corriere_broker_store::codec::fields::DecodeError;
 use corriere_broker_store::fs::is_out_of_handles;
 use corriere_broker_store::{StoreError, StoredId};
+use corriere_core::Message;
+use corriere_core::message::Headers;
 
 use super::Reference;
 use crate::error::io_hint;

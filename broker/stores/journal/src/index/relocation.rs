@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use corriere_core::collections::LookupMap;
 use corriere_broker_store::{StoreError, StoredId};
+use corriere_core::collections::LookupMap;
 
 use super::{Index, Operation, Reference, Transaction};
 use crate::format::change::AppendMeta;

@@ -2,8 +2,8 @@
 
 use std::ops::RangeInclusive;
 
-use corriere_core::Destination;
 use corriere_broker_store::{StoreError, StoredId};
+use corriere_core::Destination;
 
 use super::reader::read_page;
 use super::{Index, Owner, Page, PageKey, Reference};

@@ -7,9 +7,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_broker_store::{LoadCallback, ScanCallback, ScanRange, StoreError, StoredId};
 use corriere_core::Message;
 use corriere_core::collections::LookupMap;
-use corriere_broker_store::{LoadCallback, ScanCallback, ScanRange, StoreError, StoredId};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::reader::{Decoded, Span, decode};

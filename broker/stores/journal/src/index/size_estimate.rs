@@ -1,8 +1,8 @@
 //! Estimates the size of the index in a checkpoint, including per-row overhead.
 
-use corriere_core::Destination;
 use corriere_broker_store::producers::Sequences;
 use corriere_broker_store::{Fact, StoreTransaction, SubscriptionName};
+use corriere_core::Destination;
 
 use super::{Operation, Reference};
 use crate::format::change::{AppendMeta, Change};

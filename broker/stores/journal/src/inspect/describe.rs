@@ -1,8 +1,8 @@
 //! Formatting helpers for reports and JSON dumps.
 
+use corriere_broker_store::{Fact, Hold, StoreTransaction, StoredId};
 use corriere_core::Message;
 use corriere_core::message::{Body, DeliveryMode, Value};
-use corriere_broker_store::{Fact, Hold, StoreTransaction, StoredId};
 use serde_json::{Map, Value as Json, json};
 
 use crate::index::{Owner, Reference, Snapshot};

@@ -5,9 +5,9 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
 
-use corriere_core::collections::LookupMap;
 use corriere_broker_store::StoredId;
 use corriere_broker_store::fs::FileSystem;
+use corriere_core::collections::LookupMap;
 
 use super::InspectError;
 use super::describe::format_size;

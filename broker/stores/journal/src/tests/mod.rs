@@ -8,10 +8,12 @@ mod writing;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use corriere_broker_simulation::SimFileSystem;
+use corriere_broker_store::{
+    Addressee, DeliveryState, EnqueueReason, StoreOperation, StoreTransaction, StoredId,
+};
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::{ConnectionId, Destination, Message};
-use corriere_broker_simulation::SimFileSystem;
-use corriere_broker_store::{Addressee, DeliveryState, EnqueueReason, StoreOperation, StoreTransaction, StoredId};
 
 use super::error::ScanError;
 use super::format::change::{AppendMeta, Change, Entry};

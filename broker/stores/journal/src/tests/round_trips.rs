@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use corriere_broker_store::{DeliveryState, Fact, Hold, RemoveReason, SubscriptionName, readdress};
 use corriere_core::id::Xid;
 use corriere_core::internal::{ConnectionIdInternals, MessageInternals, PropertiesInternals};
 use corriere_core::message::{
     Body, BytesBody, DeliveryMode, MapBody, ObjectBody, Priority, StreamBody, Value, set_amqp_sections,
 };
 use corriere_core::{ConnectionId, Destination, DestinationKind, Message, MessageId, Timestamp};
-use corriere_broker_store::{DeliveryState, Fact, Hold, RemoveReason, SubscriptionName, readdress};
 use proptest::option;
 use proptest::prelude::*;
 

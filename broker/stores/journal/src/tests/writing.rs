@@ -2,9 +2,9 @@
 
 use std::io;
 
-use corriere_core::internal::ConnectionIdInternals;
 use corriere_broker_simulation::{CrashMode, Fault, Operation};
 use corriere_broker_store::StoreError;
+use corriere_core::internal::ConnectionIdInternals;
 
 use super::*;
 use crate::format::change::AppendMeta;

@@ -3,7 +3,9 @@
 use std::ops::Range;
 
 use corriere_broker_store::codec::fields::TooLong;
-use corriere_broker_store::{Durability, EnqueueReason, StoreError, StoreOperation, StoreTransaction, StoredId};
+use corriere_broker_store::{
+    Durability, EnqueueReason, StoreError, StoreOperation, StoreTransaction, StoredId,
+};
 
 use crate::format::change::{Change, Entry};
 use crate::format::lsn::Lsn;

@@ -52,8 +52,12 @@ impl Dialer {
             Some(Tls { certificate, private_key, ca }) => {
                 let files =
                     TlsFiles { ca: Some(ca), certificate: Some(certificate), private_key: Some(private_key) };
-                corriere_broker_net::tls::connect(TcpStream::connect(&resolved[..]).await?, host(address), files)
-                    .await?
+                corriere_broker_net::tls::connect(
+                    TcpStream::connect(&resolved[..]).await?,
+                    host(address),
+                    files,
+                )
+                .await?
             }
             None => {
                 resolved.iter().copied().try_for_each(require_loopback).map_err(io::Error::other)?;

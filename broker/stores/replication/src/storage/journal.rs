@@ -4,13 +4,13 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use corriere_core::Message;
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_store::fs::FileSystem;
 use corriere_broker_store::{
     Completion, MessageStore, Recipient, Recovered, RecoveredMessage, ScanRange, StoreError, StoreEvent,
     StoreOperation, StoredId,
 };
+use corriere_core::Message;
 use tokio::sync::oneshot;
 
 use crate::error::Error;

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use corriere_core::{Destination, Message};
 use corriere_broker_journal::JournalStore;
 use corriere_broker_store::{
     Addressee, Completion, EnqueueReason, MessageStore, RemoveReason, StoreError, StoreOperation, StoredId,
 };
+use corriere_core::{Destination, Message};
 use futures_util::{Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, RaftLogReader};

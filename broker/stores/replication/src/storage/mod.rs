@@ -21,7 +21,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use corriere_broker_journal::JournalOptions;
-use corriere_broker_journal::replica::{JOURNAL_DIRECTORY, REPLICATION_DIRECTORY, check_format, store_directories};
+use corriere_broker_journal::replica::{
+    JOURNAL_DIRECTORY, REPLICATION_DIRECTORY, check_format, store_directories,
+};
 use corriere_broker_store::MessageStore;
 use corriere_broker_store::fs::FileSystem;
 use futures_util::TryStreamExt;

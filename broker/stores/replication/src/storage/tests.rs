@@ -1,11 +1,11 @@
 //! Tests of a node's storage, on a simulated disk.
 
-use corriere_core::{ConnectionId, Destination, Message};
 use corriere_broker_journal::inspect::repair;
 use corriere_broker_journal::replica::{MOVING_MARKER, encode_operations};
 use corriere_broker_simulation::{CrashMode, SimFileSystem};
 use corriere_broker_store::fs::OpenMode;
 use corriere_broker_store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction, StoredId};
+use corriere_core::{ConnectionId, Destination, Message};
 use openraft::storage::RaftLogStorageExt;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, StorageError};

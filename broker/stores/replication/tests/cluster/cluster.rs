@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
-use corriere_core::{Clock, RedeliveryPolicy};
 use corriere_broker_journal::JournalOptions;
 use corriere_broker_replication::{ClusterClient, ClusterStatus, Error, LinkFaults, Member, Node, Options};
 use corriere_broker_simulation::{CrashMode, SimFileSystem};
@@ -15,6 +14,7 @@ use corriere_broker_store::{
     Completion, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreWatcher,
     StoredId, WriteBatch,
 };
+use corriere_core::{Clock, RedeliveryPolicy};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 

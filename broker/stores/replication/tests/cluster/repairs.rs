@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::{AcknowledgeMode, Destination, Message, SendOptions};
 use corriere_broker_replication::Error;
 use corriere_broker_simulation::CrashMode;
+use corriere_core::{AcknowledgeMode, Destination, Message, SendOptions};
 
 use crate::cluster::{Cluster, DIRECTORY, has_partial_snapshot};
 use crate::history::Id;

@@ -5,8 +5,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use corriere_core::message::DUPLICATE_ID;
-use corriere_core::{AcknowledgeMode, Clock, ConnectionId, Destination, Message, Schedule, SendOptions};
 use corriere_broker_journal::JournalStore;
 use corriere_broker_replication::{ClusterClient, Error, Member, Node, ReplicatedStore, Tls, promote};
 use corriere_broker_simulation::{CrashMode, SimFileSystem};
@@ -15,6 +13,8 @@ use corriere_broker_store::{
     Addressee, Completion, EnqueueReason, MessageStore, RemoveReason, StoreEvent, StoreOperation,
     StoreTransaction, StoredId,
 };
+use corriere_core::message::DUPLICATE_ID;
+use corriere_core::{AcknowledgeMode, Clock, ConnectionId, Destination, Message, Schedule, SendOptions};
 
 use crate::certificates::Certificates;
 use crate::cluster::{Cluster, DIRECTORY, Machine};

@@ -9,13 +9,13 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use corriere_core::{
-    AcknowledgeMode, ConnectionFactory, Destination, JmsError, Message, SendOptions, Session,
-};
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_replication::{ClusterStatus, Role};
 use corriere_broker_store::fs::FileSystem;
 use corriere_broker_store::{MessageStore, ScanRange};
+use corriere_core::{
+    AcknowledgeMode, ConnectionFactory, Destination, JmsError, Message, SendOptions, Session,
+};
 use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;

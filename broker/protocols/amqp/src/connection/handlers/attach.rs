@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use corriere_broker_net::Upstream;
 use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::{Command, Credit, Cursor, Subscribe, SubscriptionOptions};
 use corriere_core::{Destination, DestinationKind, ProducerId, SubscriptionId};
-use corriere_broker_net::Upstream;
 use fe2o3_amqp_types::definitions::{ReceiverSettleMode, Role};
 use fe2o3_amqp_types::messaging::{DistributionMode, Source, TargetArchetype, TerminusDurability};
 use fe2o3_amqp_types::performatives::Attach;

@@ -1,7 +1,7 @@
 //! Handles the provider's confirmations of sends, commits, settlements and drain requests.
 
-use corriere_core::provider::Receipt;
 use corriere_broker_net::driver::{Cost, Outcome};
+use corriere_core::provider::Receipt;
 use futures_util::FutureExt;
 
 use crate::connection::operation::Operation;

@@ -1,7 +1,7 @@
 //! Declares, commits and rolls back transactions (AMQP 1.0, part 4).
 
-use corriere_core::provider::{AcceptorCommand, Cause, Command};
 use corriere_broker_net::driver::Cost;
+use corriere_core::provider::{AcceptorCommand, Cause, Command};
 use fe2o3_amqp_types::messaging::Outcome;
 use fe2o3_amqp_types::transaction::Declared;
 

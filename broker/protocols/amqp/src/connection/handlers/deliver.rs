@@ -2,10 +2,10 @@
 
 use std::mem::take;
 
-use corriere_core::SubscriptionId;
-use corriere_core::provider::{AcceptorCommand, Command, Event};
 use corriere_broker_net::Inbound;
 use corriere_broker_net::driver::Writer;
+use corriere_core::SubscriptionId;
+use corriere_core::provider::{AcceptorCommand, Command, Event};
 use fe2o3_amqp_types::performatives::Flow;
 
 use crate::connection::operation::Operation;

@@ -1,8 +1,8 @@
 //! Detaches links and ends sessions.
 
+use corriere_broker_net::{abandon_subscription, release_subscription};
 use corriere_core::provider::{Command, ProviderError};
 use corriere_core::{ProducerId, SubscriptionId};
-use corriere_broker_net::{abandon_subscription, release_subscription};
 use fe2o3_amqp_types::definitions::{self, Handle};
 use fe2o3_amqp_types::performatives::{Detach, End};
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use corriere_broker_net::driver::Cost;
 use corriere_core::provider::{Command, SendMessage};
 use corriere_core::{DiscardReason, Message, ProducerId};
-use corriere_broker_net::driver::Cost;
 use fe2o3_amqp_types::definitions::Role;
 use fe2o3_amqp_types::messaging::{Accepted, DeliveryState, Outcome, Rejected};
 use fe2o3_amqp_types::performatives::{Disposition, Transfer};

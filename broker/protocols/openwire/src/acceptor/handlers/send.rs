@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use corriere_activemq::conversion::{ConversionError, ConversionLimits, Inflater};
 use corriere_activemq::structures::{self as wire, JavaException};
+use corriere_broker_net::driver::{Cost, SMALL_FRAME_BYTES};
 use corriere_core::DiscardReason;
 use corriere_core::provider::{Command, SendMessage};
-use corriere_broker_net::driver::{Cost, SMALL_FRAME_BYTES};
 
 use super::{Connection, PendingAction, Rejection, Responder};
 use crate::acceptor::cpp_values::{self, Direction};

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use corriere_core::Destination;
 use corriere_broker_store::{
     Addressee, DeliveryState, EnqueueReason, LifetimeStats, Recipient, RecoveredMessage, RemoveReason,
     StoreTransaction, StoredId, SubscriptionName,
 };
+use corriere_core::Destination;
 
 use super::SEGMENT_BYTES;
 use crate::format::change::{AppendMeta, Change};

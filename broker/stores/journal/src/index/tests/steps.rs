@@ -1,10 +1,10 @@
 //! Generates random operation sequences for the model-based test of the index.
 
 use bytes::Bytes;
+use corriere_broker_store::{RemoveReason, StoreTransaction, SubscriptionName};
 use corriere_core::Destination;
 use corriere_core::id::{ConnectionId, Xid};
 use corriere_core::internal::ConnectionIdInternals;
-use corriere_broker_store::{RemoveReason, StoreTransaction, SubscriptionName};
 use proptest::prelude::*;
 
 /// One step of a randomly generated test. Ids come from small ranges, so that steps often refer to the same

@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
-use corriere_core::id::Xid;
-use corriere_core::internal::ConnectionIdInternals;
-use corriere_core::{ConnectionId, Destination, Message, MessageId, Timestamp};
 use corriere_broker_simulation::{CrashMode, SimFileSystem};
 use corriere_broker_store::fs::FileSystem;
 use corriere_broker_store::{
     Addressee, Attempt, AttemptSlot, Completion, DeliveryState, EnqueueReason, MessageStore, Recovered,
     RemoveReason, StoreOperation, StoreTransaction, StoredId,
 };
+use corriere_core::id::Xid;
+use corriere_core::internal::ConnectionIdInternals;
+use corriere_core::{ConnectionId, Destination, Message, MessageId, Timestamp};
 use serde_json::{Value as Json, json};
 
 use super::*;

@@ -1,9 +1,9 @@
 //! Tests that a full store rejects sends, uses its reserved space for other writes, and reports when space is
 //! available again.
 
-use corriere_core::internal::ConnectionIdInternals;
 use corriere_broker_simulation::{Fault, Operation};
 use corriere_broker_store::DispatchMark;
+use corriere_core::internal::ConnectionIdInternals;
 
 use super::*;
 use crate::index::SizeEstimate;

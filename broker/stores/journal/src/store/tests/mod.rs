@@ -21,13 +21,13 @@ use std::sync::mpsc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use corriere_core::id::Xid;
-use corriere_core::internal::ConnectionIdInternals;
-use corriere_core::{ConnectionId, Destination, Message, MessageId, Timestamp};
 use corriere_broker_simulation::{CrashMode, SimFileSystem};
 use corriere_broker_store::{
     Addressee, DeliveryState, EnqueueReason, RecoveredQueue, RemoveReason, StoreEvent, SubscriptionName,
 };
+use corriere_core::id::Xid;
+use corriere_core::internal::ConnectionIdInternals;
+use corriere_core::{ConnectionId, Destination, Message, MessageId, Timestamp};
 
 use super::*;
 

@@ -2,9 +2,9 @@
 
 use std::sync::Mutex;
 
-use corriere_core::Timestamp;
 use corriere_broker_store::internal::LifetimeStatsInternals;
 use corriere_broker_store::{LifetimeStats, RecoveredMessage};
+use corriere_core::Timestamp;
 
 use super::*;
 

@@ -1,8 +1,8 @@
 //! Tests that transactions take effect atomically on commit.
 
-use corriere_core::internal::ConnectionIdInternals;
 use corriere_broker_store::internal::LifetimeStatsInternals;
 use corriere_broker_store::{LifetimeStats, RecoveredMessage};
+use corriere_core::internal::ConnectionIdInternals;
 
 use super::*;
 

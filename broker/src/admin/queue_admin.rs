@@ -4,12 +4,12 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_broker_store::{LifetimeStats, Recipient};
 use corriere_core::collections::LookupSet;
 use corriere_core::error::QueueError;
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Account;
 use corriere_core::{Destination, Message};
-use corriere_broker_store::{LifetimeStats, Recipient};
 use easy_ext::ext;
 
 use super::browse::{PendingMessage, QueueCursor};
@@ -33,7 +33,7 @@ const IMPORT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// alive.
 ///
 /// Each operation covers only the messages that were in the queue when the operation started.
-/// [`QueueHandle::retry`] therefore terminates even if the retried messages are dead-lettered again. Messages
+/// [`QueueAdmin::retry`] therefore terminates even if the retried messages are dead-lettered again. Messages
 /// that are in flight or in an open transaction are reported as skipped. Paged-out bodies are loaded in small
 /// batches.
 ///
@@ -45,7 +45,7 @@ const IMPORT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// operation's future cancels the remaining work, but the current batch of up to 128 messages may still be
 /// applied.
 #[derive(Clone, Debug)]
-pub struct QueueHandle {
+pub struct QueueAdmin {
     runtime: Arc<BrokerRuntime>,
     source: Recipient,
     destination: Destination,
@@ -60,7 +60,7 @@ pub fn all(_: &Message) -> bool {
     true
 }
 
-impl QueueHandle {
+impl QueueAdmin {
     pub(crate) fn new(runtime: Arc<BrokerRuntime>, source: Recipient, destination: Destination) -> Self {
         Self { runtime, source, destination, limit: u64::MAX, ids: None, payer: None }
     }
@@ -78,7 +78,7 @@ impl QueueHandle {
     /// Returns a handle whose operations apply only to the messages with one of these ids.
     ///
     /// The broker has an index of the ids of [scheduled](crate::Broker::scheduled) messages. In any other queue, an
-    /// operation reads the messages in order, so use [`QueueHandle::with_limit`] to stop it at the last match.
+    /// operation reads the messages in order, so use [`QueueAdmin::with_limit`] to stop it at the last match.
     #[must_use]
     pub fn with_ids(self, ids: impl IntoIterator<Item = String>) -> Self {
         Self { ids: Some(ids.into_iter().collect()), ..self }
@@ -126,7 +126,7 @@ impl QueueHandle {
     ///
     /// # Errors
     /// Fails without importing anything if a message has no id. Also fails for the same reasons as
-    /// [`QueueHandle::purge`].
+    /// [`QueueAdmin::purge`].
     pub async fn import(&self, messages: Vec<Message>) -> Result<usize, QueueError> {
         self.import_with_ids(messages.into_iter().map(|message| (message, None)).collect()).await
     }
@@ -150,7 +150,7 @@ impl QueueHandle {
     /// message was parked (withheld from consumers), it becomes deliverable again.
     ///
     /// # Errors
-    /// See [`QueueHandle::purge`].
+    /// See [`QueueAdmin::purge`].
     pub async fn retry(&self, filter: impl Fn(&Message) -> bool) -> Result<OperationCounts, QueueError> {
         self.apply(AdminAction::Retry, filter).await
     }
@@ -161,7 +161,7 @@ impl QueueHandle {
     /// Each message is enqueued at the tail. Only its destination header changes.
     ///
     /// # Errors
-    /// See [`QueueHandle::purge`].
+    /// See [`QueueAdmin::purge`].
     pub async fn move_to(
         &self,
         destination: &Destination,
@@ -170,11 +170,11 @@ impl QueueHandle {
         self.apply(AdminAction::Move(destination.clone()), filter).await
     }
 
-    /// Like [`QueueHandle::move_to`], but copies the matching messages instead of moving them. In-flight
+    /// Like [`QueueAdmin::move_to`], but copies the matching messages instead of moving them. In-flight
     /// messages are copied too. The copies are subject to the broker's memory limit, as ordinary sends are.
     ///
     /// # Errors
-    /// See [`QueueHandle::purge`].
+    /// See [`QueueAdmin::purge`].
     pub async fn copy_to(
         &self,
         destination: &Destination,
@@ -183,7 +183,7 @@ impl QueueHandle {
         self.apply(AdminAction::Copy(destination.clone()), filter).await
     }
 
-    /// Stops dispatching the queue's messages until [`QueueHandle::resume`] is called, even after a restart.
+    /// Stops dispatching the queue's messages until [`QueueAdmin::resume`] is called, even after a restart.
     ///
     /// Consumers stay open and keep the messages that they have prefetched. Sends, browsing, expiry and the other
     /// operations of this handle continue to work. Pausing a paused queue does nothing.
@@ -195,10 +195,10 @@ impl QueueHandle {
         self.set_paused(true).await
     }
 
-    /// Ends a [pause](QueueHandle::pause). Does nothing if the queue is not paused.
+    /// Ends a [pause](QueueAdmin::pause). Does nothing if the queue is not paused.
     ///
     /// # Errors
-    /// See [`QueueHandle::pause`]. A full store does not cause an error.
+    /// See [`QueueAdmin::pause`]. A full store does not cause an error.
     pub async fn resume(&self) -> Result<(), QueueError> {
         self.set_paused(false).await
     }
@@ -287,15 +287,15 @@ impl QueueHandle {
     }
 }
 
-/// The methods of [`QueueHandle`] that only Corriere's own crates call.
-#[ext(QueueHandleInternals)]
-pub impl QueueHandle {
-    /// Returns a handle that charges `payer` for the destinations that [`QueueHandle::retry`] creates.
+/// The methods of [`QueueAdmin`] that only Corriere's own crates call.
+#[ext(QueueAdminInternals)]
+pub impl QueueAdmin {
+    /// Returns a handle that charges `payer` for the destinations that [`QueueAdmin::retry`] creates.
     fn with_payer(self, payer: Option<Account>) -> Self {
         Self { payer, ..self }
     }
 
-    /// Like [`QueueHandle::import`], but skips a message if its duplicate id has been imported into this queue
+    /// Like [`QueueAdmin::import`], but skips a message if its duplicate id has been imported into this queue
     /// before. A skipped message counts as imported.
     async fn import_with_ids(&self, messages: Vec<(Message, Option<Arc<str>>)>) -> Result<usize, QueueError> {
         let mut prepared = Vec::with_capacity(messages.len());
@@ -343,11 +343,11 @@ pub impl QueueHandle {
         Ok(imported)
     }
 
-    /// Like [`QueueHandle::retry`] for one browsed message, which is replaced by `edited` in the same atomic step.
+    /// Like [`QueueAdmin::retry`] for one browsed message, which is replaced by `edited` in the same atomic step.
     /// `edited` must keep the headers and the dead-letter properties of the original.
     ///
     /// # Errors
-    /// Fails if the properties of `edited` are too large. See also [`QueueHandle::purge`].
+    /// Fails if the properties of `edited` are too large. See also [`QueueAdmin::purge`].
     async fn retry_edited(
         &self,
         pending: PendingMessage,

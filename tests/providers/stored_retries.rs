@@ -280,7 +280,7 @@ async fn failures_stop_no_healthy_message_and_survive_a_kill(service: Service, c
     let running = service.start(failing_listener().set("auto_start", "false")).await;
     service.send(&running, 1..=count).await;
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "long_waits::failing_service"]).env(CHILD_CONFIG, &service.config);
+    command.args(["--exact", "stored_retries::failing_service"]).env(CHILD_CONFIG, &service.config);
     let child = KillOnDrop(command.spawn().unwrap());
     running.wait_for_count(count / 5).await;
     let early = memory_kib(&child);
