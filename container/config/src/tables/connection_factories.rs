@@ -27,7 +27,9 @@ const ALL_PREFETCH: &str = "jms.prefetchPolicy.all";
 #[non_exhaustive]
 pub struct ConnectionFactoryConfig {
     /// The broker URL, with optional query parameters: `vm://NAME` for an in-process broker, `tcp://HOST:PORT`
-    /// for Corriere or ActiveMQ, `rabbitmq://HOST:PORT` for RabbitMQ, `failover:(URL,URL)` for one of several
+    /// for Corriere or ActiveMQ, `rabbitmq://HOST:PORT` for RabbitMQ, `postgres://HOST/DATABASE`
+    /// for PostgreSQL, `kafka://HOST:PORT` for Kafka, `nats://HOST:PORT` for NATS,
+    /// `failover:(URL,URL)` for one of several
     /// brokers, `discovery:(multicast://default)` for an announced broker, or `peer://GROUP/NAME`.
     #[key(expects = "a broker URL such as \"vm://local\"", equivalent = "`spring.activemq.broker-url`")]
     pub url: Setting<String>,
