@@ -28,7 +28,9 @@ fn quickstart_finds_its_configuration_file() {
 #[test]
 fn startup_names_the_missing_configuration_file_and_so_does_an_error_that_may_follow_from_it() {
     let mut quickstart = Program::start("quickstart", [""; 0]);
-    quickstart.wait_until(|program| program.stderr().contains("do not survive a restart"));
+    quickstart.wait_until(|program| program.stderr().contains("listener started"));
+    let log = quickstart.stderr();
+    assert!(log.contains("kept in memory") && !log.contains("in-memory"), "{log}");
     assert!(quickstart.stderr().contains("there is no configuration file `/"), "{}", quickstart.stderr());
 
     let environment = [("CORRIERE__LISTENERS__ON_GREETING__CONTAINER", "from_the_file")];

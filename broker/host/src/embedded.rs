@@ -122,9 +122,7 @@ impl EmbeddedBroker {
         };
         let broker = Broker::start(name, config, store, startup.clock.clone()).map_err(BrokerError::Start)?;
         match description {
-            None => tracing::info!(
-                "broker `{name}` started with an in-memory store, so its messages do not survive a restart"
-            ),
+            None => tracing::info!("broker `{name}` started without a store"),
             Some(description) => {
                 let backlogs = broker.destinations().into_iter().filter_map(|queue| {
                     let counts = broker.counts(&queue)?;

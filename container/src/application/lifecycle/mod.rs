@@ -93,7 +93,8 @@ impl Drop for DropWarning {
     fn drop(&mut self) {
         if self.is_due && !std::thread::panicking() {
             tracing::warn!(
-                "the `Application` was dropped, which has stopped its listeners; keep it, and call `stop` at the end"
+                "the listeners have stopped, because the `Application` was dropped without `stop`; \
+                 this is expected if the program is exiting with an error"
             );
         }
     }

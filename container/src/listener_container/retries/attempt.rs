@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::{AckKind, Capability, CauseKind};
 use corriere_core::{Delivery, RedeliveryOverrides, RedeliveryPolicy};
 
@@ -100,14 +99,9 @@ pub(crate) fn describe_schedule(settings: &ContainerSettings, is_saga: bool) -> 
     };
     if policy.maximum_redeliveries != Some(0) {
         // A saga's failed message holds back only its instance, as if that were a group.
-        let delays = describe_delays(&policy.for_message(is_saga));
-        text += &delays;
+        text += &describe_delays(&policy.for_message(is_saga));
         if policy.blocks_consumer(CauseKind::Failure, is_saga) {
             text += ", while later messages wait";
-        }
-        let group_delays = describe_delays(&policy.for_message(true));
-        if group_delays != delays && settings.factory.profile().may_have(Capability::MessageGroups) {
-            text += &format!("; in a group, {group_delays}");
         }
     }
     if !is_known && !is_saga {
