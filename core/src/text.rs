@@ -39,6 +39,23 @@ pub(crate) fn sanitize(text: &str) -> String {
     }
 }
 
+/// Formats an error and its causes, separated by colons.
+#[must_use]
+pub fn error_chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        let next = error.to_string();
+        // Do not repeat a cause that the previous error already includes at the end of its message.
+        if !text.ends_with(&next) {
+            text.push_str(": ");
+            text.push_str(&next);
+        }
+        cause = error.source();
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

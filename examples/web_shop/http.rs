@@ -49,7 +49,7 @@ async fn place_order(State(shop): State<Shop>, headers: HeaderMap, Json(order): 
         Ok(true) => StatusCode::ACCEPTED,
         Ok(false) => StatusCode::CONFLICT,
         Err(error) => {
-            tracing::error!(%error, "cannot store order {}", order.id);
+            tracing::error!("cannot store order {}: {error:#}", order.id);
             StatusCode::SERVICE_UNAVAILABLE
         }
     }

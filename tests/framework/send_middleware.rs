@@ -223,7 +223,8 @@ async fn rejection_or_panic_fails_the_whole_batch_and_names_the_middleware(app: 
         let error = template.to("out").convert_and_send_batch(&[1, number]).await.unwrap_err();
         assert!(matches!(error, TemplateError::Middleware(_)), "{error:?}");
         let expected = format!("Censor` rejected the message to queue://out: {reason}");
-        assert!(error.to_string().ends_with(&expected), "{error}");
+        let error = format!("{:#}", anyhow::Error::from(error));
+        assert!(error.ends_with(&expected), "{error}");
     }
     app.assert_empty("out");
 }

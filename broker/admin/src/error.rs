@@ -34,7 +34,13 @@ pub enum StartError {
     Bind(#[from] BindError),
     /// The local address of the listening socket could not be read.
     #[error("cannot read the address of the admin socket: {0}")]
-    Socket(#[from] std::io::Error),
+    Socket(std::io::Error),
+}
+
+impl From<std::io::Error> for StartError {
+    fn from(error: std::io::Error) -> Self {
+        Self::Socket(error)
+    }
 }
 
 pub(crate) type ApiResult<T> = Result<T, ApiError>;

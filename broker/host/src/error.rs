@@ -8,6 +8,7 @@ use corriere_core::provider::ProviderError;
 
 /// Why the embedded broker could not start, has stopped or is not there. An application reports it as
 /// [`Error::Extension`].
+// thiserror does not return an `r#source` field from `source()`. The message already includes it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BrokerError {
@@ -16,14 +17,14 @@ pub enum BrokerError {
     NotConfigured,
     /// The broker failed to start.
     #[error("cannot start the embedded broker: {0}")]
-    Start(#[source] corriere_broker::StartError),
+    Start(corriere_broker::StartError),
     /// The journal could not be opened.
     #[error("{location}: cannot open the message store: {source}")]
     Store {
         /// The location of the configuration key that sets the data directory.
         location: Location,
         /// The underlying error.
-        source: Box<corriere_broker_journal::OpenError>,
+        r#source: Box<corriere_broker_journal::OpenError>,
     },
     /// The SQL message store could not be opened.
     #[cfg(feature = "sql")]
@@ -32,7 +33,7 @@ pub enum BrokerError {
         /// The location of the configuration key that sets the database URL.
         location: Location,
         /// The underlying error.
-        source: Box<corriere_broker_sql_store::SqlStoreError>,
+        r#source: Box<corriere_broker_sql_store::SqlStoreError>,
     },
     /// A listen address could not be bound.
     #[cfg(feature = "openwire")]
@@ -46,7 +47,7 @@ pub enum BrokerError {
     },
     /// The broker failed at runtime and has stopped.
     #[error("the embedded broker failed: {0}")]
-    Failed(#[source] ProviderError),
+    Failed(ProviderError),
     /// The standalone broker's member of a replicated cluster has stopped, for example because its disk is full.
     #[error("this member of the cluster has stopped: {0}")]
     MemberFailed(Box<dyn StdError + Send + Sync>),

@@ -6,6 +6,7 @@ use std::fmt;
 use corriere_core::error::{QueueError, UrlError, UrlOptionError};
 use corriere_core::id::MessageIdError;
 use corriere_core::provider::ProviderError;
+use corriere_core::text::error_chain;
 use corriere_core::{DestinationError, MessageError, SelectorError};
 use corriere_templates::send_middleware::SendMiddlewareError;
 use corriere_templates::{ConversionError, TemplateError};
@@ -78,14 +79,14 @@ pub enum Error {
     CheckOnly,
     /// The shutdown signal handlers could not be installed.
     #[error("cannot install shutdown signal handlers: {0}")]
-    Signals(#[source] std::io::Error),
+    Signals(std::io::Error),
     /// A function passed to [`ApplicationBuilder::before_listeners`](super::ApplicationBuilder::before_listeners)
     /// failed.
-    #[error("a `before_listeners` hook failed: {0}")]
-    StartupHook(#[source] Box<dyn StdError + Send + Sync>),
+    #[error("a `before_listeners` hook failed: {}", error_chain(.0.as_ref()))]
+    StartupHook(Box<dyn StdError + Send + Sync>),
     /// The service passed to [`Application::run_with`](super::Application::run_with) failed.
-    #[error("the service failed: {0}")]
-    Service(#[source] Box<dyn StdError + Send + Sync>),
+    #[error("the service failed: {}", error_chain(.0.as_ref()))]
+    Service(Box<dyn StdError + Send + Sync>),
     /// A second signal interrupted the graceful shutdown.
     #[error("shutdown interrupted by a second signal")]
     Interrupted,
@@ -149,7 +150,7 @@ impl From<SendMiddlewareError> for Error {
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{self}")?;
-        // Corriere's messages include their cause, but errors from user constructors may not.
+        // Some errors of other crates repeat their cause in their message.
         let mut previous = self.to_string();
         let mut cause = self.source();
         while let Some(error) = cause {

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use corriere_config::internal::ConfigErrorInternals;
 use corriere_core::nearest::did_you_mean_inline;
+use corriere_core::text::error_chain;
 use thiserror::Error;
 
 use crate::config::{ConfigError, misplaced_table};
@@ -124,8 +125,8 @@ pub enum BeanBuildError {
         key: String,
     },
     /// The constructor returned an error.
-    #[error("{0}")]
-    Constructor(#[source] Box<dyn StdError + Send + Sync>),
+    #[error("{}", error_chain(.0.as_ref()))]
+    Constructor(Box<dyn StdError + Send + Sync>),
     /// A panic occurred in the bean's constructor or while the bean's settings were being deserialized.
     #[error("the constructor panicked: {0}")]
     Panic(String),

@@ -5,6 +5,7 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::time::Duration;
 
+use corriere_core::text::error_chain;
 use corriere_templates::{ConversionError, TemplateError};
 use easy_ext::ext;
 
@@ -200,7 +201,7 @@ impl ListenerError {
     /// Formats the error and its causes on one line.
     #[must_use]
     pub fn chain(&self) -> String {
-        chain(self.source())
+        error_chain(self.source())
     }
 }
 
@@ -241,21 +242,6 @@ pub impl ListenerError {
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Rejection(String);
-
-fn chain(error: &dyn StdError) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let next = error.to_string();
-        // Do not repeat a cause that the previous error already includes at the end of its message.
-        if !text.ends_with(&next) {
-            text.push_str(": ");
-            text.push_str(&next);
-        }
-        cause = error.source();
-    }
-    text
-}
 
 /// Returns the disposition of the first [`ListenerError`] in the source chain of `error`. If the chain
 /// contains none, the disposition is to redeliver.
@@ -354,7 +340,7 @@ impl IntoListenerError<false> for Box<dyn StdError> {
         known
             .or_else(|other| other.downcast::<TemplateError>().map(|error| (*error).into()))
             .or_else(|other| other.downcast::<corriere_core::JmsError>().map(|error| (*error).into()))
-            .unwrap_or_else(|other| ListenerError::new(disposition_of(&*other), chain(&*other)))
+            .unwrap_or_else(|other| ListenerError::new(disposition_of(&*other), error_chain(&*other)))
     }
 }
 

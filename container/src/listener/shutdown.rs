@@ -93,7 +93,7 @@ impl ShuttingDown {
 
 impl fmt::Display for ShuttingDown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the handler stopped early: {Marker}")
+        f.write_str("the handler stopped early")
     }
 }
 

@@ -6,6 +6,7 @@ use thiserror::Error;
 use crate::beans::BeanError;
 
 /// An error from starting or controlling a listener container.
+// thiserror does not return an `r#source` field from `source()`. The message already includes it.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ContainerError {
@@ -112,7 +113,7 @@ pub enum ContainerError {
         /// The listener's id.
         listener: String,
         /// The lookup error.
-        source: BeanError,
+        r#source: BeanError,
     },
     /// The embedded broker rejected the listener's connection or consumer.
     #[error("listener `{listener}` cannot receive from the embedded broker: {reason}")]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use corriere_core::internal::SessionInternals;
 use corriere_core::panic::{catch_panic, catch_panic_sync};
 use corriere_core::provider::CauseKind;
+use corriere_core::text::error_chain;
 use corriere_core::{AcknowledgeMode, Delivery, JmsError};
 use corriere_templates::telemetry::SendObservation;
 use corriere_templates::{ConversionError, TemplateError, requests};
@@ -139,6 +140,7 @@ impl Refusal {
             session.close().await.and(sent).map_err(TemplateError::Client)
         };
         if let Err(error) = send.await {
+            let error = error_chain(&error);
             tracing::warn!(listener = listener.id, %destination, %error, "cannot report the failure to the sender of the request");
         }
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use corriere_broker::Broker;
 use corriere_broker_simulation::SimFileSystem;
 use corriere_core::panic::catch_panic;
+use corriere_core::text::error_chain;
 use corriere_core::{Clock, Destination, Message, dead_letter, identity};
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, ReceiveTimeout};
 use serde::Serialize;
@@ -57,7 +58,7 @@ impl RunningTestApp {
             self.template.convert_and_send_to(destination.clone(), value),
         )
         .await
-        .unwrap_or_else(|error| panic!("sending to `{destination}`: {error}"));
+        .unwrap_or_else(|error| panic!("sending to `{destination}`: {}", error_chain(&error)));
     }
 
     /// Sends a message without conversion and waits for the broker to confirm it.
@@ -72,7 +73,7 @@ impl RunningTestApp {
             self.template.to(destination.clone()).send(message),
         )
         .await
-        .unwrap_or_else(|error| panic!("sending to `{destination}`: {error}"));
+        .unwrap_or_else(|error| panic!("sending to `{destination}`: {}", error_chain(&error)));
     }
 
     /// Injects a failure into the application's next send to `destination`. Call this method repeatedly to

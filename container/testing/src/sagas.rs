@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use corriere_container::internal::BeansInternals;
+use corriere_core::text::error_chain;
 use corriere_sql::harness;
 use corriere_sql::saga::{SagaSnapshot, SagaState, SagaStore, Sagas};
 
@@ -30,7 +31,7 @@ impl RunningTestApp {
     async fn saga_instance<S: SagaState>(&self, key: String) -> Option<SagaSnapshot<S>> {
         let sagas =
             Sagas::new(self.idle().await.application().beans()).unwrap_or_else(|error| panic!("{error}"));
-        sagas.find(key).await.unwrap_or_else(|error| panic!("{error}"))
+        sagas.find(key).await.unwrap_or_else(|error| panic!("{}", error_chain(&error)))
     }
 
     /// Sends a batch of due timeouts and retries, and returns `false` if there was none. The listeners must be idle.

@@ -6,6 +6,7 @@ use corriere_core::cargo_feature;
 use thiserror::Error;
 
 /// An error from opening or using a database. The text never contains the password.
+// thiserror does not return an `r#source` field from `source()`. The message already includes it.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum SqlError {
@@ -28,7 +29,7 @@ pub enum SqlError {
         /// The database URL without credentials and options.
         database: String,
         /// The driver's error.
-        source: sqlx::Error,
+        r#source: sqlx::Error,
     },
     /// An earlier version of Corriere has created tables that cannot be migrated.
     #[error(

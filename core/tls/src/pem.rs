@@ -22,7 +22,13 @@ pub enum TlsError {
     },
     /// The TLS library rejected the certificate or the key.
     #[error("the certificate and private key are invalid or do not belong together: {0}")]
-    Identity(#[from] rustls::Error),
+    Identity(rustls::Error),
+}
+
+impl From<rustls::Error> for TlsError {
+    fn from(error: rustls::Error) -> Self {
+        Self::Identity(error)
+    }
 }
 
 pub fn file_error(path: &Path, reason: impl Display) -> TlsError {

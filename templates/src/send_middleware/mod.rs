@@ -96,7 +96,7 @@ impl<'a> Outgoing<'a> {
 
 /// The error of a send that a [`SendMiddleware`] has rejected. The message was not sent.
 #[derive(Debug, thiserror::Error)]
-#[error("send middleware `{middleware}` rejected the message to {destination}: {source}")]
+#[error("send middleware `{middleware}` rejected the message to {destination}")]
 #[non_exhaustive]
 pub struct SendMiddlewareError {
     /// The name of the middleware's type.

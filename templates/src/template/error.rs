@@ -3,6 +3,7 @@
 use std::error::Error as StdError;
 use std::time::Duration;
 
+use corriere_core::text::error_chain;
 use corriere_core::{Destination, JmsError, MessageError, MessageId};
 use thiserror::Error;
 
@@ -10,6 +11,7 @@ use crate::converter::ConversionError;
 use crate::send_middleware::SendMiddlewareError;
 
 /// An error from building or using a template.
+// thiserror does not return an `r#source` field from `source()`. The message already includes it.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum TemplateError {
@@ -21,13 +23,13 @@ pub enum TemplateError {
         operation: &'static str,
     },
     /// A destination name could not be resolved.
-    #[error("destination `{name}` cannot be resolved: {source}")]
+    #[error("destination `{name}` cannot be resolved: {}", error_chain(.source.as_ref()))]
     #[non_exhaustive]
     Destination {
         /// The unresolved name.
         name: String,
         /// The resolver's error.
-        source: Box<dyn StdError + Send + Sync>,
+        r#source: Box<dyn StdError + Send + Sync>,
     },
     /// Conversion between a value and a message failed.
     #[error(transparent)]
@@ -36,7 +38,7 @@ pub enum TemplateError {
     #[error(transparent)]
     Message(#[from] MessageError),
     /// A message creator, a post-processor or a session callback failed.
-    #[error("template callback failed: {0}")]
+    #[error("template callback failed")]
     Callback(#[source] Box<dyn StdError + Send + Sync>),
     /// A send middleware rejected the message.
     #[error(transparent)]
@@ -67,7 +69,7 @@ pub enum TemplateError {
     },
     /// The temporary reply queue was lost after the request was sent. The responder may still process the
     /// request. The next request creates a new queue.
-    #[error("the temporary reply queue was lost before the reply arrived: {0}")]
+    #[error("the temporary reply queue was lost before the reply arrived")]
     ReplyQueueLost(#[source] JmsError),
     /// The caller combined `reply_to` with `send_and_receive`. This is not allowed, because the template must
     /// direct the reply to its own reply queue.
@@ -83,10 +85,10 @@ pub enum TemplateError {
         /// The id of each message in the batch, or `None` if its send failed or was not attempted.
         confirmed: Vec<Option<MessageId>>,
         /// The first failure.
-        source: Box<JmsError>,
+        r#source: Box<JmsError>,
     },
     /// The database rejected the outbox row of a transactional send, or the cancellation of such a send.
-    #[error("cannot write to the outbox: {0}")]
+    #[error("cannot write to the outbox")]
     Outbox(#[source] Box<dyn StdError + Send + Sync>),
     /// The client or the broker reported an error.
     #[error(transparent)]

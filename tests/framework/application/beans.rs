@@ -245,3 +245,15 @@ async fn startup_fails_if_a_listener_has_a_reply_destination_but_returns_no_repl
     let end = ") is \"answers\"; expected no `send_to`, because the handler does not return a reply";
     assert!(errors.len() == 1 && errors[0].starts_with(&start) && errors[0].ends_with(end), "{errors:?}");
 }
+
+#[tokio::test]
+async fn anyhow_shows_the_cause_of_a_failed_startup_once() {
+    for (text, cause) in [
+        ("beans.m = { type = 'mailer', url = 'http://x' }", "invalid mail server URL"),
+        ("connection_factories.other.url = 'vm://other?zzz=1'", "unknown option"),
+    ] {
+        let error = application(text).listeners([]).start().await.unwrap_err();
+        let report = format!("{:#}", anyhow::Error::from(error));
+        assert_eq!(report.matches(cause).count(), 1, "{report}");
+    }
+}

@@ -57,3 +57,24 @@ async fn anyhow_eyre_and_boxed_errors_preserve_their_cause_chain_and_disposition
         stats.dead_lettered().times(1).delayed().times(1);
     }
 }
+
+#[test]
+fn anyhow_and_dead_letters_show_each_cause_once() {
+    use corriere::templates::TemplateError;
+
+    let cause = || Box::new(total().unwrap_err());
+    let errors: [Error; 4] = [
+        TemplateError::Callback(cause()).into(),
+        TemplateError::Outbox(cause()).into(),
+        Error::StartupHook(cause()),
+        Error::Service(TemplateError::Outbox(cause()).into()),
+    ];
+
+    for error in errors {
+        let error = anyhow::Error::from(error);
+        let text = format!("{error:#}");
+        assert!(text.ends_with(CHAIN), "{text}");
+        assert_eq!(text.matches("invalid total").count(), 1, "{text}");
+        assert_eq!(ListenerError::from(error).chain(), text);
+    }
+}

@@ -321,7 +321,7 @@ async fn work_resumes_after_an_outage_and_after_a_read_only_failover() {
         "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE datname = 'corriere'";
     database.execute("postgres", disconnect);
     for result in futures_util::future::join_all([0; 10].map(|id| shop.order(id))).await {
-        assert!(result.unwrap_err().to_string().contains("read-only"));
+        assert!(format!("{:#}", result.unwrap_err()).contains("read-only"));
     }
     let report = shop.app.health().readiness().await;
     assert_eq!(report.components["data_sources.database"].status, HealthStatus::Down, "{report:?}");

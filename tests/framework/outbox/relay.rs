@@ -9,6 +9,7 @@ use corriere_core::identity::MESSAGE_KEY;
 use corriere_core::provider::{
     Command, Confirmer, ProviderConnection, ProviderError, ProviderScheme, Receipt,
 };
+use corriere_core::text::error_chain;
 use corriere_sql::internal::OutboxInternals;
 use corriere_tests::client_helpers::wait_until;
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
@@ -24,11 +25,11 @@ pub(crate) async fn only_committed_sends_are_published<DB: Driver>(url: &str) {
     let mut transaction = pool.begin().await.unwrap();
     send().convert_and_send_in(&mut transaction, &1).await.unwrap();
     let wildcard = fixture.template.to("orders.*").convert_and_send_in(&mut transaction, &1).await;
-    assert!(wildcard.unwrap_err().to_string().contains("wildcard"));
+    assert!(error_chain(&wildcard.unwrap_err()).contains("wildcard"));
     let mut large = Message::from_text("x");
     large.set_property("padding", "x".repeat(128 * 1024)).unwrap();
     let rejected = fixture.template.to("orders").send_in(&mut transaction, &large).await;
-    assert!(rejected.unwrap_err().to_string().contains("put large values in the body"));
+    assert!(error_chain(&rejected.unwrap_err()).contains("put large values in the body"));
     transaction.rollback().await.unwrap();
     let mut transaction = pool.begin().await.unwrap();
     let key = send().convert_and_send_in(&mut transaction, &2).await.unwrap();

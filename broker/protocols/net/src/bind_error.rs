@@ -76,7 +76,6 @@ pub enum BindError {
         /// The URL, without options.
         url: String,
         /// The underlying I/O error.
-        #[source]
         error: io::Error,
     },
 }

@@ -98,7 +98,6 @@ pub enum OpenError {
         /// The checkpoint file.
         path: PathBuf,
         /// The underlying I/O error.
-        #[source]
         error: io::Error,
     },
     /// An I/O operation failed.
@@ -107,7 +106,6 @@ pub enum OpenError {
         /// The affected file or directory.
         path: PathBuf,
         /// The underlying I/O error.
-        #[source]
         error: io::Error,
     },
 }

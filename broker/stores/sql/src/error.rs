@@ -9,6 +9,7 @@ pub(super) type Result<T, E = SqlStoreError> = std::result::Result<T, E>;
 
 /// An error that prevents a [`SqlStore`](super::SqlStore) from opening, or that stops it. The text never
 /// contains the password.
+// thiserror does not return an `r#source` field from `source()`. The message already includes it.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum SqlStoreError {
@@ -40,7 +41,7 @@ pub enum SqlStoreError {
         /// The journal's directory.
         directory: PathBuf,
         /// The underlying error.
-        source: Box<dyn std::error::Error + Send + Sync>,
+        r#source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The options are invalid.
     #[error("{0}")]

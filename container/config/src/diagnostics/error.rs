@@ -13,6 +13,7 @@ use crate::destinations::UnknownDestination;
 use crate::internal::LocationInternals;
 
 /// A configuration error, with its source location.
+// thiserror does not return an `r#source` field from `source()`. The message already includes it.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ConfigError {
@@ -33,7 +34,7 @@ pub enum ConfigError {
         /// The file path.
         path: PathBuf,
         /// The underlying error.
-        source: std::io::Error,
+        r#source: std::io::Error,
     },
     /// The file is not valid UTF-8.
     #[error("{origin}: invalid UTF-8; TOML files must be UTF-8 encoded")]
@@ -221,7 +222,7 @@ pub enum ConfigError {
         /// Where the configuration refers to the unknown destination.
         location: Location,
         /// The underlying error.
-        source: UnknownDestination,
+        r#source: UnknownDestination,
     },
     /// Several listeners have the same id.
     #[error("duplicate listener id `{id}` in {}; give each listener a unique id with `id = \"…\"`", modules.join(" and "))]
@@ -275,7 +276,7 @@ pub enum ConfigError {
         /// The name of the connection factory.
         factory: String,
         /// The provider's description of the missing feature.
-        source: Box<corriere_core::provider::ProviderError>,
+        r#source: Box<corriere_core::provider::ProviderError>,
     },
     /// A connection factory URL is invalid.
     #[error("{location}: {source}{}", location.excerpt())]
@@ -284,7 +285,7 @@ pub enum ConfigError {
         /// Where the invalid URL is set in the configuration.
         location: Location,
         /// The underlying error.
-        source: Box<corriere_core::JmsError>,
+        r#source: Box<corriere_core::JmsError>,
     },
     /// A listen address of the embedded broker is invalid.
     #[error("{location}{description}{}", location.excerpt())]
@@ -302,7 +303,7 @@ pub enum ConfigError {
         /// Where the invalid destination name is set in the configuration.
         location: Location,
         /// The underlying error.
-        source: corriere_core::DestinationError,
+        r#source: corriere_core::DestinationError,
     },
     /// A bean could not be created.
     #[error("{location}: cannot create bean: {source}{}", location.excerpt())]
@@ -312,7 +313,7 @@ pub enum ConfigError {
         /// if the setting cannot be identified.
         location: Location,
         /// The underlying `BeanBuildError`.
-        source: Box<dyn StdError + Send + Sync>,
+        r#source: Box<dyn StdError + Send + Sync>,
     },
     /// Several errors were found.
     #[error("{} configuration errors:{}", .0.len(), .0.iter().map(|error| format!("\n- {error}")).collect::<String>())]

@@ -8,6 +8,7 @@ use axum::{Extension, Json};
 use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener_container::{ContainerSettings, ListenerContainer};
 use corriere_core::internal::ConnectionFactoryInternals;
+use corriere_core::text::error_chain;
 use corriere_core::{Destination, JmsError};
 use corriere_json::TypedValue;
 use corriere_templates::internal::JmsTemplateBuilderInternals;
@@ -91,7 +92,7 @@ pub(super) async fn send(
     let id = sent.map_err(|error| match error {
         TemplateError::Client(cause @ JmsError::Message(_)) => ApiError::bad_request(cause),
         TemplateError::Client(cause) => ApiError::unavailable(cause),
-        error => ApiError::bad_request(error),
+        error => ApiError::bad_request(error_chain(&error)),
     })?;
     caller.audit_as(AuditKind::Receipt, format!("sent message {id} to `{destination}`"));
     service.counter.invalidate();

@@ -101,7 +101,7 @@ pub enum InboxError {
     )]
     IdleTimeout,
     /// The database is unreachable or rejected a statement.
-    #[error("the inbox transaction failed: {0}")]
+    #[error("the inbox transaction failed")]
     Database(#[from] sqlx::Error),
 }
 

@@ -8,6 +8,7 @@ use corriere_core::Destination;
 use corriere_core::attempts::Attempts;
 use corriere_core::internal::DeliveryInternals;
 use corriere_core::provider::CauseKind;
+use corriere_core::text::error_chain;
 
 use super::call::count;
 use super::context::{SagaContext, SagaListener, SagaTarget};
@@ -53,7 +54,7 @@ impl FailedStep<'_> {
             Ok(Ok(custody)) => return custody,
             // A duplicate has succeeded since the rollback, or only the answer to the commit was lost.
             Ok(Err(InboxError::Duplicate)) => return Custody::Duplicate,
-            Ok(Err(error)) => error.to_string(),
+            Ok(Err(error)) => error_chain(&error),
             Err(elapsed) => elapsed.to_string(),
         };
         tracing::warn!(saga, key = target.key, error, "cannot record a failure in the saga's instance");

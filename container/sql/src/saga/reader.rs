@@ -46,7 +46,7 @@ pub enum SagaError {
     #[error("saga `{0}` was not started; pass its `DEFS` to `.listeners(…)`")]
     NotStarted(&'static str),
     /// The database is unavailable.
-    #[error("cannot read the saga's instance: {0}")]
+    #[error("cannot read the saga's instance")]
     Database(#[from] sqlx::Error),
     /// The stored state is not a value of the saga's type or of one of its former types.
     #[error("{0}")]

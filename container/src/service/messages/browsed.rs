@@ -7,6 +7,7 @@ use anyhow::Result;
 use async_trait::async_trait;
 use corriere_core::provider::Capability;
 use corriere_core::schedule::{JOB_ID, ORIGINAL_JOB_ID};
+use corriere_core::text::error_chain;
 use corriere_core::{
     AcknowledgeMode, ConnectionFactory, ConsumerOptions, Destination, DiscardReason, Message, Selector,
     Session,
@@ -179,7 +180,8 @@ impl Source for Scheduled {
         let wanted = if is_scan { u64::MAX } else { query.after.saturating_add(MAX_EXAMINED_MESSAGES + 1) };
         let wanted = wanted.min(MAX_SCHEDULED_MESSAGES);
         let template = JmsTemplate::builder(self.factory.clone()).build()?;
-        let scheduled = template.scheduled_up_to((&self.destination).into(), wanted.try_into()?).await?;
+        let scheduled = template.scheduled_up_to((&self.destination).into(), wanted.try_into()?).await;
+        let scheduled = scheduled.map_err(|error| anyhow::anyhow!(error_chain(&error)))?;
         template.close().await?;
         let is_truncated = scheduled.len() as u64 >= MAX_SCHEDULED_MESSAGES;
         let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
@@ -200,7 +202,8 @@ impl Source for Scheduled {
         let template = JmsTemplate::builder(self.factory.clone()).build()?;
         let mut cancelled = 0;
         for id in ids {
-            cancelled += u64::from(template.cancel_scheduled(&self.destination, id).await?);
+            let was_cancelled = template.cancel_scheduled(&self.destination, id).await;
+            cancelled += u64::from(was_cancelled.map_err(|error| anyhow::anyhow!(error_chain(&error)))?);
         }
         template.close().await?;
         Ok(cancelled)

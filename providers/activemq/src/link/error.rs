@@ -26,15 +26,15 @@ pub enum LinkError {
     NotWireFormat { found: &'static str },
     #[error("peer is not using OpenWire; this looks like {protocol}")]
     OtherProtocol { protocol: &'static str },
-    #[error("{0}")]
+    #[error(transparent)]
     Negotiation(#[from] NegotiationError),
-    #[error("{0}")]
+    #[error(transparent)]
     Frame(#[from] FrameError),
-    #[error("{0}")]
+    #[error(transparent)]
     Decode(#[from] DecodeError),
-    #[error("{0}")]
+    #[error(transparent)]
     Encode(#[from] EncodeError),
-    #[error("{0}")]
+    #[error(transparent)]
     Io(#[from] io::Error),
 }
 
