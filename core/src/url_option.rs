@@ -23,7 +23,7 @@ pub struct UrlOption<T> {
 #[non_exhaustive]
 pub enum UrlOptionError {
     /// An option is not recognised.
-    #[error("`{url}`: unknown option `{option}`{}", did_you_mean(.nearest.as_ref()))]
+    #[error("`{url}`: unknown option `{option}`{}", advice(.url, .option, *.nearest))]
     #[non_exhaustive]
     Unknown {
         /// The URL, without its options.
@@ -55,6 +55,26 @@ pub enum UrlOptionError {
         /// A description of the valid values.
         expected: &'static str,
     },
+}
+
+/// Says what to write instead of an unknown option. In ActiveMQ, the options of a `vm:` URL create
+/// and configure the broker.
+fn advice(url: &str, option: &str, nearest: Option<&str>) -> String {
+    if !url.starts_with("vm:") {
+        return did_you_mean(nearest.as_ref());
+    }
+
+    let advice = match option {
+        "broker.persistent" => "remove it, and set `persistent = false` or `data_directory` under `[broker]`",
+        "brokerConfig" => "remove it, and translate the file with `corriere migrate`",
+        "create" | "waitForStart" => "remove it, because `[broker]` starts the embedded broker",
+        "async" | "marshal" | "broker.useJmx" | "broker.useShutdownHook" => {
+            "remove it, because it applies only to Java"
+        }
+        _ if option.starts_with("broker.") => "configure the embedded broker under `[broker]`",
+        _ => return did_you_mean(nearest.as_ref()),
+    };
+    format!("; {advice}")
 }
 
 /// The methods of [`UrlOptionError`] that only Corriere's own crates call.

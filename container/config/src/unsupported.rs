@@ -43,6 +43,10 @@ pub(crate) fn advice(path: &[&str]) -> Option<&'static str> {
             "pub_sub_domain" => "give the listener a `topic` instead of a `queue`",
             _ => return None,
         },
+        ["spring"] => "use `[connection_factories.NAME]`, `[templates.NAME]` or `[listeners.NAME]`",
+        ["connection_factories", _, "broker_url" | "broker-url" | "brokerURL"] => "use `url`",
+        ["connection_factories", _, "username" | "user_name" | "userName"] => "use `user`",
+        ["data_sources", _, "username" | "user" | "password"] => "put the login in `url`",
         ["templates", _, "pub_sub_domain"] => "name the destination `topic://NAME`",
         ["templates", _, "qos_enabled" | "explicit_qos_enabled"] => {
             "remove it, because `delivery_mode`, `priority` and `time_to_live` always apply"

@@ -547,7 +547,7 @@ mod tests {
             "`vm://local`: unknown option `jms.prefetchPolicy.queuePrefech`; did you mean \
              `jms.prefetchPolicy.queuePrefetch`?"
         );
-        for option in ["broker.persistent", "jms.foo"] {
+        for option in ["zzz", "jms.foo"] {
             let error = FactoryUrl::parse(&format!("vm://local?{option}=false")).unwrap_err();
             assert_eq!(error.to_string(), format!("`vm://local`: unknown option `{option}`"));
         }

@@ -257,3 +257,21 @@ async fn anyhow_shows_the_cause_of_a_failed_startup_once() {
         assert_eq!(report.matches(cause).count(), 1, "{report}");
     }
 }
+
+#[test]
+fn error_for_a_habit_from_spring_names_the_right_form() {
+    for (text, advice) in [
+        ("beans.b.type = 'JmsTemplate'", "`[templates.b]`"),
+        ("beans.b.type = 'jms_template'", "`[templates.b]`"),
+        ("beans.b.type = 'org.apache.activemq.ActiveMQQueue'", "`[destinations.b]`"),
+        ("beans.b.type = 'CachingConnectionFactory'", "`[connection_factories.b]`"),
+        ("beans.b.type = 'DefaultJmsListenerContainerFactory'", "`[listener_containers.b]`"),
+        ("connection_factories.f.url = 'vm://localhost?broker.persistent=false'", "under `[broker]`"),
+        ("connection_factories.f.url = 'vm://localhost?create=false'", "`[broker]` starts"),
+        ("connection_factories.f.broker-url = 'vm://localhost'", "use `url`"),
+        ("spring.activemq.user = 'ann'", "`[connection_factories.NAME]`"),
+    ] {
+        let error = application(text).listeners([]).check().unwrap_err().to_string();
+        assert!(error.contains(advice), "{text}: {error}");
+    }
+}

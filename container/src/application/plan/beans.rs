@@ -190,6 +190,12 @@ impl BeanPlan {
 
     /// Adds a bean defined by `[beans.NAME]`.
     pub(crate) fn add_bean(&mut self, name: &str, table: &BeanConfig, problems: &mut ConfigErrors) {
+        if let Some(own_table) = table_of_built_in_type(&table.bean_type.value) {
+            let reason = format!("this type has its own table; use `[{own_table}.{name}]` instead");
+            problems.push(ConfigError::invalid(table.bean_type.location.clone(), reason));
+            return self.add_unknown(name, &table.location, Vec::new());
+        }
+
         let found = bean_type(&table.bean_type, "bean type", BeanType::all().collect(), problems);
         self.add_of_type(name, &table.location, found, &BeanSettings::from(&table.settings), problems);
     }
@@ -411,6 +417,27 @@ fn bean_type(
             Err(first.into_iter().chain(found).flat_map(BeanType::provided_types).collect())
         }
     }
+}
+
+/// Returns the table that defines what Spring would declare as a bean of the type `type_name`.
+/// Returns `None` if the application has its own bean type with that name.
+fn table_of_built_in_type(type_name: &str) -> Option<&'static str> {
+    if BeanType::all().any(|found| found.name == type_name) {
+        return None;
+    }
+
+    let class = type_name.rsplit(['.', ':']).next()?.replace(['_', '-'], "").to_lowercase();
+    Some(match class.as_str() {
+        "template" | "jmstemplate" | "jmsmessagingtemplate" | "rabbittemplate" | "kafkatemplate" => {
+            "templates"
+        }
+        "queue" | "topic" | "activemqqueue" | "activemqtopic" => "destinations",
+        _ if class.ends_with("connectionfactory") => "connection_factories",
+        _ if class.ends_with("messageconverter") => "message_converters",
+        _ if class.ends_with("datasource") => "data_sources",
+        _ if class.contains("listenercontainer") => "listener_containers",
+        _ => return None,
+    })
 }
 
 /// A bean in a [`ValidationReport`](super::check::ValidationReport).
