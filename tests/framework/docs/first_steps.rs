@@ -1,12 +1,12 @@
-//! Applies the configuration snippets of the README and of Getting started as their texts say, and checks where the queues
-//! then are.
+//! Applies the configuration snippets of the README, Getting started and the tutorial as those
+//! pages instruct, and checks the resulting configuration.
 
 use corriere::application::{ConfigNotice, ValidationReport};
 use corriere::config::{ConfigError, Document};
 use corriere::prelude::*;
 use corriere_config::internal::DocumentInternals;
 
-use super::snippets;
+use super::{read, snippets};
 
 #[derive(Deserialize)]
 struct Mailer {
@@ -50,7 +50,7 @@ fn each_snippet_of_the_readme_works_when_it_is_appended_to_the_file() {
     let file = additions.remove(0);
     assert_eq!(place_of_queues(&file), "memory");
     let places: Vec<_> = additions.iter().map(|lines| place_of_queues(&format!("{file}{lines}"))).collect();
-    assert_eq!(places, ["kafka", "journal"]);
+    assert_eq!(places, ["journal", "kafka"]);
 }
 
 #[test]
@@ -58,6 +58,25 @@ fn each_snippet_of_getting_started_works_as_the_whole_file() {
     let files = configuration_snippets("docs/guide/getting-started.md");
     let places: Vec<_> = files.iter().map(|file| place_of_queues(file)).collect();
     assert_eq!(places, ["kafka", "tcp", "journal"]);
+}
+
+/// The tutorial's reader either keeps the file from Getting started, or starts a new file with a
+/// setting from the tutorial's table. The tutorial's snippets are then appended to that file.
+#[test]
+fn following_getting_started_and_then_the_tutorial_gives_a_valid_configuration() {
+    let tutorial = read("docs/guide/tutorial.md");
+    let rows = tutorial.lines().filter(|line| line.starts_with('|') && line.contains(" = "));
+    let new_files: Vec<_> = rows.map(|row| row.rsplit('`').nth(1).unwrap().to_owned()).collect();
+    assert!(!new_files.is_empty(), "the tutorial has no table of brokers");
+
+    let kept_files = configuration_snippets("docs/guide/getting-started.md");
+    let additions = configuration_snippets("docs/guide/tutorial.md").concat();
+
+    for start in kept_files.iter().chain(&new_files) {
+        let file = format!("{start}\n{additions}");
+        let document = Document::from_text("config.toml", &file).unwrap();
+        document.read(&["on_order", "on_email"]).unwrap_or_else(|error| panic!("{error}\n{file}"));
+    }
 }
 
 #[test]
