@@ -9,10 +9,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::display;
 
-/// A worker that must wait longer for a limit releases its messages, where that costs nothing.
+/// The longest wait for a limit during which a worker always keeps its prefetched messages.
+///
+/// A worker that must wait longer returns those messages to the broker, provided that returning them costs nothing.
 pub(crate) const MAX_SHORT_HOLD: Duration = Duration::from_secs(5);
 
-/// What keeps a listener from starting more messages, and until when.
+/// Describes what keeps a listener from starting more messages, and until when.
+///
+/// A *hold* can be intended, such as a pause or a rate limit. It can also be a fault, such as a lost connection.
 ///
 /// ```
 /// use corriere::Application;
@@ -30,14 +34,16 @@ pub(crate) const MAX_SHORT_HOLD: Duration = Duration::from_secs(5);
 pub struct Hold {
     /// The kind of the hold.
     pub reason: HoldReason,
-    /// A sentence for an operator, which names the message, the error or the setting.
+    /// A description for an operator. It names the message, the error or the setting that causes the hold.
     pub description: String,
-    /// The wall-clock time at which a pause has begun. `None` for the other reasons.
+    /// The wall-clock time at which the listener was paused, or `None` if the hold is not a pause.
     #[serde(default)]
     pub since: Option<Timestamp>,
     /// The wall-clock time at which the listener continues, or `None` if that is unknown.
     pub until: Option<Timestamp>,
-    /// Whether the hold degrades the listener's health. A pause, a limit and a short wait for a retry do not.
+    /// Whether the hold degrades the listener's health.
+    ///
+    /// This is `false` for a pause, for a limit and for a short wait for a retry.
     pub is_fault: bool,
 }
 
@@ -54,21 +60,23 @@ pub enum HoldReason {
     CircuitBreaker,
     /// The handler has returned [`rate_limited`](crate::listener::ListenerError::rate_limited).
     RateLimited,
-    /// The listener waits for its `rate_limit`.
+    /// The listener has reached its configured `rate_limit`, and waits until it may start another message.
     RateLimitReached,
-    /// The listener waits for its `shared_concurrency`.
+    /// The service already runs as many handlers as the listener's `shared_concurrency` allows.
     SharedConcurrency,
-    /// A failed or postponed message waits for its next attempt, and the later ones wait behind it.
+    /// A failed or postponed message is waiting for its next attempt, and later messages are waiting behind it.
     BlockingRetry,
-    /// So many messages wait for a retry in this process that the provider takes no others.
+    /// So many messages are waiting for a retry in this process that the provider takes no more messages from the broker.
     RetryWindowFull,
-    /// A destination of the listener's sends is full, or something else that every message needs is unavailable.
+    /// A destination that the listener sends to is full, or another resource that every message needs is unavailable.
     BackPressure,
     /// Every worker has a handler that has run for longer than `stall_threshold`.
     Stalled,
-    /// A message that may have crashed a process must run alone, so free workers stay idle.
+    /// A message is suspected of having crashed a process. That message must run alone, so free workers stay idle.
     CrashSuspect,
-    /// The application's own middleware has paused the listener, or a later release has given a reason that this one lacks.
+    /// The application's own middleware has paused the listener.
+    ///
+    /// This variant also stands for any unknown reason that a later release of Corriere reports.
     #[serde(other)]
     Other,
 }
@@ -86,7 +94,9 @@ impl Hold {
         Self { is_fault: true, ..self }
     }
 
-    /// Sets `until` to the wall-clock time of `end`, which is in the steady time of `clock`, unless `end` has passed.
+    /// Sets `until` to the wall-clock time that corresponds to `end`, or to `None` if `end` has passed.
+    ///
+    /// `end` is measured in the steady time of `clock`.
     pub(crate) fn ending_at(self, end: Timestamp, clock: &Clock) -> Self {
         let now = clock.moment();
         let until = (now.steady < end).then(|| now.wall().saturating_add(end.since(now.steady)));

@@ -1,16 +1,24 @@
-//! The whole rule for what happens to a worker's messages and their outputs, as a state machine without I/O, clock or
-//! locks.
+//! Decides what happens to a worker's messages and their outputs.
 //!
-//! A worker starts its next handler before the broker has accepted the outputs of the previous one. The unsettled
-//! messages form a window, oldest first, and each is in one `Stage`. The machine works only on the oldest message, or
-//! on a *run* of the oldest ones, so their outputs and acks keep their order. A message that is *alone* is the last of
-//! its window: the worker receives nothing until it is settled. `docs/architecture.md` draws the stages.
+//! To *settle* a message is to tell the broker its result: acknowledge it, have it redelivered, or dead-letter it. All the rules for settlement are in one state machine, which has no I/O, clock or locks.
 //!
-//! Three functions hold the decisions:
+//! A worker starts its next handler before the broker has accepted the outputs of the previous handler. Several messages can therefore be unsettled at once. To keep their outputs and acks in order, the machine always works on the oldest messages.
+//!
+//! # Terms
+//!
+//! - An *output* is a message that a handler produces: its reply, or a transacted send that the machine holds for it.
+//! - The *window* contains the worker's unsettled messages, oldest first. Each message is in one `Stage`. `docs/architecture.md` has a diagram of the stages.
+//! - A *run* is one or more of the oldest messages that take a step together.
+//! - A message is *alone* if the worker receives nothing more until that message is settled. Such a message is always the last in its window.
+//! - The *current* message is the message whose handler is running, or which is alone. The other messages in the window are the *earlier* messages.
+//! - A *participant*, such as an inbox or a saga, has work of its own to commit before the message is acknowledged.
+//! - A message is *overtaken* if an earlier message has returned to the broker, and the message must follow it.
+//!
+//! # Where the decisions are made
 //!
 //! - [`Machine::next_step`] takes a successful run through its sends, its participant, its commit and its ack.
-//! - `Machine::reject` finds the message that is responsible for a rejection.
-//! - `Machine::decide` turns a [`Failure`] and its [`Disposition`] into what the broker is told.
+//! - `Machine::reject` finds the message that is responsible when the broker rejects a send or a commit.
+//! - `Machine::decide` turns a [`Failure`] and its [`Disposition`] into an instruction for the broker.
 
 use std::collections::VecDeque;
 use std::mem::{replace, take};
@@ -29,14 +37,17 @@ pub const MAX_RETAINED_BYTES: usize = 2 * 1024 * 1024;
 pub const MAX_RUN_BYTES: usize = 256 * 1024;
 /// The minimum size that an output counts as. Brokers charge about this much for an empty message.
 const MIN_OUTPUT_BYTES: usize = 1024;
-/// How long finished messages gather into a run while handlers follow each other without suspending.
+/// How long finished messages are collected into a run if the handlers follow each other without suspending.
 const MAX_GATHERING_TIME: Duration = Duration::from_millis(1);
-/// Flow control rejects a run at once, but blocks a single message without telling the client. If that message is
-/// unconfirmed for this long, the worker runs at most [`MAX_MESSAGES_AHEAD`] further.
+/// How long a single message may stay unconfirmed before it counts as slow.
+///
+/// The broker's flow control rejects a run of several messages at once, but blocks a single message without telling the client. A slow message may therefore be blocked, so the worker handles at most [`MAX_MESSAGES_AHEAD`] further messages.
 pub const SLOW_THRESHOLD: Duration = Duration::from_millis(20);
-/// The number of finished messages that may wait behind a slow one. They keep a merely distant broker busy.
+/// The number of finished messages that may wait behind a slow message.
+///
+/// If the broker is merely far away and not blocked, these messages keep it busy.
 pub const MAX_MESSAGES_AHEAD: usize = 32;
-/// How long a paused or stopping worker waits for one message's outputs before it takes them to be blocked.
+/// How long a paused or stopping worker waits for one message's outputs before it assumes that they are blocked.
 const BLOCKED_THRESHOLD: Duration = Duration::from_millis(500);
 /// The first delay before outputs are resent to a full destination. It doubles up to [`MAX_RETRY_DELAY`].
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -58,8 +69,9 @@ pub enum Disposition {
         /// The delay before redelivery.
         delay: Duration,
     },
-    /// Hold back this instance's listener and redeliver the message, as
-    /// [`rate_limited`](crate::listener::ListenerError::rate_limited) describes.
+    /// Hold back the listener in this instance of the service, and redeliver the message.
+    ///
+    /// See [`rate_limited`](crate::listener::ListenerError::rate_limited) for the details.
     RateLimited {
         /// The delay before redelivery.
         delay: Duration,
@@ -95,7 +107,7 @@ pub enum DeliveryOutcome {
     /// The handler failed. The message will be redelivered, or dead-lettered if it has reached the redelivery
     /// limit.
     Redelivered,
-    /// A saga's method failed. The message was stored with its instance for another attempt, and acknowledged.
+    /// A saga's method failed. The message was stored with its saga instance for another attempt, and then acknowledged.
     Stored,
     /// The handler failed and the message was dead-lettered.
     DeadLettered,
@@ -108,7 +120,9 @@ pub enum DeliveryOutcome {
     Unsettled,
 }
 
-/// A participant's answer to the offer of a failed message.
+/// Says whether the broker or a participant keeps a failed message.
+///
+/// The container offers a failed message to the participant, such as a saga. This value is the participant's answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Custody {
     /// The broker keeps the message, and its disposition applies.
@@ -126,7 +140,7 @@ pub enum Custody {
     Duplicate,
     /// The message has used up the attempts that the participant has counted, and is dead-lettered.
     Exhausted,
-    /// The participant is unavailable. The broker keeps the message in its place, which costs no attempt.
+    /// The participant is unavailable. The message keeps its place in the broker's queue, and the attempt does not count.
     BackPressure,
 }
 
@@ -143,19 +157,19 @@ impl Custody {
 pub struct Setup {
     /// The listener's id, which a dead letter records.
     pub listener: &'static str,
-    /// The listener's `ack`.
+    /// The listener's acknowledge mode, from its `ack` setting.
     pub mode: AckMode,
     /// Whether the handler takes a batch.
     pub is_batch: bool,
     /// The configured prefetch size.
     pub prefetch: Option<u32>,
-    /// Whether `jms.sendAcksAsync` is `false`.
+    /// Whether the worker waits for the broker to confirm each ack, because `jms.sendAcksAsync` is `false`.
     pub waits_for_acks: bool,
     /// Whether the listener itself has set `non_blocking`, and so has given up the order of its ungrouped outputs.
     pub is_non_blocking: bool,
-    /// Whether ungrouped messages wait behind an ungrouped one that is retried.
+    /// Whether the retry of a message without a group holds up the later messages without a group.
     pub orders_ungrouped: bool,
-    /// Whether a rejected commit has no effect. If not, as on RabbitMQ, retrying a run would duplicate sends.
+    /// Whether a rejected commit is guaranteed to have had no effect. Without this guarantee, as on RabbitMQ, retrying a run would duplicate sends.
     pub has_atomic_commits: bool,
     /// Whether the provider keeps the order of sends that are not confirmed yet.
     pub can_pipeline_outputs: bool,
@@ -168,7 +182,7 @@ pub struct Setup {
 pub enum Remedy {
     /// Close the consumer, and keep waiting.
     CloseConsumer,
-    /// Requeue the whole window after this time, because the broker returns nothing while a delivery is unsettled.
+    /// Requeue the whole window after this time. This remedy is for a broker that frees no prefetched messages while a delivery is unsettled.
     GiveUp(Duration),
 }
 
@@ -190,19 +204,20 @@ pub struct Arrival {
 /// How a handler has returned.
 #[derive(Clone, Copy, Debug)]
 pub enum Ending {
-    /// It has returned `Ok`.
+    /// The handler has returned `Ok`.
     Succeeded {
         /// Whether an inbox, a saga or an `on_success` action takes part in the commit.
         has_participant: bool,
         /// Whether an output or other work can only be committed by the session's own transaction.
         needs_session: bool,
     },
-    /// It has returned an error, or panicked.
+    /// The handler has returned an error, or has panicked.
     Failed,
 }
 
-/// An error of a handler or of an output, after the error handler has seen it. It is plain data, so formatting or
-/// dropping it cannot run user code.
+/// An error of a handler or of an output, after the error handler has seen it.
+///
+/// A `Failure` is plain data, so formatting or dropping it cannot run user code.
 #[derive(Clone, Debug)]
 pub struct Failure {
     /// What the handler or the error handler asks for.
@@ -215,13 +230,14 @@ pub struct Failure {
     pub panicked: bool,
     /// Whether the handler has stopped early because its listener is stopping.
     pub is_interrupted: bool,
-    /// The participant's answer, or [`Custody::Broker`] if there is none.
+    /// The participant's answer, or [`Custody::Broker`] if there is no participant.
     pub custody: Custody,
 }
 
 impl Failure {
-    /// Returns a rate-limited message to its place at once, as back pressure does. Only the
-    /// listener's hold then delays the message, so it runs first however that hold ends.
+    /// Makes a rate-limited message return to its place in the queue at once, as it would after back pressure.
+    ///
+    /// The message then has no delay of its own, and waits only for the listener's hold. It therefore runs first, no matter how the hold ends.
     pub(crate) fn wait_in_place(&mut self) {
         self.kind = CauseKind::Resource;
         self.disposition = Disposition::RateLimited { delay: Duration::ZERO };
@@ -239,7 +255,7 @@ pub struct Resolution {
     pub is_suspended: bool,
 }
 
-/// The machine's answer to an operation on the worker's session.
+/// The machine's answer when an operation asks to use the worker's session.
 #[derive(Debug)]
 pub enum Turn<O> {
     /// Earlier messages are unsettled. Ask again when the window has changed.
@@ -250,7 +266,7 @@ pub enum Turn<O> {
     Refused,
 }
 
-/// Something for the worker to do that takes no time.
+/// Work that the worker carries out immediately, without waiting.
 #[derive(Debug)]
 pub enum Action<M> {
     /// Acknowledge this many of the oldest messages without waiting. Call [`Machine::on_acknowledged`].
@@ -263,8 +279,9 @@ pub enum Action<M> {
     Report(M, Report),
 }
 
-/// Something for the worker to do that waits for the broker, user code or a timer. It concerns the oldest message,
-/// unless it has a [`SettlementRun`].
+/// Work for which the worker must wait for the broker, for user code or for a timer.
+///
+/// A step with a [`SettlementRun`] applies to that run. Every other step applies to the oldest message.
 #[derive(Clone, Debug)]
 pub enum Step {
     /// Submit the run's outputs, and call [`Machine::on_sent`].
@@ -275,7 +292,7 @@ pub enum Step {
     Commit(SettlementRun),
     /// Acknowledge the message, wait for the broker, and call [`Machine::on_acknowledged`].
     Confirm,
-    /// Turn the rejection, or else the handler's error, into a [`Failure`], and call [`Machine::on_resolved`].
+    /// Turn the rejection into a [`Failure`], and call [`Machine::on_resolved`]. If there is no rejection, use the handler's error.
     Resolve {
         /// The broker's error.
         rejection: Option<Box<Rejection>>,
@@ -290,12 +307,12 @@ pub enum Step {
     Recover(Cause, Duration),
 }
 
-/// The oldest messages, which take a step together.
+/// One or more of the window's oldest messages that take a step together.
 #[derive(Clone, Copy, Debug)]
 pub struct SettlementRun {
     /// The number of messages.
     pub len: usize,
-    /// The transaction of their sends.
+    /// The transaction in which the run's outputs are sent.
     pub transaction: OutputTransaction,
     /// How long a paused or stopping worker waits for the step before it calls [`Machine::on_blocked`].
     pub patience: Option<Duration>,
@@ -304,15 +321,17 @@ pub struct SettlementRun {
 /// The transaction in which a run's outputs are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutputTransaction {
-    /// There is none.
+    /// The outputs are sent without a transaction.
     None,
-    /// The run has one. Even a listener that is not transacted needs it, or a later send could overtake a rejected one.
-    /// The sends of several messages must not wait for flow control: nobody can consume them before the commit, so they
-    /// could be waiting for each other's space.
+    /// All messages of the run share one transaction.
+    ///
+    /// Even a listener that is not transacted needs this transaction. Without it, a later send could overtake a rejected send.
+    ///
+    /// If the run has several messages, their sends must not wait for flow control. Nobody can consume these sends before the commit, so one send could be waiting for the space that another send occupies.
     Shared,
-    /// Each message has its own, and succeeds or fails by itself.
+    /// Each message has its own transaction, and succeeds or fails independently.
     Each,
-    /// The session's own, which may already have the handler's sends and further received messages.
+    /// The session's own transaction is used. It may already contain the handler's sends, and further messages that were received.
     Session,
 }
 
@@ -332,7 +351,7 @@ pub struct Release {
 pub enum Report {
     /// The handler has succeeded.
     Handled(DeliveryOutcome),
-    /// The message was returned without an outcome, because of this failure or else of an earlier message.
+    /// The message was returned to the broker without an outcome. The cause is the given failure, or an earlier message if the value is `None`.
     Requeued(Option<Box<Failure>>),
     /// The handler or the settlement has failed.
     Failed(Box<FailureReport>),
@@ -347,32 +366,32 @@ pub struct FailureReport {
     pub text: String,
     /// Whether user code has panicked.
     pub panicked: bool,
-    /// Whether the previous message has failed for the same reason, which is logged only once.
+    /// Whether the previous message has failed for the same reason. A repeated reason is logged only once.
     pub is_repetition: bool,
 }
 
 /// Where a message is on its way out of the window.
 #[derive(Debug)]
 enum Stage {
-    /// Its handler is running.
+    /// The message's handler is running.
     Running,
-    /// Its handler has succeeded, and the broker has none of its retained outputs.
+    /// The handler has succeeded. The machine retains the message's outputs, and the broker has none of them yet.
     Retained,
-    /// The broker has its outputs, and its participant must commit.
+    /// The broker has the message's outputs. The participant must commit next.
     Sent,
-    /// Only the commit of its transaction remains.
+    /// The message only needs its transaction to be committed.
     Prepared,
-    /// Its outputs have taken effect, and only its ack remains.
+    /// The message's outputs have taken effect, and the message only needs its ack.
     Accepted,
-    /// The broker has rejected it, or else its handler or participant has failed.
+    /// The broker has rejected an output or a commit (`Some`), or the handler or the participant has failed (`None`).
     Failed(Option<Box<Rejection>>),
-    /// A destination is full, and its retained outputs will be sent again.
+    /// A destination is full. The message's retained outputs will be sent again after a backoff.
     BackingOff(Box<JmsError>),
-    /// Its failure has been decided, and the broker must be told.
+    /// The machine has decided what to do about the message's failure, and the broker must be told.
     Decided(Box<Decision>),
-    /// It must return to the broker, behind an earlier message.
+    /// The message must follow an earlier message back to the broker.
     Overtaken,
-    /// Only its report remains.
+    /// The message only needs to be reported.
     Done(Report),
 }
 
@@ -380,9 +399,9 @@ enum Stage {
 struct Decision {
     /// [`Step::Release`] or [`Step::Recover`].
     step: Step,
-    /// The report if that step succeeds.
+    /// The report to make if `step` succeeds.
     report: Report,
-    /// Whether the later messages of its group must follow this one back to the broker.
+    /// Whether the later messages of the same group must follow this message back to the broker.
     holds_back: bool,
 }
 
@@ -394,14 +413,14 @@ struct Entry<M, O> {
     outputs: Vec<O>,
     output_bytes: usize,
     is_alone: bool,
-    /// Whether an earlier message has gone back to the broker, and this one must follow it.
+    /// Whether an earlier message has gone back to the broker, and this message must follow it.
     is_overtaken: bool,
     has_succeeded: bool,
     has_participant: bool,
 }
 
 impl<M, O> Entry<M, O> {
-    /// Returns whether the worker is still occupied with this message. If so, it is the last of the window.
+    /// Returns whether the worker is still occupied with this message. If so, the message is the last in the window.
     fn is_current(&self) -> bool {
         self.is_alone || matches!(self.stage, Stage::Running)
     }
@@ -429,30 +448,27 @@ struct Pending {
 pub struct Unsettled<M> {
     /// The worker's own data.
     pub message: M,
-    /// Whether its handler has succeeded, so that it waits only for its outputs or its commit.
+    /// Whether the handler has succeeded, so that the message waits only for its outputs or its commit.
     pub has_succeeded: bool,
-    /// Whether the worker is still occupied with it.
+    /// Whether the worker is still occupied with the message.
     pub is_current: bool,
 }
 
-/// The settlement of one worker's session. `M` is the worker's data about a message, and `O` is an output.
+/// The state machine that settles the messages of one worker's session.
+///
+/// `M` is the worker's data about a message, and `O` is an output.
 ///
 /// # Calling protocol
 ///
-/// Methods that begin with `on_` are inputs. After each, carry out [`next_action`](Self::next_action) until it returns
-/// `None`. Whenever the worker suspends, also carry out [`next_step`](Self::next_step). Each step names the input that
-/// ends it, and there is one step at a time.
+/// Methods that begin with `on_` are inputs. After each input, call [`next_action`](Self::next_action) and carry out the action, until the method returns `None`. Whenever the worker suspends, also carry out the step from [`next_step`](Self::next_step). Only one step runs at a time. The documentation of each step names the input that ends it.
 ///
 /// For each message:
 ///
-/// 1. Wait for [`has_room`](Self::has_room). Receive no redelivered message while [`has_earlier`](Self::has_earlier),
-///    because receiving it records an attempt, and handling it may crash the process again.
-/// 2. Call [`on_received`](Self::on_received), and run the handler. Offer its transacted sends to
-///    [`can_hold`](Self::can_hold). Any other use of the session needs [`take_turn`](Self::take_turn).
-/// 3. Pass its reply to [`on_output`](Self::on_output), and call [`on_finished`](Self::on_finished).
+/// 1. Wait until [`has_room`](Self::has_room) returns `true`. Do not receive a redelivered message while [`has_earlier`](Self::has_earlier) returns `true`. Receiving such a message records an attempt, and handling it may crash the process again.
+/// 2. Call [`on_received`](Self::on_received), and run the handler. For each transacted send of the handler, ask [`can_hold`](Self::can_hold) whether the machine can retain the send. Call [`take_turn`](Self::take_turn) before any other use of the session.
+/// 3. Pass the handler's reply to [`on_output`](Self::on_output), and call [`on_finished`](Self::on_finished).
 ///
-/// Close the consumer only while there are no earlier messages, or as a [`Remedy`]. Otherwise a rejected commit would
-/// requeue a whole run, and its retry would commit outputs for messages that the session no longer holds.
+/// Close the consumer only while there are no earlier messages, or as a [`Remedy`]. With a closed consumer, a rejected commit would requeue a whole run. Retrying that run would then commit outputs for messages that the session no longer holds.
 #[derive(Debug)]
 pub struct Machine<M, O> {
     setup: Setup,
@@ -462,12 +478,11 @@ pub struct Machine<M, O> {
     /// The size of the window's messages and outputs.
     bytes: usize,
     pending: Option<Pending>,
-    /// Whether runs have one message, after a rejection or because the consumer has been closed. The worker receives
-    /// nothing meanwhile.
+    /// Whether each run is limited to one message, after a rejection or because the consumer has been closed. The worker receives nothing while this flag is set.
     is_recovering: bool,
-    /// The latest delay before the oldest message was retried, or zero.
+    /// The latest backoff before the oldest message's outputs were resent, or zero if they have needed no backoff.
     retry_delay: Duration,
-    /// The number of operations that wait for their turn. No message is added to the earlier ones meanwhile.
+    /// The number of operations that are waiting for their turn. While any operation waits, the current message cannot become an earlier message.
     waiters: usize,
     last_yield: Duration,
     /// The reason why the session must be replaced.
@@ -475,7 +490,7 @@ pub struct Machine<M, O> {
     unreported_error: Option<Box<JmsError>>,
 }
 
-/// The worker and its handler.
+/// Methods for receiving a message and running its handler.
 impl<M, O> Machine<M, O> {
     /// Creates a machine with an empty window.
     #[must_use]
@@ -483,9 +498,10 @@ impl<M, O> Machine<M, O> {
         let has_window_of_one = setup.is_batch
             || setup.mode == AckMode::Manual
             || setup.waits_for_acks
-            // The worker waits for each message anyway, and must count as unavailable, or the pool would not grow.
+            // With such a small prefetch, the worker waits for each message anyway. It must count as unavailable during that wait, or the pool would not grow.
             || setup.prefetch.is_some_and(|prefetch| prefetch <= 1)
             || !(setup.can_pipeline_outputs || setup.is_non_blocking);
+
         Self {
             setup,
             can_overlap: !has_window_of_one,
@@ -507,13 +523,13 @@ impl<M, O> Machine<M, O> {
         self.window.is_empty()
     }
 
-    /// Returns whether the worker is running a handler, or waiting for a message that is alone.
+    /// Returns whether the worker is running a handler, or waiting for the settlement of a message that is alone.
     #[must_use]
     pub fn has_current(&self) -> bool {
         self.window.back().is_some_and(Entry::is_current)
     }
 
-    /// Returns whether there are unsettled messages that the worker has left behind.
+    /// Returns whether the window has earlier messages: unsettled messages from which the worker has moved on.
     #[must_use]
     pub fn has_earlier(&self) -> bool {
         self.window.front().is_some_and(|oldest| !oldest.is_current())
@@ -525,7 +541,7 @@ impl<M, O> Machine<M, O> {
         self.broken.is_some()
     }
 
-    /// Returns whether a failure is being dealt with, which also ends a wait for the next message.
+    /// Returns whether the machine is dealing with a failure. If so, the worker must stop waiting for its next message.
     #[must_use]
     pub fn is_held_up(&self) -> bool {
         self.is_recovering || self.is_broken()
@@ -556,7 +572,9 @@ impl<M, O> Machine<M, O> {
         !(self.has_current() || self.is_held_up() || is_blocked || is_full)
     }
 
-    /// Returns whether the worker should suspend now, so that steps are taken even though its handlers never wait.
+    /// Returns whether the worker should yield to the runtime now.
+    ///
+    /// Steps advance only while the worker is suspended, so a worker whose handlers never wait has to yield regularly.
     pub fn should_yield(&mut self, now: Duration) -> bool {
         let is_due = self.has_earlier() && now.saturating_sub(self.last_yield) >= MAX_GATHERING_TIME;
         if is_due {
@@ -608,8 +626,9 @@ impl<M, O> Machine<M, O> {
         self.window.back().is_some_and(|entry| entry.is_current() && !entry.outputs.is_empty())
     }
 
-    /// Lets an operation reach the broker once it can neither overtake the outputs of earlier messages nor settle their
-    /// deliveries. If it uses the session, the current message is alone from now on.
+    /// Decides whether an operation may reach the broker now.
+    ///
+    /// The operation must wait as long as it could overtake the outputs of earlier messages, or settle their deliveries. If the operation uses the session, the current message is alone from then on.
     pub fn take_turn(&mut self, access: Access) -> Turn<O> {
         if self.has_earlier() {
             return Turn::Wait;
@@ -621,8 +640,9 @@ impl<M, O> Machine<M, O> {
         if access == Access::Follow {
             return Turn::Granted(Vec::new());
         }
+
         entry.is_alone = true;
-        // Once the handler has succeeded, its outputs belong to a step.
+        // Once the handler has succeeded, a step sends its outputs, so the operation must not take them.
         let held = if entry.has_succeeded { Vec::new() } else { take(&mut entry.outputs) };
         Turn::Granted(if access == Access::Undo { Vec::new() } else { held })
     }
@@ -637,7 +657,9 @@ impl<M, O> Machine<M, O> {
         self.waiters -= 1;
     }
 
-    /// Records that a handler has blocked the worker's task while it waited for its turn. No later one has to wait.
+    /// Records that a handler has blocked the worker's task while it waited for its turn.
+    ///
+    /// From now on every message is alone, so that no later handler has to wait for its turn.
     pub fn on_thread_blocked(&mut self) {
         self.can_overlap = false;
     }
@@ -647,6 +669,7 @@ impl<M, O> Machine<M, O> {
         let is_plain = !self.is_transacted() && self.window.len() == 1;
         // The window is empty if the worker has been abandoned.
         let Some(entry) = self.window.back_mut() else { return };
+
         entry.is_alone |= self.waiters > 0 || entry.is_overtaken;
         match ending {
             Ending::Succeeded { has_participant, needs_session } => {
@@ -658,17 +681,20 @@ impl<M, O> Machine<M, O> {
             }
             Ending::Failed => (entry.is_alone, entry.stage) = (true, Stage::Failed(None)),
         }
+
         if entry.is_overtaken {
             entry.overtake();
         }
     }
 
-    /// Empties the window of a worker that has been aborted, and returns the messages without an outcome. The caller
-    /// requeues them, because closing the session would cost each an attempt.
+    /// Empties the window of an aborted worker, and returns the messages that have no outcome.
+    ///
+    /// The caller must requeue these messages, because closing the session would use up one attempt of each message.
     pub fn on_abandoned(&mut self) -> Vec<Unsettled<M>> {
         self.pending = None;
         self.bytes = 0;
         self.is_recovering = false;
+
         let entries = self.window.drain(..).filter(|entry| !matches!(entry.stage, Stage::Done(_)));
         let unsettled = |entry: Entry<M, O>| Unsettled {
             is_current: entry.is_current(),
@@ -695,7 +721,7 @@ impl<M, O> Machine<M, O> {
     /// Returns the message at `position` in the window, counted from the oldest.
     ///
     /// # Panics
-    /// Panics if the window is shorter.
+    /// Panics if the window has no message at `position`.
     #[must_use]
     pub fn message(&self, position: usize) -> &M {
         &self.window[position].message
@@ -707,9 +733,9 @@ impl<M, O> Machine<M, O> {
     }
 }
 
-/// The way of a successful message.
+/// Methods that settle a successful message.
 impl<M, O> Machine<M, O> {
-    /// Returns the next thing to do that takes no time.
+    /// Returns the next action, which the worker must carry out immediately.
     #[inline]
     pub fn next_action(&mut self) -> Option<Action<M>> {
         if let Some(error) = self.unreported_error.take() {
@@ -718,6 +744,7 @@ impl<M, O> Machine<M, O> {
         if self.pending.is_some() {
             return None;
         }
+
         let oldest = self.window.front_mut()?;
         match oldest.stage {
             Stage::Accepted if self.setup.mode == AckMode::Manual => {
@@ -725,10 +752,11 @@ impl<M, O> Machine<M, O> {
                 self.remove_oldest()
             }
             Stage::Accepted => {
-                // Losing the ack of a redelivery would count as a failed attempt, and could dead-letter the message.
+                // Leave the ack of a redelivered message to `Step::Confirm`, which waits for the broker. Losing that ack would count as a failed attempt, and could dead-letter the message.
                 if oldest.arrival.is_redelivered || self.setup.waits_for_acks {
                     return None;
                 }
+
                 let len = self.count_oldest(|stage| matches!(stage, Stage::Accepted));
                 self.begin(
                     SettlementRun { len, transaction: OutputTransaction::None, patience: None },
@@ -742,11 +770,14 @@ impl<M, O> Machine<M, O> {
         }
     }
 
-    /// Starts the next thing to do that takes time. The messages that have finished since the last run form the next.
+    /// Starts the next step, or returns `None` if a step is still running or no step is due.
+    ///
+    /// The messages that have finished since the last run form the next run.
     pub fn next_step(&mut self, now: Duration) -> Option<Step> {
         if self.pending.is_some() {
             return None;
         }
+
         let oldest = self.window.front()?;
         let step = match &oldest.stage {
             Stage::Retained => Step::Send(self.run_of(self.gather())),
@@ -762,6 +793,7 @@ impl<M, O> Machine<M, O> {
             Stage::Decided(decision) => decision.step.clone(),
             Stage::Running | Stage::Overtaken | Stage::Done(_) => return None,
         };
+
         let run = match &step {
             Step::Send(run) | Step::Commit(run) => *run,
             _ => SettlementRun { len: 1, transaction: OutputTransaction::None, patience: None },
@@ -770,9 +802,12 @@ impl<M, O> Machine<M, O> {
         Some(step)
     }
 
-    /// Ends [`Step::Send`]. There is at most one rejection for each transaction, or else for each message.
+    /// Ends [`Step::Send`].
+    ///
+    /// `rejections` has at most one entry for each transaction. If the run has no transaction, it has at most one entry for each message.
     pub fn on_sent(&mut self, rejections: Vec<Rejection>) {
         let Some(run) = self.end() else { return };
+
         for entry in self.window.iter_mut().take(run.len) {
             entry.stage = match run.transaction {
                 _ if entry.has_participant => Stage::Sent,
@@ -782,6 +817,7 @@ impl<M, O> Machine<M, O> {
                 }
             };
         }
+
         for rejection in rejections {
             self.reject(run, rejection);
         }
@@ -828,10 +864,13 @@ impl<M, O> Machine<M, O> {
         }
     }
 
-    /// Records that the run's [`patience`](SettlementRun::patience) is over. After [`Remedy::GiveUp`], its step has ended.
+    /// Records that the run's [`patience`](SettlementRun::patience) has expired, and returns the remedy to apply.
+    ///
+    /// If the remedy is [`Remedy::GiveUp`], this call also ends the running step.
     pub fn on_blocked(&mut self) -> Option<Remedy> {
         let remedy = self.setup.remedy?;
         self.is_recovering = true;
+
         if let Remedy::GiveUp(timeout) = remedy {
             self.end()?;
             let reason = format!(
@@ -840,14 +879,16 @@ impl<M, O> Machine<M, O> {
             );
             self.break_session(JmsError::illegal_state("send", reason), 0);
         }
+
         Some(remedy)
     }
 
-    /// Returns how many of the oldest messages are sent together. The first always is.
+    /// Returns how many of the oldest messages have their outputs sent together. The oldest message is always included.
     fn gather(&self) -> usize {
         if self.is_recovering {
             return 1;
         }
+
         let mut bytes = 0;
         let fits = |entry: &&Entry<M, O>| {
             bytes += entry.output_bytes;
@@ -856,10 +897,12 @@ impl<M, O> Machine<M, O> {
         self.window.iter().take_while(fits).count().max(1)
     }
 
+    /// Chooses the transaction and the patience for a run of the `len` oldest messages.
     fn run_of(&self, len: usize) -> SettlementRun {
         let is_alone = self.window[0].is_alone;
         let is_atomic = self.setup.has_atomic_commits;
         let has_sends = || self.window.iter().take(len).any(|entry| !entry.outputs.is_empty());
+
         let transaction = match self.is_transacted() {
             true if is_alone => OutputTransaction::Session,
             true if is_atomic => OutputTransaction::Shared,
@@ -867,17 +910,19 @@ impl<M, O> Machine<M, O> {
             false if is_atomic && len > 1 && has_sends() => OutputTransaction::Shared,
             false => OutputTransaction::None,
         };
+
         let patience = match self.setup.remedy {
-            // The worker itself closes its consumer while it waits for a message that is alone.
+            // A message that is alone needs no remedy, because the worker closes its consumer itself while it waits for that message.
             _ if is_alone || !is_atomic => None,
             Some(Remedy::GiveUp(timeout)) => Some(timeout),
-            // Flow control rejects a run instead of blocking it, and its retry needs the open consumer.
+            // Flow control rejects a run of several messages instead of blocking it. The consumer must stay open so that the run can be retried.
             Some(Remedy::CloseConsumer) if len > 1 => None,
-            // After a rejection, each message may wait only briefly, but there can be many of them.
+            // After a rejection, the messages are sent one at a time. Each wait may be brief, but many waits add up, so apply the remedy at once.
             Some(Remedy::CloseConsumer) if self.is_recovering => Some(Duration::ZERO),
             Some(Remedy::CloseConsumer) => Some(BLOCKED_THRESHOLD),
             None => None,
         };
+
         SettlementRun { len, transaction, patience }
     }
 
@@ -887,11 +932,13 @@ impl<M, O> Machine<M, O> {
         let Stage::Done(report) = stage else {
             unreachable!("only a message with a report leaves the window")
         };
+
         self.bytes -= arrival.bytes + output_bytes;
         self.retry_delay = Duration::ZERO;
         if self.is_recovering && !self.has_earlier() {
             self.is_recovering = false;
         }
+
         Some(Action::Report(message, report))
     }
 
@@ -903,7 +950,7 @@ impl<M, O> Machine<M, O> {
         self.pending = Some(Pending { run, since });
     }
 
-    /// Returns `None` if the worker has been abandoned during the step.
+    /// Ends the pending step and returns its run. Returns `None` if the worker has been abandoned during the step.
     fn end(&mut self) -> Option<SettlementRun> {
         Some(self.pending.take()?.run)
     }
@@ -913,13 +960,14 @@ impl<M, O> Machine<M, O> {
     }
 }
 
-/// The way of a failed message.
+/// Methods that settle a failed message.
 impl<M, O> Machine<M, O> {
-    /// Deals with a rejection, which costs at most the responsible message an attempt.
+    /// Handles the broker's rejection of a send or a commit. Only the responsible message can lose an attempt.
     fn reject(&mut self, run: SettlementRun, rejection: Rejection) {
         self.is_recovering = true;
+
         if run.transaction == OutputTransaction::Shared && run.len > 1 {
-            // Sending the messages one at a time finds the responsible one.
+            // Resend the outputs one message at a time, to find the message that is responsible.
             for entry in self.window.iter_mut().take(run.len) {
                 entry.stage = Stage::Retained;
             }
@@ -929,14 +977,15 @@ impl<M, O> Machine<M, O> {
             }
             return;
         }
+
         let position = rejection.position;
-        // A remote broker reports a transacted send that does not fit only at the commit. The session's own transaction
-        // has taken the handler's sends with it, so there is nothing to retry.
+        // A remote broker reports a transacted send to a full destination only at the commit, so treat that rejection as a failed send. The session's own transaction is an exception: the handler's sends were discarded with the transaction, so there is nothing to resend.
         let is_full_output = rejection.error.is_full() && run.transaction != OutputTransaction::Session;
         if rejection.what != Rejected::Commit || is_full_output {
             self.window[position].stage = Stage::Failed(Some(Box::new(rejection)));
             return;
         }
+
         let error = rejection.error;
         let cause = Cause::failed_commit(format!("the commit failed: {error}"), error.is_back_pressure());
         let kind = AckKind::Redelivered { delay: None, cause };
@@ -947,6 +996,7 @@ impl<M, O> Machine<M, O> {
             report: failed(DeliveryOutcome::Redelivered, unsettled_text(&error), false),
             holds_back: self.keeps_order(&self.window[position]),
         }));
+
         if matches!(error, JmsError::TransactionRolledBack { .. }) {
             self.unreported_error = Some(Box::new(error));
         } else {
@@ -954,14 +1004,15 @@ impl<M, O> Machine<M, O> {
         }
     }
 
-    /// Returns whether sending the same outputs again keeps the guarantee of the listener's mode. Without a transacted
-    /// listener, a duplicate is allowed but a lost output is not.
+    /// Returns whether the same outputs can be sent again without breaking the guarantee of the listener's acknowledge mode.
+    ///
+    /// A listener that is not transacted may duplicate an output, but must not lose an output.
     fn can_resend(&self, rejection: &Rejection) -> bool {
         let is_rolled_back = matches!(rejection.error, JmsError::TransactionRolledBack { .. });
         rejection.what != Rejected::Commit || !self.is_transacted() || (is_rolled_back && rejection.is_held)
     }
 
-    /// Returns whether the later messages of its group must follow `entry` if it is redelivered.
+    /// Returns whether a redelivery of `entry` forces the later messages of its group back to the broker too.
     fn keeps_order(&self, entry: &Entry<M, O>) -> bool {
         entry.arrival.group.is_some() || self.setup.orders_ungrouped
     }
@@ -971,12 +1022,14 @@ impl<M, O> Machine<M, O> {
         if self.end().is_none() {
             return;
         }
+
         let oldest = &self.window[0];
-        // A redelivery would needlessly repeat the handlers of the finished messages behind this one.
+        // If finished messages wait behind this message, prefer resending its outputs. A redelivery would needlessly run their handlers again.
         let has_work_to_keep = self.setup.has_atomic_commits
             && (self.keeps_order(oldest) || !self.setup.is_non_blocking)
             && !resolution.is_suspended
             && self.window.get(1).is_some_and(|next| !next.is_current());
+
         if let Stage::Failed(Some(rejection)) = &oldest.stage
             && rejection.error.is_full()
             && self.can_resend(rejection)
@@ -997,7 +1050,7 @@ impl<M, O> Machine<M, O> {
         }
     }
 
-    /// Decides what the broker is told about a failure. The [`CauseKind`] determines whether it costs an attempt.
+    /// Decides what to tell the broker about a failure. The [`CauseKind`] determines whether the failure counts towards the redelivery limit.
     fn decide(&self, entry: &Entry<M, O>, Resolution { failure, is_settled, .. }: Resolution) -> Stage {
         if failure.is_interrupted {
             return recover(interrupted(), Some(failure));
@@ -1005,6 +1058,7 @@ impl<M, O> Machine<M, O> {
         if entry.arrival.count > 1 {
             return decide_for_batch(failure);
         }
+
         let (disposition, kind) = match failure.custody {
             Custody::Exhausted => (Disposition::DeadLetter, failure.kind),
             Custody::BackPressure => (failure.disposition, CauseKind::Resource),
@@ -1014,6 +1068,7 @@ impl<M, O> Machine<M, O> {
         };
         let cause =
             Cause::failure(&*failure.text).with_kind(kind).with_listener(Some(self.setup.listener.into()));
+
         let (ack, outcome, is_final) = match disposition {
             _ if failure.custody.has_message() => (AckKind::Standard, DeliveryOutcome::Stored, false),
             Disposition::Redeliver { delay } => {
@@ -1022,7 +1077,7 @@ impl<M, O> Machine<M, O> {
                 (AckKind::Redelivered { delay, cause }, DeliveryOutcome::Redelivered, is_last)
             }
             Disposition::Postpone { delay } | Disposition::RateLimited { delay } => {
-                // Back pressure keeps its kind, and with it the message's place, whoever has chosen the delay.
+                // Back pressure stays `CauseKind::Resource`, no matter who has chosen the delay, so that the message keeps its place in the queue.
                 let cause =
                     if kind == CauseKind::Resource { cause } else { cause.with_kind(CauseKind::Postponed) };
                 (AckKind::Redelivered { delay: Some(delay), cause }, DeliveryOutcome::Redelivered, false)
@@ -1030,6 +1085,7 @@ impl<M, O> Machine<M, O> {
             Disposition::DeadLetter => (AckKind::Poison { cause }, DeliveryOutcome::DeadLettered, true),
             Disposition::Discard => (AckKind::Standard, DeliveryOutcome::Discarded, true),
         };
+
         let release = Release { kind: ack, rolls_back: entry.is_alone && self.is_transacted(), is_final };
         let outcome = if is_settled { DeliveryOutcome::FailedAfterSettling } else { outcome };
         Stage::Decided(Box::new(Decision {
@@ -1044,10 +1100,12 @@ impl<M, O> Machine<M, O> {
         if self.end().is_none() {
             return;
         }
+
         let Stage::Decided(decision) = replace(&mut self.window[0].stage, Stage::Overtaken) else {
             unreachable!("only a decided message is released")
         };
         let Decision { mut report, holds_back, .. } = *decision;
+
         if let Err(error) = result {
             if let Report::Requeued(failure) = report {
                 report = match failure {
@@ -1067,6 +1125,7 @@ impl<M, O> Machine<M, O> {
             };
             self.window.iter_mut().skip(1).filter(must_follow).for_each(Entry::overtake);
         }
+
         if let Report::Failed(failure) = &mut report
             && self.is_broken()
         {
@@ -1087,7 +1146,7 @@ impl<M, O> Machine<M, O> {
         Action::Requeue(len)
     }
 
-    /// Makes the worker replace its session, and returns the messages from `position` on to the broker.
+    /// Makes the worker replace its session. The message at `position` and all later messages return to the broker.
     fn break_session(&mut self, error: JmsError, position: usize) {
         self.window.iter_mut().skip(position).for_each(Entry::overtake);
         if self.broken.is_none() {
@@ -1097,7 +1156,9 @@ impl<M, O> Machine<M, O> {
     }
 }
 
-/// Returns the cause for a message that follows an earlier one. It is flagged as redelivered, but uses up no attempt.
+/// Returns the cause for a message that follows an earlier message back to the broker.
+///
+/// The message is flagged as redelivered, but does not use up an attempt.
 #[must_use]
 pub fn overtaken() -> Cause {
     Cause::failure("an earlier message must be redelivered first").with_kind(CauseKind::Overtaken)
@@ -1121,6 +1182,7 @@ fn decide_for_batch(failure: Failure) -> Stage {
             return recover(Cause::failure("its batch failed").with_kind(CauseKind::Resource), Some(failure));
         }
     };
+
     let cause = Cause::failure(&*failure.text).with_kind(kind);
     let report = failed(DeliveryOutcome::Redelivered, failure.text, failure.panicked);
     Stage::Decided(Box::new(Decision { step: Step::Recover(cause, delay), report, holds_back: false }))

@@ -1,5 +1,6 @@
-//! The interface to stored retries: messages that wait for their next attempt in a data source, because their broker cannot
-//! keep them for so long.
+//! The interface to stored retries.
+//!
+//! A *stored retry* is a message that waits for its next attempt in a data source, because its broker cannot keep the message for such a long delay.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -16,19 +17,22 @@ use crate::lease::Leases;
 /// How often an idle process looks for due messages.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interface of a data source's bean that stores retries. In each method, `owner` names the queue or the subscription that
-/// the messages came from.
+/// Stores retries in a data source. A bean of the data source implements this trait.
+///
+/// In each method, `owner` names the queue or the subscription that the messages came from.
 #[async_trait]
 pub trait RetryStore: Debug + Send + Sync {
-    /// Stores all of `messages` or none.
+    /// Stores `messages` atomically: either all of them are stored, or none.
     async fn add(&self, owner: &str, messages: &[(&Message, Wait)]) -> Result<()>;
 
-    /// Returns whether a message of `owner` is due. The answer can be a [`POLL_INTERVAL`] old, because one statement serves all
-    /// owners.
+    /// Returns whether a message of `owner` is due.
+    ///
+    /// One SQL statement serves all owners, so the answer can be up to one [`POLL_INTERVAL`] old.
     async fn has_due(&self, owner: &str) -> Result<bool>;
 
-    /// Assigns up to `limit` due messages to the lease with the id `holder`, until that lease ends. If `for_batch` is set, the
-    /// result ends with the first message that has failed or been claimed before.
+    /// Claims up to `limit` due messages by assigning them to the lease with the id `holder`.
+    ///
+    /// The claim expires when that lease ends. If `for_batch` is set, the result ends with the first message that has failed or been claimed before.
     async fn claim(
         &self,
         owner: &str,
@@ -40,8 +44,9 @@ pub trait RetryStore: Debug + Send + Sync {
     /// Returns the leases under which messages are claimed.
     fn leases(&self) -> &dyn Leases;
 
-    /// Releases a message from its lease, if `holder` still has the message. Without a `wait`, the message is left as if it had
-    /// not been claimed.
+    /// Releases a claimed message, provided that the lease `holder` still has the claim.
+    ///
+    /// With a `wait`, the message becomes due again after the wait's delay. Without a `wait`, the message is left as if it had not been claimed.
     async fn release(&self, holder: &str, retry: &StoredRetry, wait: Option<&Wait>) -> Result<()>;
 
     /// Deletes a message that has been handled or dead-lettered.
@@ -50,11 +55,12 @@ pub trait RetryStore: Debug + Send + Sync {
     /// Counts the messages of `owner`.
     async fn count(&self, owner: &str) -> Result<u64>;
 
-    /// Returns the number of messages of `owner`. The count can be a [`POLL_INTERVAL`] old, or 15 s in a large table, because
-    /// one statement serves all owners.
+    /// Returns a recent count of the messages of `owner`.
+    ///
+    /// One SQL statement serves all owners, so the count can be up to one [`POLL_INTERVAL`] old. In a large table, it can be up to 15 s old.
     async fn recent_count(&self, owner: &str) -> Result<u64>;
 
-    /// Returns the owners other than `known` that had messages in the count behind `recent_count`.
+    /// Returns the owners that have messages and are not in `known`. The answer comes from the same snapshot as `recent_count`.
     async fn other_owners(&self, known: &[String]) -> Result<Vec<String>>;
 
     /// Returns the messages with ids above `after`, in ascending order. If `ids` is given, only those messages are returned.
@@ -67,10 +73,10 @@ pub trait RetryStore: Debug + Send + Sync {
         limit: usize,
     ) -> Result<Vec<StoredRetry>>;
 
-    /// Ends the delays of the messages with `ids` that are not leased, and returns their number.
+    /// Makes the messages with `ids` due immediately, and returns how many were changed. Leased messages are skipped.
     async fn run_now(&self, owner: &str, ids: &[u64]) -> Result<u64>;
 
-    /// Deletes the messages with `ids` that are not leased, and returns their number.
+    /// Deletes the messages with `ids`, and returns how many were deleted. Leased messages are skipped.
     async fn delete(&self, owner: &str, ids: &[u64]) -> Result<u64>;
 }
 
@@ -124,7 +130,7 @@ pub fn needs_retry_store(factory: &ConnectionFactory) -> bool {
     !factory.is_embedded() && factory.profile().retry_delays != RetryDelays::StoredByBroker
 }
 
-/// Returns whether `source` accepts new retries. The retries that it already has are run in any case.
+/// Returns whether `source` accepts new retries. Retries that are already stored in `source` run in either case.
 #[must_use]
 pub fn stores_retries(source: &DataSourceConfig) -> bool {
     source.store_retries.unwrap_or(!source.url.value.0.starts_with("sqlite:"))

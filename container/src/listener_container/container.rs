@@ -28,8 +28,9 @@ use crate::listener::current::ContainerId;
 use crate::listener::{AckMode, Concurrency, ListenerDef};
 use crate::stored_retries::{RetryStore, needs_retry_store};
 
-/// A handle to the container that runs one listener. Clones refer to the same container. Dropping the last
-/// handle starts a graceful stop in the background.
+/// A handle to the container that runs one listener.
+///
+/// The container owns the listener's connection and its workers, which receive messages and call the handler. Clones of the handle refer to the same container. Dropping the last handle starts a graceful stop in the background.
 #[derive(Clone, Debug)]
 pub struct ListenerContainer {
     pub(super) owner: Arc<Owner>,
@@ -40,25 +41,28 @@ pub struct ListenerContainer {
 pub(super) struct Owner(Arc<Shared>);
 
 impl ListenerContainer {
-    /// Starts a container that was stopped or that has `auto_start = false`. Does nothing if the container is
-    /// running or paused. If the container is still stopping, this method first waits until it has stopped.
-    /// Cancel safe.
+    /// Starts a container that was stopped or that has `auto_start = false`.
+    ///
+    /// Does nothing if the container is running or paused. If the container is still stopping, this method first waits until it has stopped. This method is cancel safe.
     ///
     /// The container connects in the background. Its counters and the state of its middleware are preserved.
     ///
     /// # Errors
-    /// Returns [`ContainerError::Stopped`] if the application is shutting down. Also returns this error if
-    /// one of the container's own handlers calls this method while the container is stopping, because waiting
-    /// would deadlock. Returns [`ContainerError::SendOnly`] in a process that only sends.
+    ///
+    /// - [`ContainerError::Stopped`] if the application is shutting down.
+    /// - [`ContainerError::Stopped`] if one of the container's own handlers calls this method while the container is stopping, because waiting would deadlock.
+    /// - [`ContainerError::SendOnly`] if the process only sends (`application.send_only`).
     pub async fn restart(&self) -> Result<(), ContainerError> {
         if self.settings().is_send_only {
             return Err(ContainerError::SendOnly { listener: self.listener().id.to_owned() });
         }
+
         if !self.is_current() {
             let mut state = self.shared().lifecycle.subscribe();
             // The watch sender is owned by `self`, so the channel cannot close during this wait.
             let _ = state.wait_for(|state| *state != ContainerState::Stopping).await;
         }
+
         self.start_workers();
         self.check_not_stopped("start")
     }
@@ -68,6 +72,7 @@ impl ListenerContainer {
         if !shared.lifecycle.start() {
             return;
         }
+
         let Shared { listener, settings, .. } = &**shared;
         tracing::info!(
             listener = listener.id,
@@ -87,6 +92,7 @@ impl ListenerContainer {
                 "the listener is paused for the whole service until it is resumed"
             );
         }
+
         shared.connector.reset_failure_count();
         shared.chain().rate_limited.end();
         shared.runtime().spawn(watchdog::watch(Arc::clone(shared)));
@@ -95,6 +101,7 @@ impl ListenerContainer {
                 shared.runtime().spawn(stored_retry_poller::poll_stored_retries(Arc::clone(shared), retries));
             *shared.lifecycle.stored_retry_task.lock() = Some(AbortOnDropHandle::new(task));
         }
+
         shared.fill();
     }
 
@@ -108,13 +115,14 @@ impl ListenerContainer {
             .is_some_and(|retries| retries.conflict_with_long_delays().is_some())
     }
 
-    /// Checks, once the listener has connected, that it can store its retries if its redelivery policy relies on that.
+    /// Checks that the listener can store its retries, if its redelivery policy relies on stored retries. Call this method after the listener has connected.
     pub(crate) fn check_stored_retries(&self) -> Result<(), ContainerError> {
         let chain = self.shared().chain();
         let Some(retries) = &chain.stored_retries else { return Ok(()) };
         if !self.broker_lacks(Capability::BrokerRedelivery) {
             return Ok(());
         }
+
         if let Some(conflict @ StoredRetryConflict::UnknownDeadLetterQueue) =
             retries.conflict_with_long_delays()
         {
@@ -123,6 +131,7 @@ impl ListenerContainer {
                 reason: conflict.advice(),
             });
         }
+
         retries.warn_about_conflict();
         Ok(())
     }
@@ -162,8 +171,9 @@ impl ListenerContainer {
         &self.settings().destination
     }
 
-    /// Waits until the minimum number of workers have subscribed or are held back, or until the
-    /// container is paused or stopped. Cancel safe.
+    /// Waits until the minimum number of workers are ready.
+    ///
+    /// A worker is ready when it has subscribed or is held back, for example by a limit. The wait also ends if the container is paused or stopped. This method is cancel safe.
     pub async fn ready(&self) {
         let shared = self.shared();
         let mut state = shared.lifecycle.subscribe();
@@ -174,21 +184,22 @@ impl ListenerContainer {
         }
     }
 
-    /// Stops receiving and waits for running handlers to finish. If the shutdown timeout expires, the
-    /// messages of unfinished handlers are released for redelivery, which costs them no attempt. Repeated calls return
-    /// the same report.
+    /// Stops receiving and waits for running handlers to finish.
     ///
-    /// If the container's own handler calls this method, the call returns immediately and the container stops
-    /// after the handler returns. Dropping the future does not cancel the shutdown.
+    /// If the `shutdown_timeout` expires first, the messages of the unfinished handlers are released for redelivery. The interrupted attempt does not count towards the redelivery limit. Repeated calls return the same report.
+    ///
+    /// If the container's own handler calls this method, the call returns immediately and the container stops after the handler returns. Dropping the future does not cancel the shutdown.
     pub async fn stop(&self) -> StopReport {
         let shared = self.shared();
         let mut report = shared.lifecycle.stop_report();
         drain::begin(shared);
+
         if self.is_current() {
             // Waiting inside the handler would deadlock.
             let final_report = report.borrow().clone();
             return final_report.unwrap_or(StopReport { deferred: true, abandoned: Vec::new() });
         }
+
         // The channel closes only after it has received the report.
         let final_report = report.wait_for(Option::is_some).await.ok().and_then(|report| report.clone());
         final_report.unwrap_or_default()
@@ -233,7 +244,9 @@ impl ListenerContainer {
         _ = if is_paused { self.pause() } else { self.resume() };
     }
 
-    /// Changes the concurrency. Workers above the new maximum stop after their current message.
+    /// Changes the minimum and maximum number of workers.
+    ///
+    /// Workers above the new maximum stop after their current message.
     ///
     /// # Errors
     /// Returns [`ContainerError::Stopped`] if the container has stopped, or
@@ -243,6 +256,7 @@ impl ListenerContainer {
         let shared = self.shared();
         check_bounds(&shared.listener, &shared.settings, concurrency)?;
         self.check_not_stopped("resize")?;
+
         shared.workers.update(|pool| pool.set_concurrency(concurrency));
         shared.fill();
         shared.grow();
@@ -262,7 +276,7 @@ impl ListenerContainer {
         self.shared().awaited_retries.oldest().is_some()
     }
 
-    /// Records that the messages of the blocking retries that first failed before the time `before` will not be redelivered.
+    /// Forgets the blocking retries that first failed earlier than `before`. Call this method when their messages will not be redelivered.
     pub(crate) fn forget_awaited_retries(&self, before: Instant) {
         self.shared().awaited_retries.forget(|retry| retry.since < before);
     }
@@ -272,8 +286,9 @@ impl ListenerContainer {
         needs_retry_store(&self.settings().factory)
     }
 
-    /// Returns the failed messages that the listener's connections keep, or only those with `ids`, and applies `change` to
-    /// them.
+    /// Returns the failed messages that wait for a retry in the listener's connections, and applies `change` to them.
+    ///
+    /// If `ids` is given, only the messages with these ids are included.
     pub(crate) async fn waiting_retries(
         &self,
         ids: Option<HashSet<String>>,
@@ -285,6 +300,7 @@ impl ListenerContainer {
         for connection in shared.connector.connections() {
             retries.extend(connection.waiting_retries(request.clone()).await);
         }
+
         if let Some(RetryChange::Delete | RetryChange::DeadLetter(_)) = request.change {
             let gone = HashSet::<_>::from_iter(
                 retries.iter().filter_map(|it| it.message.headers().jms_message_id()),
@@ -294,11 +310,13 @@ impl ListenerContainer {
                 shared.statistics.recorder.forget_retry(&retry.message);
             }
         }
+
         retries
     }
 
-    /// Cancels the handler of a message, and dead-letters the message. Returns whether the handler was running, or why it
-    /// cannot be cancelled.
+    /// Cancels the handler of a message, and dead-letters the message.
+    ///
+    /// Returns whether the handler was running. If the handler cannot be cancelled, the error gives the reason.
     pub(crate) fn cancel(&self, message_id: &str) -> Result<bool, &'static str> {
         let windows = self.shared().workers.pool().windows();
         let mut was_running = false;
@@ -322,11 +340,13 @@ impl ListenerContainer {
             }
             ContainerState::Running | ContainerState::Paused => std::mem::replace(state, new) != new,
         });
+
         match new {
             _ if !has_changed => {}
             ContainerState::Paused => tracing::info!(listener = self.listener().id, "listener paused"),
             _ => tracing::info!(listener = self.listener().id, "listener resumed"),
         }
+
         if stopped { self.check_not_stopped(operation) } else { Ok(()) }
     }
 
@@ -363,6 +383,7 @@ where
             return Err(ContainerError::Conflict { listener: id(), found, expected });
         }
         check_routes(&listener, &*settings.converter)?;
+
         let runtime = Handle::try_current().map_err(|_| ContainerError::NoRuntime { listener: id() })?;
         let beans = std::mem::take(&mut settings.beans);
         if settings.is_send_only {
@@ -371,6 +392,7 @@ where
                 owner: Arc::new(Owner(Arc::new(Shared::new(listener, settings, chain, runtime)))),
             });
         }
+
         for argument in listener.beans {
             beans.check(argument).map_err(|source| ContainerError::Bean { listener: id(), source })?;
         }
@@ -382,6 +404,7 @@ where
                  failure during a commit can duplicate the messages that the listener sends"
             );
         }
+
         let chain = Chain::new(&settings, listener.batch, beans)
             .map_err(|source| ContainerError::Bean { listener: id(), source })?;
         let shared = Arc::new(Shared::new(listener, settings, chain, runtime));
@@ -416,7 +439,9 @@ where
     }
 }
 
-/// Suspends one container, without the service's knowledge. Applications [pause the listener](crate::service::ListenerHandle::pause).
+/// Suspends a single container without telling the service.
+///
+/// Applications [pause the listener](crate::service::ListenerHandle::pause) instead.
 pub trait SuspendInternals {
     /// Suspends receiving. Running handlers continue. Prefetched queue messages are released to other consumers, except
     /// on RabbitMQ. A topic subscription stays open, so no messages are missed.
@@ -447,7 +472,7 @@ impl SuspendInternals for ListenerContainer {
     }
 }
 
-/// Checks that each `#[jms_handler]` method that is selected by its payload type can get a message.
+/// Checks that a message can reach every `#[jms_handler]` method that is selected by its payload type.
 fn check_routes(listener: &ListenerDef, converter: &dyn MessageConverter) -> Result<(), ContainerError> {
     let mut methods = HashMap::new();
     for route in listener.routes {
@@ -458,12 +483,14 @@ fn check_routes(listener: &ListenerDef, converter: &dyn MessageConverter) -> Res
                 None => continue,
             },
         };
+
         return Err(ContainerError::UnreachableHandler {
             listener: listener.id.to_owned(),
             method: route.method,
             reason,
         });
     }
+
     Ok(())
 }
 
@@ -486,6 +513,7 @@ fn check_subscription(listener: &ListenerDef, settings: &ContainerSettings) -> R
     let Some(subscription) = settings.subscription.name() else { return Ok(()) };
     let listener = listener.id.to_owned();
     let subscription = subscription.to_string();
+
     if !settings.destination.is_topic() {
         let destination = settings.destination.clone();
         return Err(ContainerError::SubscriptionWithoutTopic { listener, subscription, destination });

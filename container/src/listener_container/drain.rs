@@ -1,7 +1,6 @@
 //! Shuts a listener container down gracefully by waiting for its running handlers.
 //!
-//! A stop is not a failure of the messages that it interrupts. Closing their session would cost each an attempt, so they
-//! are requeued first.
+//! A message that a stop interrupts has not failed. Closing its session would still use up one of its attempts, so the container requeues the message before it closes the session.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +47,7 @@ pub(super) fn close_within(shared: &Arc<Shared>, limit: Duration) {
     }
 }
 
-/// Takes the session of a worker that exits, and keeps it if the application may still be processing its messages.
+/// Keeps the session of an exiting worker open if the application may still be processing the session's messages.
 pub(super) fn leave_session(shared: &Shared, session: &OwnedSession) {
     if shared.settings.acknowledge == AckMode::Manual && shared.lifecycle.is_stopping() {
         shared.lifecycle.manual_sessions.lock().push(session.clone());
@@ -64,6 +63,7 @@ pub(super) fn kill(shared: &Arc<Shared>) -> impl Future<Output = ()> + use<> {
     for task in shared.workers.pool().tasks() {
         task.abort();
     }
+
     let shared = Arc::clone(shared);
     async move {
         // A handler that blocks or never yields cannot be aborted.
@@ -83,9 +83,11 @@ async fn drain(shared: Arc<Shared>, timeout: Duration) {
     for abandoned in &abandoned {
         tracing::warn!("{abandoned}");
     }
+
     let time_left = timeout.saturating_sub(began.elapsed()).max(STEP_TIMEOUT);
     let close_limit = if shared.settings.factory.profile().closes_slowly { time_left } else { STEP_TIMEOUT };
     tokio::join!(close_connection(&shared, close_limit), record_stored_retries(&shared, time_left));
+
     finish(&shared, StopReport { deferred: false, abandoned });
 }
 
@@ -116,9 +118,10 @@ async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
     let workers_stopped = tokio::time::timeout(STEP_TIMEOUT, wait_for_workers(shared));
     // Workers that outlast the timeout are reported below.
     let _ = workers_stopped.await;
+
     let mut tasks = Vec::new();
     for (worker, window) in windows {
-        // A worker whose handler blocks its thread has not done this itself.
+        // An aborted worker normally abandons its own window, but cannot do so while its handler blocks the thread.
         let jobs = window.abandon();
         outcome_log::log_abandoned(shared.listener.id, &jobs);
         for activity in window.take_abandoned() {
@@ -129,6 +132,7 @@ async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
             ));
         }
     }
+
     let mut abandoned = Vec::with_capacity(tasks.len());
     for task in tasks {
         // Joining cannot fail, because the tasks that release the messages neither panic nor get aborted.
@@ -152,6 +156,7 @@ async fn release_abandoned(
     let still_running = invocation.thread.as_ref().is_some_and(|thread| thread.is_running())
         || shared.workers.pool().contains(worker);
     let running_for = invocation.started_at.elapsed();
+
     let was_settled = invocation.delivery.is_settled();
     let outcome = if was_settled && invocation.has_succeeded {
         // The aborted worker has requeued the message or submitted its commit, and neither is confirmed.
@@ -164,6 +169,7 @@ async fn release_abandoned(
             Ok(Err(_)) | Err(_) => DeliveryOutcome::Unsettled,
         }
     };
+
     let headers = invocation.delivery.headers();
     let display_id = headers.jms_message_id().unwrap_or_else(|| "a message without an id".to_owned());
     #[cfg(feature = "metrics")]
@@ -181,6 +187,7 @@ async fn release_abandoned(
             elapsed: invocation.started_at.elapsed(),
         },
     );
+
     AbandonedInvocation {
         listener: shared.listener.id.to_owned(),
         message_id: display_id,
@@ -198,12 +205,14 @@ async fn close_connection(shared: &Shared, limit: Duration) {
     if connections.is_empty() {
         return;
     }
+
     let closing = tokio::spawn(async move {
-        // This fails only if the session or its connection has ended, which has returned the messages.
+        // `recover` fails only if the session or its connection has ended. In that case, the messages have already returned to the broker.
         join_all(sessions.iter().map(|session| session.recover(interrupted()))).await;
         let closed = join_all(connections.iter().map(Connection::close)).await;
         closed.into_iter().collect::<Result<(), _>>()
     });
+
     let listener = shared.listener.id;
     match tokio::time::timeout(limit, closing).await {
         Ok(Ok(Err(error))) => tracing::warn!(listener, %error, "failed to close connection"),

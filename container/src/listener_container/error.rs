@@ -137,13 +137,13 @@ pub enum ContainerError {
         /// The topic that the listener consumes from.
         destination: Destination,
     },
-    /// The listener's redelivery policy is longer than the default, but its retries cannot wait in the data source.
+    /// The listener's redelivery policy has longer delays than the default policy, but its retries cannot be stored in the data source.
     #[error("listener `{listener}`: {reason}")]
     #[non_exhaustive]
     RetriesCannotBeStored {
         /// The listener's id.
         listener: String,
-        /// The condition, and the settings to change.
+        /// Why the retries cannot be stored, and which settings to change.
         reason: &'static str,
     },
     /// The container was started outside a tokio runtime.

@@ -27,7 +27,7 @@ pub(super) struct ReplyError(#[source] pub(super) JmsError);
 #[error("an operator cancelled the handler")]
 pub(super) struct Cancelled;
 
-/// What the sender of a failed request may learn.
+/// The details of a failure that may be disclosed to the sender of the request.
 #[derive(Default)]
 pub(super) struct Refusal {
     /// The reason that the handler has given for the sender.
@@ -36,8 +36,11 @@ pub(super) struct Refusal {
     is_unreadable: bool,
 }
 
-/// Shows the error of a single message to the error handler, which can change its disposition, and then to the
-/// participants. A handler that has stopped early for a shutdown has not failed, so nobody learns of that.
+/// Turns a handler's error into a `Failure`, after consulting the error handler and the participants.
+///
+/// The error handler sees the error first, and can change its disposition. The failed message is then offered to the participants, such as a saga.
+///
+/// Neither is consulted about a batch. Nor are they consulted if the handler has stopped early for a shutdown, because such a handler has not failed.
 pub(super) async fn resolve(
     mut error: ListenerError,
     invocation: &mut Invocation,
@@ -50,14 +53,17 @@ pub(super) async fn resolve(
         // Redeliver the batch, because only smaller batches can isolate the duplicate.
         error = error.with_disposition(Disposition::Redeliver { delay: None });
     }
+
     if is_interrupted || is_batch {
         return describe(error, is_interrupted);
     }
-    // An error handler that dead-letters whatever cannot be converted would empty the queue while a registry is down.
+
+    // Skip the error handler while a schema registry is down. An error handler that dead-letters every conversion failure would otherwise empty the queue.
     if error.is_outage() && error.source().is::<ConversionError>() {
         return describe(error, false);
     }
-    // An error handler that retries everything would restart what an operator has cancelled.
+
+    // Skip the error handler after a cancellation. An error handler that retries every failure would otherwise restart the work that an operator has cancelled.
     if let Some(handler) = handler
         && !error.source().is::<Cancelled>()
     {
@@ -66,6 +72,7 @@ pub(super) async fn resolve(
             Err(panic) => tracing::error!(listener = invocation.listener(), panic, "error handler panicked"),
         }
     }
+
     let (mut failure, refusal) = describe(error, false);
     let offer = FailedDelivery { kind: failure.kind, disposition: failure.disposition, text: &failure.text };
     let listener = invocation.listener();
@@ -79,6 +86,7 @@ pub(super) async fn resolve(
             tracing::error!(listener, panic, "storing a failed message panicked; the broker keeps it");
         }
     }
+
     (failure, refusal)
 }
 
@@ -89,12 +97,14 @@ fn describe(error: ListenerError, is_interrupted: bool) -> (Failure, Refusal) {
     let conversion = error.source().downcast_ref::<ConversionError>();
     let is_unreadable = conversion
         .is_some_and(|it| !matches!(it, ConversionError::Write { .. } | ConversionError::Field { .. }));
+
     let kind = catch_panic_sync(|| classify(&error)).unwrap_or(CauseKind::Failure);
     let rejection = catch_panic_sync(|| error.rejection()).unwrap_or(None);
     let text = catch_panic_sync(|| error.chain())
         .map_err(|panic| format!("listener failed, and formatting its error panicked: {panic}"));
     let dropped = catch_panic_sync(|| drop(error));
     let panicked = is_panic || text.is_err() || dropped.is_err();
+
     // If dropping the error panicked, still report the handler's error message, which is more useful than
     // the panic message.
     let text = text.unwrap_or_else(|panic| panic);
@@ -117,6 +127,7 @@ impl Refusal {
         let request = delivery.message();
         let headers = delivery.headers();
         let Some(destination) = &headers.reply_to else { return };
+
         let is_invalid = self.rejection.is_some() || self.is_unreadable;
         let from_converter = || settings.converter.failure_reply(request, reason, is_invalid);
         let reply = requests::failure_reply(request, reason)
@@ -124,10 +135,12 @@ impl Refusal {
         let Some(mut reply) = reply else { return };
         reply.headers_mut().correlation_id =
             headers.correlation_id.clone().or_else(|| headers.jms_message_id().map(Into::into));
-        // Otherwise, a sender could make any listener write to a destination that the sender may not use.
+
+        // A listener that never replies reports failures only to temporary destinations. Otherwise, a sender could make any listener write to a destination that the sender may not use.
         if !listener.replies && !destination.is_temporary() {
             return;
         }
+
         let options = settings.reply_options.clone().with_timeout(FAILURE_REPLY_TIMEOUT);
         let send = async {
             let inputs = settings.send_chain.inputs(std::slice::from_ref(delivery));
@@ -146,15 +159,17 @@ impl Refusal {
     }
 }
 
-/// Decides whose failure an error is. Back pressure anywhere in its chain of causes does not count towards the
-/// redelivery limit.
+/// Decides whether the message or an unavailable resource is responsible for `error`.
+///
+/// If back pressure appears anywhere in the error's chain of causes, the attempt does not count towards the redelivery limit.
 fn classify(error: &ListenerError) -> CauseKind {
     if error.is_outage() {
         return CauseKind::Resource;
     }
+
     let mut next: Option<&(dyn std::error::Error + 'static)> = Some(error.source());
     while let Some(error) = next {
-        // The chain skips a transparent variant, and a box hides the type of its content.
+        // Unwrap these variants by hand: the chain of causes skips a transparent variant, and a `Box` hides the type of its content from a downcast.
         let client_error = match error.downcast_ref() {
             Some(TemplateError::Client(error)) => Some(error),
             Some(TemplateError::Batch { source, .. }) => Some(&**source),
@@ -172,5 +187,6 @@ fn classify(error: &ListenerError) -> CauseKind {
         }
         next = error.source();
     }
+
     CauseKind::Failure
 }

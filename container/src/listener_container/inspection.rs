@@ -15,7 +15,7 @@ pub use crate::listener::current::ContainerId;
 pub struct WorkerActivity {
     /// The worker's number, which is not reused.
     pub worker: u64,
-    /// The newest message that it has not settled, or `None` if it is idle.
+    /// The newest message that the worker has not settled, or `None` if the worker is idle.
     pub message: Option<ActiveMessage>,
 }
 
@@ -64,6 +64,7 @@ pub impl ListenerContainer {
     /// Returns what each worker is doing.
     fn worker_activities(&self) -> Vec<WorkerActivity> {
         let windows = self.shared().workers.pool().windows();
+
         let mut workers = Vec::new();
         for (worker, window) in windows {
             let message = window.activities().pop().map(|activity| ActiveMessage {
@@ -75,6 +76,7 @@ pub impl ListenerContainer {
             });
             workers.push(WorkerActivity { worker, message });
         }
+
         workers
     }
 }

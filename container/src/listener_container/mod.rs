@@ -1,13 +1,13 @@
 //! Listener containers, the counterpart of Spring's `DefaultMessageListenerContainer`.
 //!
 //! A [`ListenerContainer`] has one connection and a pool of workers. Each worker has its own session and
-//! consumer. For each delivery, a worker calls the handler. Its [settlement machine](crate::settlement) decides
-//! what follows, and its `settler` carries that out.
+//! consumer. For each delivery, a worker calls the handler. The worker's [settlement machine](crate::settlement) then decides
+//! whether to acknowledge, retry or dead-letter the message, and the worker's `settler` carries out that decision.
 //!
 //! The container acknowledges a message only after the handler has succeeded or has asked for the message to
 //! be discarded. Messages are acknowledged individually, even in `client` and `manual` mode.
 //!
-//! Each part uses only those below it, except that `container` starts the workers:
+//! Each part in this table uses only the parts below it, except that `container` starts the workers:
 //!
 //! | Part | Purpose |
 //! | --- | --- |
@@ -15,7 +15,7 @@
 //! | `container`, `registry`, `inspection` | The handles that applications and the console hold |
 //! | `drain`, `stored_retry_poller`, `holds` | The tasks beside the workers: stopping, leasing stored retries, and watching |
 //! | `settle` | Sends a handler's outputs, acknowledges, and reports the outcome |
-//! | `state` | What all of these share |
+//! | `state` | The state that all the parts above share |
 //! | `connection`, `retries` | The connections to the broker, and the messages that wait outside it |
 //! | `settings`, `status`, `failure`, `observer`, `error` | Plain data |
 

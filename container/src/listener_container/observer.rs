@@ -10,8 +10,9 @@ use crate::settlement::DeliveryOutcome;
 
 /// Observes a container's delivery outcomes and slow-consumer events.
 pub trait DeliveryObserver: Debug + Send + Sync {
-    /// Called with the outcome of each delivery, which can be after the worker has started later handlers. The
-    /// worker does nothing else until this method returns.
+    /// Called with the outcome of each delivery.
+    ///
+    /// The worker may already have started the handlers of later messages. It does nothing else until this method returns.
     fn on_delivery(&self, report: &DeliveryReport);
 
     /// Called when a worker stalls: messages are waiting, but the worker's prefetch window is full of
@@ -37,7 +38,9 @@ pub struct SlowListener {
 pub struct DeliveryReport {
     /// The listener's id.
     pub listener: &'static str,
-    /// The unique id of the message's send. See [`DeliveryReport::jms_message_id`] for the id that its sender knows.
+    /// The unique id of the send that produced this message.
+    ///
+    /// See [`DeliveryReport::jms_message_id`] for the id that the sender knows.
     pub message_id: Option<MessageId>,
     /// The message's [preserved id](corriere_core::Headers::preserved_id).
     pub preserved_id: Option<Arc<str>>,

@@ -66,6 +66,7 @@ impl ContainerSet {
         if members.ids.contains(listener.id) {
             return Err(ContainerError::DuplicateId { listener: listener.id.to_owned() });
         }
+
         let container = ListenerContainer::start(listener, settings)?;
         members.ids.insert(container.listener().id);
         members.containers.push(container.clone());
@@ -77,6 +78,7 @@ impl ContainerSet {
     pub(crate) async fn remove(&self, container: &ListenerContainer) -> StopReport {
         container.close();
         let report = container.stop().await;
+
         let mut members = self.0.lock();
         let index = members.containers.iter().position(|member| Arc::ptr_eq(&member.owner, &container.owner));
         if let Some(index) = index {

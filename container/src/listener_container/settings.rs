@@ -38,7 +38,7 @@ pub struct ContainerSettings {
     /// The kind and name of the topic subscription. An unshared durable subscription requires a factory with a
     /// client id. Default: unnamed.
     pub subscription: SubscriptionKind,
-    /// The Kafka consumer group or the NATS consumer, and where a new one starts. Default: as the URL says.
+    /// The Kafka consumer group or the NATS consumer, and the position at which it starts if it is new. Default: taken from the URL.
     pub cursor: Cursor,
     /// The queue for the messages that the listener gives up on. Default: the broker's dead-letter queue.
     pub dead_letter_queue: Option<Destination>,
@@ -96,7 +96,7 @@ pub struct ContainerSettings {
     pub retry_data_source: Option<String>,
     /// Whether `retry_data_source` accepts new retries.
     pub stores_retries: bool,
-    /// Whether the listener runs only in other processes, because this one only sends. Default: `false`.
+    /// Whether this process only sends, so that the listener runs only in other processes. Default: `false`.
     pub is_send_only: bool,
 }
 
@@ -199,9 +199,10 @@ impl ContainerSettings {
         let mut overrides =
             self.factory.redelivery().map_or_else(|| own.clone(), |from_url| own.or(from_url));
         if self.job.is_some() {
-            // The occurrences of a job do not depend on each other, whatever it inherits from a container or a URL.
+            // The occurrences of a job are independent, so a job's retries never block, whichever policy the job inherits from a container or a URL.
             overrides.non_blocking = Some(true);
         }
+
         overrides.scope = if self.destination.consumer_exclusive() {
             RetryScope::Exclusive
         } else if self.is_sequential() || overrides.non_blocking == Some(false) {
@@ -238,8 +239,9 @@ impl ContainerSettings {
         self.options.use_dead_letter_exchange.as_ref().is_some_and(|setting| setting.value)
     }
 
-    /// Returns whether the listener misses what is published before it first subscribes: it consumes a topic or the
-    /// queue of a virtual topic, or starts at the end of a log.
+    /// Returns whether the listener misses the messages that are published before it first subscribes.
+    ///
+    /// This is the case if the listener consumes from a topic or from the queue of a virtual topic, or if it starts at the end of a log.
     #[must_use]
     pub fn is_subscriber(&self) -> bool {
         self.destination.is_topic()

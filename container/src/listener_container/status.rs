@@ -43,10 +43,13 @@ pub struct ContainerStatus {
     pub connection_error: Option<String>,
     /// Number of handlers that have been running for longer than `stall_threshold`.
     pub stalled: usize,
-    /// What keeps a running or paused listener from starting more messages, if anything does. Of several holds, one that
-    /// degrades the health comes first.
+    /// What keeps a running or paused listener from starting more messages, or `None` if nothing does.
+    ///
+    /// If there are several holds, a hold that degrades the listener's health takes precedence.
     pub hold: Option<Hold>,
-    /// Why some messages cannot be finished while the others flow, such as a dead letter that the broker refuses.
+    /// A problem that keeps some messages from being finished while other messages are handled normally.
+    ///
+    /// For example, the broker may be refusing to accept a dead letter.
     pub stuck: Option<String>,
 }
 
@@ -71,7 +74,7 @@ impl ContainerStatus {
             (Some(hold), ..) if hold.reason == HoldReason::Disconnected => {
                 Condition::Disconnected(hold.description.clone())
             }
-            // A listener that keeps trying has the hold above.
+            // The listener has given up. If it were still reconnecting, it would have a `Disconnected` hold.
             (_, Some(error), _) => Condition::Failed(error.clone()),
             (.., Some(stuck)) => Condition::Degraded(stuck.clone()),
             (Some(hold), ..) if hold.is_fault && hold.reason != HoldReason::Stalled => {
@@ -94,8 +97,9 @@ impl ContainerStatus {
             && !self.hold.as_ref().is_some_and(is_suspension)
     }
 
-    /// Describes why the listener's health is not `UP`, or returns `None` if it is. A listener that
-    /// was paused or stopped on request is healthy.
+    /// Describes why the listener's health is not `UP`, or returns `None` if the listener is healthy.
+    ///
+    /// A listener that was paused or stopped on request counts as healthy.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         match self.condition() {

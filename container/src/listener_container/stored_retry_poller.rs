@@ -1,8 +1,29 @@
-//! Leases the stored retries that are due, and has the listener's workers handle them.
+//! Claims the stored retries that are due, and has the listener's workers handle them.
 //!
-//! A stored retry is not published again, because it would then reach other subscribers too. Like a retried dead letter, it
-//! reaches a worker through `PendingRetries` and a `Loopback` connection. The ack that settles the message on that connection
-//! decides what happens to its row.
+//! A *stored retry* is a failed or postponed message that waits as a row in a data source. The message has been acknowledged to its broker, so the row may be its only copy. To *claim* a row is to mark it with the id of a lease. No other instance can claim the row until the row is released or the lease ends.
+//!
+//! Publishing the message again would deliver it to other subscribers too. Instead, like a retried dead letter, it reaches a worker through `PendingRetries` and a `Loopback` connection.
+//!
+//! # Protocol
+//!
+//! 1. `claim_due_retries` claims due rows. It spawns one task for each row, or one task for all the rows if the listener takes batches.
+//! 2. `outcome_without_handler` sorts out the rows that must not reach the handler.
+//! 3. `deliver_to_worker` adds the other rows to `PendingRetries`. A worker calls the handler and settles each message. The loopback connection passes each ack to the task instead of the broker.
+//! 4. `outcome_of_ack` turns the ack into a `RowOutcome`, and sends a dead letter if necessary.
+//! 5. `record_outcome` deletes, reschedules or releases the row.
+//!
+//! To *withdraw* retries is to drop them from `PendingRetries` before a worker has taken them. Their tasks then get no ack, and release the rows without counting an attempt.
+//!
+//! When the listener stops, the poller withdraws its retries, waits for its tasks, and closes the loopback connection. If that takes too long, `drain` aborts the poller and its tasks. Their rows can be claimed again when the lease has ended.
+//!
+//! # Invariants
+//!
+//! - A row is deleted only after its message has been acknowledged, accepted as a dead letter, or discarded as expired and non-persistent. A crash before the deletion can repeat the handler call or the dead letter, but cannot lose the message.
+//! - A lease is renewed for as long as it has a handle. Each task holds a handle until it has recorded the outcomes of all its rows.
+//! - If a claimed row may have been left without a task, the poller must drop its handle of the lease. Otherwise the row would stay claimed, and nobody would run it.
+//! - A lease that ends while a row is claimed counts as a crash of that row. Release a row explicitly wherever possible.
+//! - No claim and no handler call may start under a lease that is in doubt, because another instance may have taken its rows. `worker::retry::handle` makes this check for the handler call.
+//! - A row in `RetryState::DeadLettering` never reaches the handler again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,31 +46,35 @@ use super::state::Shared;
 use crate::lease::Lease;
 use crate::stored_retries::{POLL_INTERVAL, RetryState, StoredRetry, Wait};
 
-const CRASHED: &str = "its process ended repeatedly; it may crash its consumers";
+/// The error that is recorded for a row whose lease has ended more than once without an outcome.
+const REPEATED_CRASH_REASON: &str = "its process ended repeatedly; it may crash its consumers";
 /// The delay before the next attempt to send a dead letter that could not be sent.
 const DEAD_LETTER_DELAY: Duration = Duration::from_secs(60);
-/// The maximum number of dead letters that wait for a full broker without keeping other stored retries from running.
+/// How many dead letters may wait for a full broker before they keep other stored retries from running.
 const MAX_BLOCKED_LETTERS: usize = 1_000;
 
-/// Polls for due stored retries and hands them to the workers, until the listener stops and the outcomes of its last handler
-/// calls are recorded.
+/// Polls for due stored retries and hands them to the workers.
+///
+/// Returns when the listener is stopping and the outcomes of its last handler calls have been recorded.
 pub(super) async fn poll_stored_retries(shared: Arc<Shared>, retries: Arc<StoredRetries>) {
     let mut poller = StoredRetryPoller {
         shared,
         retries,
         loopback: None,
         lease: None,
-        calls: JoinSet::new(),
+        tasks: JoinSet::new(),
         blocked_letters: Arc::default(),
     };
+
     while !poller.shared.lifecycle.is_stopping() {
-        match poller.start_calls().await {
+        match poller.claim_due_retries().await {
             Ok(true) => continue,
             Ok(false) => {}
             Err(error) => poller.retries.report_outage(&error),
         }
+
         tokio::select! {
-            Some(_) = poller.calls.join_next() => {}
+            Some(_) = poller.tasks.join_next() => {}
             () = sleep(POLL_INTERVAL) => {
                 // A worker may have missed the earlier wake-up, and be waiting for its consumer.
                 if poller.shared.pending_retries.has_waiting() {
@@ -59,75 +84,86 @@ pub(super) async fn poll_stored_retries(shared: Arc<Shared>, retries: Arc<Stored
             () = poller.shared.lifecycle.wait_for_stop() => {}
         }
     }
+
+    // Withdraw first, or a task could wait for a worker that has already stopped.
     poller.shared.pending_retries.withdraw_stored();
-    while poller.calls.join_next().await.is_some() {}
+    while poller.tasks.join_next().await.is_some() {}
+
     if let Some(loopback) = poller.loopback {
-        // A failure to close loses nothing, because every send has been confirmed.
+        // Ignore a failure to close. Every send has been confirmed, so nothing can be lost.
         _ = loopback.connection.close().await;
     }
 }
 
+/// The state of one listener's polling loop.
 struct StoredRetryPoller {
     shared: Arc<Shared>,
     retries: Arc<StoredRetries>,
     /// The connection on which the workers get the stored retries. It is opened when the first message is due.
     loopback: Option<Loopback>,
-    /// The lease for the next claim, which is kept while messages are due.
+    /// The lease to reuse for the next claim. The poller keeps the lease only while messages are due.
     lease: Option<Arc<dyn Lease>>,
-    /// One task for each handler call. Apart from the `blocked_letters`, there are at most as many tasks as the listener can
-    /// have workers.
-    calls: JoinSet<()>,
+    /// One task for each claimed row or batch.
+    ///
+    /// The listener's maximum concurrency limits the number of tasks. Tasks that are counted in `blocked_letters` are exempt, up to `MAX_BLOCKED_LETTERS`.
+    tasks: JoinSet<()>,
     /// The number of tasks that only wait for a full broker to accept a dead letter.
     blocked_letters: Arc<AtomicUsize>,
 }
 
 impl StoredRetryPoller {
-    /// Claims as many due retries as the workers can handle at once, and starts their calls. Returns whether it has claimed
-    /// any.
-    async fn start_calls(&mut self) -> Result<bool> {
-        while self.calls.try_join_next().is_some() {}
+    /// Claims as many due retries as the workers can handle at once, and spawns their tasks.
+    ///
+    /// A batch listener claims one batch at a time. Returns `true` if any retry was claimed, in which case more retries may be due.
+    async fn claim_due_retries(&mut self) -> Result<bool> {
+        while self.tasks.try_join_next().is_some() {}
+
         let Self { shared, retries, .. } = self;
         let chain = shared.chain();
         let has_fault = chain.pause(&shared.settings.clock).is_some_and(|it| it.fault.is_some());
-        // Claiming begins shortly before a hold ends, because a poll would miss the brief gaps between repeated holds.
+        // Resume claiming shortly before a rate limit's hold ends. If the handler is rate limited repeatedly, polling would otherwise miss the brief gaps between the holds.
         let is_suspended = has_fault || chain.rate_limited.outlasts(2 * POLL_INTERVAL);
         if shared.lifecycle.state() != ContainerState::Running
             || is_suspended
             || shared.connector.failure().is_some()
         {
-            // Give up the claimed retries, because another instance may be able to handle them.
+            // Give up the claimed retries that no worker has taken, because another instance may be able to handle them.
             shared.pending_retries.withdraw_stored();
             self.lease = None;
             return Ok(false);
         }
+
         let blocked_letters = self.blocked_letters.load(Ordering::Relaxed).min(MAX_BLOCKED_LETTERS);
-        let room =
-            (shared.workers.pool().concurrency().upper() + blocked_letters).saturating_sub(self.calls.len());
-        if room == 0 {
+        let free_slots =
+            (shared.workers.pool().concurrency().upper() + blocked_letters).saturating_sub(self.tasks.len());
+        if free_slots == 0 {
             return Ok(false);
         }
-        // A failed claim may have taken rows without reporting them. Such rows become free when their lease ends, so the lease
-        // is put back only after a successful claim.
+
+        // Take the lease out of `self`, so that every error below drops this handle. A failed claim may have marked rows without returning them, and such rows become free only when their lease ends. The lease is put back only after a successful claim.
         let lease = self.lease.take();
         let has_due = tokio::select! {
             has_due = in_time(retries.table.has_due(&retries.owner)) => has_due?,
-            // Only the outcomes of handler calls are worth delaying a stop for.
+            // Do not delay a stop for this query. Only the outcomes of handler calls are worth waiting for.
             () = shared.lifecycle.wait_for_stop() => false,
         };
         if !has_due {
             return Ok(false);
         }
+
         let lease = match lease {
             Some(lease) if !lease.is_in_doubt() => lease,
             _ => in_time(retries.table.leases().acquire()).await?,
         };
+
         let is_batch = shared.listener.batch;
-        let limit = if is_batch { shared.settings.options.batch.size as usize } else { room };
+        let limit = if is_batch { shared.settings.options.batch.size as usize } else { free_slots };
         let rows = in_time(retries.table.claim(&retries.owner, lease.id(), limit, is_batch)).await?;
         if rows.is_empty() {
             self.lease = Some(lease);
             return Ok(false);
         }
+
         let shared = Arc::clone(shared);
         let retries = Arc::clone(retries);
         let loopback = match in_time(self.connect()).await {
@@ -139,29 +175,34 @@ impl StoredRetryPoller {
                 bail!("cannot connect to the broker: {error}");
             }
         };
+
         self.lease = Some(Arc::clone(&lease));
         let blocked_letters = Arc::clone(&self.blocked_letters);
         let claim = Arc::new(Claim { shared, retries, loopback, lease, blocked_letters });
         for rows in rows.chunks(if is_batch { limit } else { 1 }) {
-            self.calls.spawn(Arc::clone(&claim).run(rows.to_vec()));
+            self.tasks.spawn(Arc::clone(&claim).run(rows.to_vec()));
         }
+
         Ok(true)
     }
 
+    /// Returns the loopback connection, and opens a new connection if none is open.
     async fn connect(&mut self) -> Result<Loopback> {
         if let Some(open) = self.loopback.as_ref().filter(|it| it.connection.is_open()) {
             return Ok(open.clone());
         }
+
         let opened = Loopback::connect(&self.shared.settings.factory).await?;
         Ok(self.loopback.insert(opened).clone())
     }
 }
 
-/// What the handler calls for the rows of one claim request share.
+/// State shared by the retries that were claimed together.
 struct Claim {
     shared: Arc<Shared>,
     retries: Arc<StoredRetries>,
     loopback: Loopback,
+    /// The lease under which the rows were claimed. This handle keeps the lease alive while the tasks run.
     lease: Arc<dyn Lease>,
     /// See [`StoredRetryPoller::blocked_letters`].
     blocked_letters: Arc<AtomicUsize>,
@@ -169,40 +210,48 @@ struct Claim {
 
 /// What happens to the row of a stored retry after it has been claimed.
 enum RowOutcome {
+    /// The message needs no further attempt, so the row is deleted.
     Finished,
+    /// The row is released, and becomes due again after this wait.
     Waiting(Wait),
+    /// The message was not settled. The row is released as if it had never been claimed.
     Untried,
 }
 
 impl Claim {
+    /// Takes one claimed row, or one batch of rows, through the handler, and records an outcome for every row.
     async fn run(self: Arc<Self>, rows: Vec<StoredRetry>) {
         let mut deliverable = Vec::new();
         for row in rows {
-            match self.outcome_without_call(&row).await {
-                Some(outcome) => self.record(&row, outcome).await,
+            match self.outcome_without_handler(&row).await {
+                Some(outcome) => self.record_outcome(&row, outcome).await,
                 None => deliverable.push(row),
             }
         }
+
         let mut batches = vec![deliverable];
         while let Some(batch) = batches.pop() {
-            let acks = self.call(&batch).await;
+            let acks = self.deliver_to_worker(&batch).await;
             let is_divisible = batch.len() > 1;
             if acks.iter().any(Option::is_none) {
-                // A row without an ack is due again at once. Wait, because whatever has left it unsettled may do so again.
+                // A row without an ack is due again as soon as it is released. Whatever left the row unsettled may happen again, so wait to avoid a busy loop.
                 _ = timeout(POLL_INTERVAL, self.shared.lifecycle.wait_for_stop()).await;
             }
+
             let mut undecided = Vec::new();
             for (row, ack) in batch.into_iter().zip(acks) {
                 match ack {
+                    // The settlement machine releases a failed batch with this cause, because it does not know which message is responsible.
                     Some(AckKind::Redelivered { cause, .. })
                         if is_divisible && cause.kind == CauseKind::Resource =>
                     {
                         undecided.push(row);
                     }
-                    ack => self.record(&row, self.outcome_of(&row, ack).await).await,
+                    ack => self.record_outcome(&row, self.outcome_of_ack(&row, ack).await).await,
                 }
             }
-            // A failed batch is halved until the failing message is alone.
+
+            // Halve a failed batch until the failing message is alone. `batches` is a stack, so the first half runs first.
             if !undecided.is_empty() {
                 let second_half = undecided.split_off(undecided.len() / 2);
                 batches.extend([second_half, undecided]);
@@ -210,12 +259,14 @@ impl Claim {
         }
     }
 
-    /// Returns the outcome of a row that must not reach the handler, such as an expired one. Returns `None` if the handler
-    /// should get the message.
-    async fn outcome_without_call(&self, row: &StoredRetry) -> Option<RowOutcome> {
+    /// Deals with a row that must not reach the handler, such as an expired message, and returns the row's outcome.
+    ///
+    /// This method may send a dead letter. It returns `None` if the handler should get the message.
+    async fn outcome_without_handler(&self, row: &StoredRetry) -> Option<RowOutcome> {
         let settings = &self.shared.settings;
         let headers = row.message.headers();
         let is_expired = headers.is_expired(settings.clock.now());
+
         let outcome = if row.state == RetryState::DeadLettering {
             self.dead_letter(row, &Cause::failure(&*row.error), row.failures).await
         } else if row.is_damaged {
@@ -228,49 +279,60 @@ impl Claim {
         } else if self.retries.policy.is_exhausted(row.failures) {
             self.dead_letter(row, &Cause::failure(&*row.error), row.failures).await
         } else if row.crashes > 1 {
-            // The first crash may be another message's fault. After a second crash, the message waits like a failed one, and
-            // the jitter of its delay separates it from the other message.
-            self.outcome_of(row, Some(AckKind::Redelivered { delay: None, cause: Cause::failure(CRASHED) }))
+            // The first crash may have been caused by another message in the same process. A second crash counts as a failure of this message. The jitter of the retry delay then keeps the two messages from running together again.
+            self.outcome_of_ack(row, Some(AckKind::Redelivered { delay: None, cause: Cause::failure(REPEATED_CRASH_REASON) }))
                 .await
         } else {
             return None;
         };
+
         Some(outcome)
     }
 
-    /// Has a worker handle `rows` in one call. Returns the ack of each row, or `None` for a row that was not settled.
-    async fn call(&self, rows: &[StoredRetry]) -> Vec<Option<AckKind>> {
+    /// Has a worker handle `rows` in one handler call, and waits for the result.
+    ///
+    /// Returns the acks in the order of `rows`. An entry is `None` if the row was not settled, for example because it was withdrawn.
+    async fn deliver_to_worker(&self, rows: &[StoredRetry]) -> Vec<Option<AckKind>> {
         if rows.is_empty() {
             return Vec::new();
         }
+
         let mut attempts = Vec::new();
         let mut ack_receivers = Vec::new();
         for row in rows {
-            let (ack_sender, settled) = oneshot::channel();
+            let (ack_sender, ack_receiver) = oneshot::channel();
             attempts.push(Attempt {
                 message: Arc::new(row.message.clone()),
+                // After a crash, the message counts as redelivered even if it has no recorded failure.
                 delivery_count: row.failures.max(row.crashes.min(1)).saturating_add(1),
                 is_last: self.retries.policy.is_exhausted(row.failures.saturating_add(1)),
                 lease: Some(Arc::clone(&self.lease)),
                 ack_sender,
             });
-            ack_receivers.push(settled);
+            ack_receivers.push(ack_receiver);
         }
+
         let shared = &self.shared;
         shared.pending_retries.add_stored(PendingRetry {
             loopback: self.loopback.clone(),
             attempts,
             is_dead_letter: false,
         });
+        // Check for a stop after adding the retry, because the polling loop may already have withdrawn for the last time.
         if shared.lifecycle.is_stopping() {
             shared.pending_retries.withdraw_stored();
         }
+
         shared.lifecycle.wake_workers();
         shared.grow();
+
         join_all(ack_receivers).await.into_iter().map(Result::ok).collect()
     }
 
-    async fn outcome_of(&self, row: &StoredRetry, ack: Option<AckKind>) -> RowOutcome {
+    /// Returns the outcome that `ack` implies for `row`.
+    ///
+    /// Sends the dead letter first if the ack asks for it, or if the message has no attempts left.
+    async fn outcome_of_ack(&self, row: &StoredRetry, ack: Option<AckKind>) -> RowOutcome {
         match ack {
             Some(AckKind::Standard | AckKind::Individual | AckKind::Durable) => RowOutcome::Finished,
             Some(AckKind::Poison { cause }) => {
@@ -286,11 +348,15 @@ impl Claim {
         }
     }
 
+    /// Sends the message of `row` to its dead-letter queue.
+    ///
+    /// If the send fails, the returned outcome keeps the row, and schedules another send after `DEAD_LETTER_DELAY`.
     async fn dead_letter(&self, row: &StoredRetry, cause: &Cause, failures: u32) -> RowOutcome {
         let reason = &*cause.text;
         let listener = self.shared.listener.id;
         let message_id = row.message.headers().jms_message_id();
-        if let Err(error) = self.await_broker(self.send_letter(row, cause, failures)).await {
+
+        if let Err(error) = self.await_dead_letter(self.send_dead_letter(row, cause, failures)).await {
             tracing::warn!(listener, message_id, %error, "cannot dead-letter a stored retry; retrying");
             self.retries.report_stuck_letter(&error, 2 * DEAD_LETTER_DELAY);
             return RowOutcome::Waiting(Wait {
@@ -300,19 +366,23 @@ impl Claim {
                 state: RetryState::DeadLettering,
             });
         }
+
         if !cause.is_logged {
             tracing::warn!(listener, message_id, cause = reason, "moved a message to its dead-letter queue");
         }
         RowOutcome::Finished
     }
 
-    /// Waits for `sending` until it ends or the listener stops, and degrades the health meanwhile. A send that a full broker
-    /// blocks still arrives later, so giving it up would duplicate the letter.
-    async fn await_broker(&self, sending: impl Future<Output = Result<()>>) -> Result<()> {
+    /// Waits until the send of a dead letter completes or the listener stops.
+    ///
+    /// A send that a full broker has blocked still arrives later, so giving up and resending would duplicate the dead letter. After `REQUEST_TIMEOUT`, the wait therefore continues, but degrades the listener's health. A stop is noticed only at the end of each `REQUEST_TIMEOUT`.
+    async fn await_dead_letter(&self, sending: impl Future<Output = Result<()>>) -> Result<()> {
         let mut sending = Box::pin(sending);
         if let Ok(result) = timeout(REQUEST_TIMEOUT, &mut sending).await {
             return result;
         }
+
+        // This task needs no worker while it waits, so let the poller start another task. Do not return before the matching decrement below.
         self.blocked_letters.fetch_add(1, Ordering::Relaxed);
         let result = loop {
             let error = anyhow!("the broker has not accepted the letter within {REQUEST_TIMEOUT:?}");
@@ -325,14 +395,16 @@ impl Claim {
             }
         };
         self.blocked_letters.fetch_sub(1, Ordering::Relaxed);
+
         result
     }
 
-    /// Has the provider write the dead letter, with the same code as for a message that has stayed in the broker.
-    async fn send_letter(&self, row: &StoredRetry, cause: &Cause, failures: u32) -> Result<()> {
+    /// Asks the provider to write the dead letter. The provider uses the same code as for a message that has stayed in the broker.
+    async fn send_dead_letter(&self, row: &StoredRetry, cause: &Cause, failures: u32) -> Result<()> {
         let Shared { settings, listener, .. } = &*self.shared;
         let mut cause = cause.clone().with_listener(Some(listener.id.into()));
         cause.dead_letter_queue = settings.dead_letter_queue.clone().map(Arc::new);
+
         let session = self.loopback.connection.create_session(AcknowledgeMode::Auto).await?;
         let message = Arc::new(row.message.clone());
         Ok(session
@@ -340,9 +412,10 @@ impl Claim {
             .await?)
     }
 
-    /// Writes `outcome` to the row. Keeps trying until the listener has stopped, because giving up would run a finished handler
-    /// again.
-    async fn record(&self, row: &StoredRetry, outcome: RowOutcome) {
+    /// Writes `outcome` to the row, and retries until the write succeeds.
+    ///
+    /// Giving up would make a finished handler run again, so the loop has no limit of its own. If the database stays unavailable, the loop ends when the listener's shutdown aborts this task.
+    async fn record_outcome(&self, row: &StoredRetry, outcome: RowOutcome) {
         let table = &self.retries.table;
         loop {
             let request = match &outcome {
@@ -351,6 +424,7 @@ impl Claim {
                 RowOutcome::Untried => table.release(self.lease.id(), row, None),
             };
             let Err(error) = in_time(request).await else { return };
+
             self.retries.report_outage(&error);
             sleep(POLL_INTERVAL).await;
         }

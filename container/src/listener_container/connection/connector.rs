@@ -79,6 +79,7 @@ impl Connector {
         if let Some(open) = connection.as_ref().filter(|connection| connection.is_open()) {
             return Connection::clone(open);
         }
+
         *connection = None;
         loop {
             self.backoff.wait().await;
@@ -137,6 +138,7 @@ impl Connector {
             }
             return;
         }
+
         if let Some(attempt) = self.backoff.count_failure(Instant::now()) {
             self.report(attempt, error);
             on_error(error);
@@ -194,6 +196,7 @@ impl Connector {
         if error.is_full() || !error.is_back_pressure() {
             self.refused.cancel();
         }
+
         // Log with exponentially decreasing frequency, so that a long outage does not flood the log.
         if attempt.is_power_of_two() {
             let pause = self.backoff.delay(attempt);
@@ -274,6 +277,7 @@ mod tests {
     fn backoff_delay_doubles_up_to_the_maximum_and_starts_over_after_a_reset() {
         let backoff = Backoff::new(INITIAL_DELAY, Duration::from_secs(3));
         assert_eq!(backoff.attempts.lock().next_attempt_at, None, "no delay before the first attempt");
+
         let mut now = Instant::now();
         let mut delays = Vec::new();
         for attempt in 1..=5 {
@@ -283,6 +287,7 @@ mod tests {
             now = end;
         }
         assert_eq!(delays, [500, 1_000, 2_000, 3_000, 3_000]);
+
         backoff.reset();
         assert_eq!(backoff.attempts.lock().next_attempt_at, None);
     }

@@ -44,11 +44,13 @@ impl ConnectionSource {
             other.factory.is_same(&factory) && other.factory.client_id() == factory.client_id()
         });
         let slot = peer.map(|peer| Arc::clone(&peer.slot)).unwrap_or_default();
+
         let source = Arc::new(Self { listener, destination, observer, factory, slot });
         source.add_to(&mut source.slot.users.lock());
         if source.factory.client_id().is_some() {
             source.add_to(&mut sources);
         }
+
         source
     }
 

@@ -1,7 +1,6 @@
-//! Spreads the workers of a transacted listener over several connections, if its broker is faster that way.
+//! Spreads the workers of a transacted listener over several connections, if that makes its broker faster.
 //!
-//! ActiveMQ executes the commands of a connection on one thread, which waits for the disk at each commit. Workers that share
-//! a connection therefore commit in turn, whereas those on different connections share an fsync.
+//! ActiveMQ executes all commands of a connection on one thread, and that thread waits for the disk at each commit. Workers that share a connection therefore commit one after another. Workers on different connections can share an fsync.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -63,6 +62,7 @@ impl WorkerConnections {
         if position == 0 || !main.capabilities().has(Capability::CommitsAcrossConnections) {
             return main;
         }
+
         let slot = &self.slots[position - 1];
         let mut current = slot.connection.lock().await;
         match current.as_deref() {
@@ -71,6 +71,7 @@ impl WorkerConnections {
             Some(_) => sleep(self.recovery_interval).await,
             None => {}
         }
+
         let error = match timeout(CONNECT_TIMEOUT, source.open()).await {
             Ok(Ok(opened)) => {
                 *slot.observed.lock() = Arc::downgrade(&opened);

@@ -1,5 +1,6 @@
-//! Finds what holds a listener back. This module is the only source of holds for the listener's status, and through the status
-//! for the log, the health report, the console and the metrics.
+//! Finds what holds a listener back.
+//!
+//! Every hold in the listener's status comes from this module. The log, the health report, the console and the metrics all read their holds from that status.
 //!
 //! This folder reads the container's `state`, and changes nothing. `watchdog` logs holds and stalled handlers.
 
@@ -22,11 +23,13 @@ use crate::display;
 use crate::hold::{Hold, HoldReason};
 use crate::middleware::Pause;
 
-/// How long a send must be unanswered before the status reports back pressure. A broker's flow control does not notify the
-/// client.
+/// How long a send must be unanswered before the status reports back pressure.
+///
+/// The delay is the only symptom, because a broker's flow control does not notify the client.
 const BLOCKED_SEND_THRESHOLD: Duration = Duration::from_secs(1);
-/// How long a healthy listener may wait for the broker to answer a request. A provider reports its own trouble only to open
-/// consumers, and a waiting worker may have none.
+/// How long a healthy listener may wait for the broker to answer a request.
+///
+/// This limit is needed because a provider reports its problems only to open consumers, and a waiting worker may have no consumer.
 const MAX_ANSWER_TIME: Duration = Duration::from_secs(10);
 
 const FULL_OF_RETRIES: &str = "messages that wait for a retry have filled the provider's window, so healthy ones wait \
@@ -51,6 +54,7 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
         hold: None,
         stuck: shared.statistics.losses.problem(),
     };
+
     if state == ContainerState::Paused {
         status.hold =
             Some(shared.lifecycle.pause().unwrap_or_else(|| Hold::new(HoldReason::Paused, "paused")));
@@ -58,6 +62,7 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
     if state != ContainerState::Running {
         return status;
     }
+
     windows.retain(|(worker, _)| !shared.workers.pool().is_replaced(*worker));
     let windows = Vec::from_iter(windows.into_iter().map(|(_, window)| window));
     match windows.iter().find_map(|window| window.problem()) {
@@ -73,6 +78,7 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
         status.connection_error.get_or_insert_with(silence);
     }
     status.stuck = status.stuck.or_else(|| shared.chain().stored_retries.as_ref()?.problem());
+
     let holds = holds(shared, &status, &windows);
     status.hold = holds.iter().find(|hold| hold.is_fault).or(holds.first()).cloned();
     status
@@ -88,12 +94,15 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
     let settings = &shared.settings;
     let chain = shared.chain();
     let mut holds = Vec::new();
+
     if let Some(error) = &status.connection_error {
         holds.push(Hold::new(HoldReason::Disconnected, error).into_fault());
     } else if !shared.connector.is_established() {
         holds.push(Hold::new(HoldReason::Disconnected, "subscribing").into_fault());
     }
+
     holds.extend(chain.rate_limited.hold(settings.options.stall_threshold));
+
     let unanswered = windows.iter().map(|window| window.time_unanswered()).max().unwrap_or_default();
     if unanswered >= BLOCKED_SEND_THRESHOLD || windows.iter().any(|window| window.is_resending()) {
         let mut description =
@@ -106,9 +115,11 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
         let is_fault = unanswered >= MAX_ANSWER_TIME || status.stalled > 0;
         holds.push(Hold { is_fault, ..Hold::new(HoldReason::BackPressure, description) });
     }
+
     if let Some(pause) = chain.pause(&settings.clock) {
         holds.push(hold_of_pause(pause, &settings.options).ending_at(pause.until, &settings.clock));
     }
+
     let running = windows.iter().flat_map(|window| window.activities()).map(|it| it.delivery);
     holds.extend(shared.partial_sends.hold(&Vec::from_iter(running)));
     holds.extend(shared.awaited_retries.oldest().map(|retry| hold_of_retry(&retry, shared)));
@@ -117,6 +128,7 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
             Hold::new(HoldReason::RetryWindowFull, with_failing_group(FULL_OF_RETRIES, shared)).into_fault(),
         );
     }
+
     // Unlike `status.stalled`, this count omits the replaced workers.
     let stalled = windows.iter().filter(|window| is_stalled(window, shared)).count();
     if stalled >= shared.workers.pool().concurrency().upper() {
@@ -124,13 +136,16 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
             Hold::new(HoldReason::Stalled, "every handler has exceeded `stall_threshold`").into_fault(),
         );
     }
+
     let awaited_limit = settings.controls.as_deref().and_then(Controls::awaited_limit);
     holds.extend(awaited_limit.map(|reason| hold_of_limit(reason, &settings.options)));
+
     if windows.iter().any(|window| window.is_isolating()) {
         let description = "a message that may have crashed a process must run alone, so other \
             messages wait for the running handlers";
         holds.push(Hold { is_fault: status.stalled > 0, ..Hold::new(HoldReason::CrashSuspect, description) });
     }
+
     holds
 }
 
@@ -177,6 +192,7 @@ fn hold_of_retry(retry: &AwaitedRetry, shared: &Shared) -> Hold {
             format!("later messages wait for the retry of message {message_id}: {error}"),
         )
     };
+
     let hold = Hold { is_fault, ..Hold::new(reason, description) };
     match retry.due_at {
         Some(due_at) => hold.ending_at(due_at, &shared.settings.clock),

@@ -21,10 +21,12 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
     let interval = CHECK_INTERVAL.min(shared.settings.options.stall_threshold);
     let mut previous_check = Instant::now();
     let mut logged_at = HashMap::<(HoldReason, bool), Instant>::new();
+
     while tokio::time::timeout(interval, shared.lifecycle.wait_for_stop()).await.is_err() {
         let now = Instant::now();
         log_new_stalls(&shared, previous_check, now);
         previous_check = now;
+
         let Some(hold) = super::status(&shared).hold else { continue };
         let kind = (hold.reason, hold.is_fault);
         if !has_own_line(&hold) && logged_at.get(&kind).is_none_or(|time| time.elapsed() >= REPEAT_INTERVAL) {
@@ -38,6 +40,7 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
 fn log_new_stalls(shared: &Shared, previous_check: Instant, now: Instant) {
     let threshold = shared.settings.options.stall_threshold;
     let windows = shared.workers.pool().windows();
+
     for invocation in windows.into_iter().flat_map(|(_, window)| window.activities()) {
         let is_stalled_at = |time: Instant| time.duration_since(invocation.started_at) >= threshold;
         if is_stalled_at(now) && !is_stalled_at(previous_check) {

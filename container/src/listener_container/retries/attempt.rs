@@ -18,8 +18,7 @@ pub(crate) struct FailedAttempt {
     pub(crate) limit: Option<u32>,
     /// The next attempt, or `None` if the message gets no further attempt.
     pub(crate) next: Option<NextAttempt>,
-    /// Whether a Corriere server may override the limit and the delays in this value, which come from the listener's policy or
-    /// the default one.
+    /// Whether a Corriere server may override the limit and the delays. The values in this struct come from the listener's policy or from the default policy.
     pub(crate) may_server_override: bool,
 }
 
@@ -54,6 +53,7 @@ impl FailedAttempt {
         let may_server_override =
             !is_known && delivery.session().connection().capabilities().has(Capability::BrokerRedelivery);
         let limit = policy.maximum_redeliveries.map(|maximum| maximum.saturating_add(1));
+
         let mut attempt = Self { number: delivery.delivery_count(), limit, next: None, may_server_override };
         match (custody, ack) {
             (Custody::Stored { attempt: number, cause, delay }, _) => {
@@ -80,6 +80,7 @@ impl FailedAttempt {
             }
             _ => {}
         }
+
         attempt
     }
 }
@@ -97,6 +98,7 @@ pub(crate) fn describe_schedule(settings: &ContainerSettings, is_saga: bool) -> 
         Some(maximum) => format!("{} attempts, ", u64::from(maximum) + 1),
         None => "unlimited attempts, ".to_owned(),
     };
+
     if policy.maximum_redeliveries != Some(0) {
         // A saga's failed message holds back only its instance, as if that were a group.
         text += &describe_delays(&policy.for_message(is_saga));
@@ -104,6 +106,7 @@ pub(crate) fn describe_schedule(settings: &ContainerSettings, is_saga: bool) -> 
             text += ", while later messages wait";
         }
     }
+
     if !is_known && !is_saga {
         text += "; a Corriere server may override the defaults";
     }
@@ -116,6 +119,7 @@ fn describe_delays(policy: &RedeliveryPolicy) -> String {
     if last == Duration::MAX {
         return format!("{first} and ever longer apart");
     }
+
     let last = display::duration(last);
     if first == last {
         format!("{first} apart")

@@ -1,7 +1,6 @@
-//! A connection on which a message from this process looks like one from the broker.
+//! A connection that delivers messages from this process as if they came from the broker.
 //!
-//! A handler needs a real session for its sends, its reply and its transaction. This connection forwards those commands to the
-//! broker. It answers only the commands for its own subscriptions, each of which delivers its messages once.
+//! A handler needs a real session for its sends, its reply and its transaction, so the loopback connection forwards those commands to the broker. The connection itself answers only the commands for its local subscriptions. Each local subscription delivers its messages once.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -147,6 +146,7 @@ impl ProviderConnection for LoopbackConnection {
             }
             _ => false,
         };
+
         if is_local { Receipt::ready(Ok(Confirmation::Done)) } else { self.broker.submit(command) }
     }
 }
@@ -158,8 +158,10 @@ impl LoopbackConnection {
         let Subscribe { subscription, session, .. } = *subscribe;
         let mut state = self.state.lock();
         let Some(attempts) = state.expected.remove(&subscribe.destination) else { return false };
+
         let lease = attempts.first().and_then(|attempt| attempt.lease.clone());
         let loss_watch = lease.map(|lease| self.revoke_when_lost(lease, subscription, attempts.len() as u64));
+
         let mut deliveries = Vec::new();
         let mut dispatches = Vec::new();
         for (number, attempt) in (1..).zip(attempts) {
@@ -174,6 +176,7 @@ impl LoopbackConnection {
                 is_last_attempt,
             });
         }
+
         state.subscriptions.insert(subscription, Local { session, deliveries, _loss_watch: loss_watch });
         drop(state);
         self.sink.deliver(dispatches);
@@ -199,6 +202,7 @@ impl LoopbackConnection {
         if acknowledged.is_empty() {
             return committed;
         }
+
         let state = Arc::clone(&self.state);
         let (confirmer, receipt) = Receipt::pending();
         tokio::spawn(async move {
@@ -212,6 +216,7 @@ impl LoopbackConnection {
             }
             confirmer.confirm(outcome);
         });
+
         receipt
     }
 }

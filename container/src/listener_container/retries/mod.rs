@@ -1,8 +1,8 @@
-//! Predicts when a failed message is tried again, and holds the retries that wait outside the broker: stored retries, and dead
-//! letters that an operator retries.
+//! Predicts when a failed message is retried, and manages the retries that wait outside the broker.
 //!
-//! This folder may use the settings, the data source and, in `loopback`, a connection of its own.
-//! It never calls a handler; a worker takes what is `pending`.
+//! There are two kinds of such retries: stored retries, which wait in a data source, and dead letters that an operator retries.
+//!
+//! This folder may use the settings and the data source, and `loopback` opens a connection of its own. The folder never calls a handler. Instead, a worker takes each retry from `pending`.
 
 pub(super) mod attempt;
 pub(super) mod loopback;

@@ -8,11 +8,9 @@ use tokio::sync::Notify;
 
 use super::loopback::{Attempt, Loopback};
 
-/// Hands retried dead letters and due stored retries to the workers, and keeps a dead letter from running beside another
-/// message of its group.
+/// Hands retried dead letters and due stored retries to the workers.
 ///
-/// The broker keeps a group's messages apart, but knows nothing of a retried one. While dead letters are retried, the workers
-/// therefore [enter](Self::enter) the group of each message. A dead letter with a group waits until all workers do so.
+/// This type also keeps a dead letter from running at the same time as another message of its group. The broker normally prevents such an overlap, but it does not know about a retried dead letter. While dead letters are being retried, each worker therefore [enters](Self::enter) a message's group, like a lock, before it handles the message. A dead letter with a group waits until every worker has begun to follow this rule.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRetries {
     state: Mutex<State>,
@@ -31,10 +29,10 @@ pub(crate) struct PendingRetry {
 struct State {
     /// The stored retries that are due. Stored retries have no groups.
     stored: VecDeque<PendingRetry>,
-    /// The connection of the running retry of dead letters, if there is one.
+    /// The loopback connection for dead letters, or `None` unless dead letters are being retried.
     loopback: Option<Loopback>,
     waiting: VecDeque<Attempt>,
-    /// The ids of the workers that have learnt of the running retry of dead letters.
+    /// The ids of the workers that know that dead letters are being retried.
     aware: HashSet<u64>,
     /// The groups that have a message in a handler.
     entered: HashSet<String>,
@@ -68,7 +66,7 @@ impl PendingRetries {
     /// Drops the stored retries that no worker has taken.
     pub(crate) fn withdraw_stored(&self) {
         let withdrawn = std::mem::take(&mut self.state.lock().stored);
-        // A pending retry can have the last handle of its connection, which must not close under the lock.
+        // Drop the retries outside the lock. A pending retry can own the last handle of its connection, and the connection must not close under the lock.
         drop(withdrawn);
     }
 
@@ -100,12 +98,14 @@ impl PendingRetries {
     fn take_letter(&self, workers: &[u64]) -> Option<(PendingRetry, Entered<'_>)> {
         let mut state = self.state.lock();
         let loopback = state.loopback.clone()?;
+
         let are_aware = workers.iter().all(|worker| state.aware.contains(worker));
         let can_start = |attempt: &Attempt| {
             attempt.message.group_id().is_none_or(|group| are_aware && !state.entered.contains(group))
         };
         let position = state.waiting.iter().position(can_start)?;
         let attempt = state.waiting.remove(position)?;
+
         let groups = Vec::from_iter(attempt.message.group_id().map(str::to_owned));
         state.entered.extend(groups.iter().cloned());
         Some((
@@ -117,6 +117,7 @@ impl PendingRetries {
     /// Waits until no handler has a message of the groups of `deliveries`, and then enters these groups. Cancel safe.
     pub(crate) async fn enter(&self, deliveries: &[Delivery]) -> Entered<'_> {
         let groups: Vec<_> = deliveries.iter().filter_map(|it| it.group_id()).map(str::to_owned).collect();
+
         loop {
             let left = self.group_left.notified();
             {

@@ -1,8 +1,8 @@
 //! Stores retries: moves a message that must wait for a long time from its broker to the data source.
 //!
-//! Most brokers cannot delay a redelivery, so the message would stay unacknowledged in this process. That limits the number of
-//! waiting messages, and a restart forgets their delays. The row commits before the message is acknowledged. The module
-//! `stored_retry_poller` hands the message back to a worker when it is due.
+//! Most brokers cannot delay a redelivery, so the message would otherwise stay unacknowledged in this process. Only a limited number of messages can wait that way, and a restart forgets their delays.
+//!
+//! To avoid losing the message, its row is committed before the message is acknowledged. When the retry is due, `stored_retry_poller` hands the message back to a worker.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -30,8 +30,9 @@ use crate::stored_retries::{RetryState, RetryStore, Wait};
 const MAX_LOCAL_WAIT: Duration = Duration::from_secs(8);
 /// The maximum number of messages in one insert, which keeps the statement below every database's limit on parameters.
 const MAX_INSERTED_MESSAGES: usize = 1_000;
-/// The maximum size of [`StoredRetries::failed_once`] and of [`StoredRetries::postponed_for`], from which a message that
-/// succeeds is never removed.
+/// The maximum size of [`StoredRetries::failed_once`] and of [`StoredRetries::postponed_for`].
+///
+/// Both collections need a limit, because a message's entry is not removed when the message succeeds.
 const MAX_REMEMBERED_IDS: usize = 10_000;
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the workers store no retries after a request has failed, so that a failing database does not slow them down.
@@ -53,11 +54,11 @@ pub(crate) struct StoredRetries {
     /// The ids of the messages that have failed once and wait in the process. The delivery count cannot tell them from messages
     /// that are flagged as redelivered without having failed.
     failed_once: Mutex<HashSet<String>>,
-    /// The sum of the postponements of each message that waits in the process, by its id. The delivery count does not count them.
+    /// The total time for which each message in the process has been postponed, by message id. The delivery count does not include postponements.
     postponed_for: Mutex<HashMap<String, Duration>>,
     /// The time and the description of the latest failed request.
     outage: Mutex<Option<(Instant, String)>>,
-    /// Until when a failure to dead-letter a stored retry counts as a problem, and the description of that failure.
+    /// The latest failure to dead-letter a stored retry: the time until which it counts as a problem, and its description.
     stuck_letter: Mutex<Option<(Instant, String)>>,
 }
 
@@ -109,10 +110,12 @@ impl StoredRetries {
     /// broker keeps the retries.
     pub(crate) fn of(settings: &ContainerSettings, beans: &Beans) -> Option<Self> {
         let table = beans.named::<dyn RetryStore>(settings.retry_data_source.as_ref()?).ok()?.into_arc();
+
         // The owner name omits the listener's id, so that renaming the listener's function strands no retries.
         let mut owner = vec![settings.destination.to_string()];
         owner.extend(settings.subscriber().properties().map(|(_, value)| value.to_owned()));
         owner.extend(settings.selector.as_ref().map(ToString::to_string));
+
         Some(Self {
             table,
             owner: owner.join(" "),
@@ -135,7 +138,7 @@ impl StoredRetries {
         let default = total_delay(&RedeliveryPolicy::default().with_default_backoff());
         let is_long = total_delay(&self.policy.for_message(false)) > default;
         let would_store = self.is_enabled && !self.policy.blocks_consumer(CauseKind::Failure, false);
-        // A job has only inherited its policy, and its next occurrence makes up for a retry that ends early.
+        // Jobs are exempt. A job has only inherited its policy, and its next occurrence makes up for a retry that ends early.
         if is_long && would_store && !self.is_job { self.conflict } else { None }
     }
 
@@ -152,8 +155,9 @@ impl StoredRetries {
         }
     }
 
-    /// Stores those of `deliveries` that should not wait in the process, and returns them. The caller acknowledges the returned
-    /// deliveries, and releases the others.
+    /// Stores the `deliveries` that should not wait in the process, and returns the stored deliveries.
+    ///
+    /// The caller must acknowledge the returned deliveries, and release the others.
     pub(crate) async fn store<'a>(
         &self,
         deliveries: &'a [Delivery],
@@ -173,11 +177,13 @@ impl StoredRetries {
             if rows.is_empty() {
                 continue;
             }
+
             match in_time(self.table.add(&self.owner, &rows)).await {
                 Ok(()) => stored.extend(chosen),
                 Err(error) => self.report_outage(&error),
             }
         }
+
         stored
     }
 
@@ -186,6 +192,7 @@ impl StoredRetries {
         if !self.may_store(delivery, cause.kind) {
             return None;
         }
+
         let id = delivery.headers().jms_message_id();
         let mut failed_once = self.failed_once.lock();
         let failures = match delivery.delivery_count() {
@@ -194,6 +201,7 @@ impl StoredRetries {
             count => count.saturating_sub(1),
         };
         let wait = self.next_wait(delivery, failures, delay, cause).ok()?;
+
         // The message's earlier delays count too, because RabbitMQ limits how long a message stays unacknowledged.
         let mut total = wait.delay.saturating_mul(wait.failures.max(1));
         if cause.kind == CauseKind::Postponed
@@ -204,6 +212,7 @@ impl StoredRetries {
         if total > MAX_LOCAL_WAIT && self.outage().is_none() {
             return Some(wait);
         }
+
         if wait.failures == 1 {
             if failed_once.len() >= MAX_REMEMBERED_IDS {
                 failed_once.clear();
@@ -232,6 +241,7 @@ impl StoredRetries {
             CauseKind::Conversion => delivery.delivery_count() > 1 && !delivery.is_last_attempt(),
             _ => false,
         };
+
         let capabilities = delivery.session().connection().capabilities();
         let is_grouped = delivery.group_id().is_some() && capabilities.has(Capability::MessageGroups);
         // The provider may have found that the queue has a single active consumer. Its retries are not stored, because a
@@ -243,6 +253,7 @@ impl StoredRetries {
         {
             return false;
         }
+
         self.warn_about_conflict();
         self.is_enabled && self.conflict.is_none() && !must_stay_in_broker(delivery)
     }
@@ -276,8 +287,9 @@ impl StoredRetries {
         (failed_at.elapsed() < OUTAGE_PAUSE).then_some(problem)
     }
 
-    /// Returns the wait that follows another attempt of a message that had `failures` earlier failures. If the attempt was the
-    /// last, returns the final number of failures as the error.
+    /// Returns how a message waits after its latest attempt. `failures` is the number of failures before that attempt.
+    ///
+    /// If the message has no attempts left, returns `Err` with the final number of failures.
     pub(crate) fn next_wait(
         &self,
         message: &Message,
@@ -290,6 +302,7 @@ impl StoredRetries {
         let seed = RandomState::new().hash_one(failures);
         let outcome = attempts.record_failure(cause.kind, delay, &self.policy.for_message(false), seed);
         let delay = outcome.delay().ok_or(attempts.failures())?;
+
         let time_to_live =
             message.headers().expiration.map_or(Duration::MAX, |it| it.since(self.clock.now()));
         Ok(Wait {

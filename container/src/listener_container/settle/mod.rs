@@ -1,4 +1,4 @@
-//! Everything after a handler has returned: its reply, the acknowledgement, and the report of the outcome.
+//! Does the work that follows a handler call: sends the reply, acknowledges the message, and reports the outcome.
 //!
 //! This folder may use a worker's session and the container's `state`. It never receives, and leaves each decision to the
 //! [settlement machine](crate::settlement).

@@ -14,7 +14,9 @@ use crate::settlement::{Custody, DeliveryOutcome, Report};
 
 const TARGET: &str = "corriere::outcomes";
 
-/// Checks only the level. With per-layer filters, `tracing::enabled!` can hide the next event.
+/// Returns whether the outcome event may be enabled.
+///
+/// This function checks only the level, because calling `tracing::enabled!` can hide the next event if the subscriber has per-layer filters.
 #[inline]
 fn may_be_enabled() -> bool {
     LevelFilter::current() >= LevelFilter::DEBUG

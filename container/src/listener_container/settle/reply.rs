@@ -29,6 +29,7 @@ pub(crate) fn prepare(
     let chosen = chosen
         .transpose()
         .map_err(|error| ListenerError::dead_letter(format!("cannot send reply: {error}")))?;
+
     let request = delivery.headers();
     let Some(destination) =
         chosen.as_ref().or(request.reply_to.as_ref()).or(shared.settings.send_to.as_ref())
@@ -43,6 +44,7 @@ pub(crate) fn prepare(
         }
         return Ok(None);
     };
+
     let mut destination = Cow::Borrowed(destination);
     if let Some(unresolved) = unresolved {
         if let Some(error) = unresolved.non_jms_property
@@ -55,12 +57,14 @@ pub(crate) fn prepare(
         destination = unresolved.settings.route(destination).map_err(ListenerError::dead_letter)?;
     }
     let destination = &*destination;
+
     catch_panic_sync(|| shared.settings.converter.adapt_reply(delivery.message(), &mut reply))
         .map_err(|panic| ListenerError::dead_letter(format!("message converter panicked: {panic}")))?;
     let request_id = || request.jms_message_id().map(Into::into);
     let headers = reply.headers_mut();
     headers.correlation_id =
         headers.correlation_id.take().or_else(|| request.correlation_id.clone()).or_else(request_id);
+
     let is_answer = request.reply_to.as_ref() == Some(destination);
     if is_answer && !is_addressable(session.session(), destination) {
         // The request's sender has chosen the reply address, so running the handler again would not help.
@@ -68,9 +72,11 @@ pub(crate) fn prepare(
         tracing::warn!(listener = shared.listener.id, %destination, "dropping reply: the broker cannot send to the request's JMSReplyTo");
         return Ok(None);
     }
+
     if shared.settings.options.inherit_group && !is_answer {
         inherit_group(session.session(), delivery.message(), &mut reply);
     }
+
     let span = shared.settings.send_chain.run(destination, &mut reply)?;
     let observation = SendObservation::start(span, destination, &reply);
     match session.prepare_reply(destination, reply, &options.or(&shared.settings.reply_options)) {
@@ -102,7 +108,7 @@ fn is_addressable(session: &Session, reply_to: &Destination) -> bool {
 fn inherit_group(session: &Session, input: &Message, output: &mut Message) {
     let Some(group) = input.properties().get(GROUP_ID) else { return };
     let has_own = output.properties().get(GROUP_ID).is_some();
-    // Another client can put a group into a broker that has none, and the provider would reject the output.
+    // Another client can set a group even if the broker does not support groups. The provider would then reject an output that inherited the group.
     if !has_own && session.connection().capabilities().has(Capability::MessageGroups) {
         output.properties_mut_unchecked().set_unchecked(GROUP_ID, group.clone());
     }

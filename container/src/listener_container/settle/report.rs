@@ -25,16 +25,18 @@ pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
     if let Some(call) = job.call.take() {
         end_call(*call, report);
     }
+
     match report {
         Report::Handled(outcome) => {
             span::record(&job.span, *outcome, None, false);
             let handled = shared.statistics.counters.handled.load(Ordering::Relaxed);
             shared.statistics.recorder.on_handled(job.deliveries(), job.started_at.into_std(), handled);
             measure(shared, &job, *outcome);
+
             if shared.settings.observer.is_some() {
                 return notify_each(shared, &job, *outcome, None);
             }
-            // Nothing would read the reports, which cost a copy of each message's ids.
+            // Without an observer, only update the counter. Building the reports would copy each message's ids for nothing.
             shared.statistics.counters.handled.fetch_add(job.deliveries().len() as u64, Ordering::Relaxed);
         }
         Report::Requeued(failure) => report_requeued(shared, &job, failure.as_deref()),
@@ -58,6 +60,7 @@ pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
             {
                 DiscardReason::Application.record(destination, 1);
             }
+
             if !failure.is_repetition {
                 log_failure(shared, &job, outcome, &failure.text);
             }
@@ -91,6 +94,7 @@ fn report_requeued(shared: &Shared, job: &Job, failure: Option<&Failure>) {
     let listener = shared.listener.id;
     let outcome = DeliveryOutcome::Redelivered;
     let _entered = job.span.enter();
+
     match failure {
         Some(failure) if !failure.is_interrupted => {
             span::record(&job.span, outcome, Some(&failure.text), failure.panicked);
@@ -137,6 +141,7 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
         DeliveryOutcome::Redelivered | DeliveryOutcome::Stored => attempt.and_then(|attempt| attempt.next),
         _ => None,
     };
+
     let clock = &shared.settings.clock;
     let retry_in = next.map(|next| display::duration(next.delay));
     let retry_at = next.map(|next| display::time(clock.now().saturating_add(next.delay)));
@@ -148,6 +153,7 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
         _ => None,
     };
     let blocking = next.is_some_and(|next| next.blocks_worker).then_some(true);
+
     let chain = shared.chain();
     // An open circuit breaker postpones the messages that fail.
     let has_fault = chain.pause(clock).is_some_and(|pause| pause.fault.is_some());
@@ -179,6 +185,7 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
         }
         return;
     }
+
     let outcome = match outcome {
         _ if next.is_some_and(|next| next.cause != CauseKind::Failure) => {
             "returned without using up the attempt"
@@ -207,9 +214,9 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
     );
 }
 
-/// Returns whether each consumer redelivers its own failed messages, as on ActiveMQ. Closing such a consumer ends their delays,
-/// and puts its messages behind those that were returned before. The Corriere broker keeps delays and queue positions itself,
-/// and the provider kit keeps them for all workers together.
+/// Returns whether each consumer redelivers its own failed messages, as on ActiveMQ.
+///
+/// Closing such a consumer ends the delays of its failed messages. It also puts the consumer's messages behind any messages that were returned earlier. In contrast, the Corriere broker keeps delays and queue positions itself, and the provider kit keeps them for all workers together.
 pub(crate) fn redelivers_in_consumer(shared: &Shared, session: &Session) -> bool {
     !session.connection().capabilities().has(Capability::BrokerRedelivery)
         && shared.settings.factory.profile().retry_delays == RetryDelays::HeldByConsumer

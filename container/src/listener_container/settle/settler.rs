@@ -1,7 +1,9 @@
-//! Carries out what a worker's [settlement machine](crate::settlement) asks for, and decides nothing itself.
+//! Performs the I/O that a worker's [settlement machine](crate::settlement) asks for.
 //!
-//! An action is carried out at once. A step is a second future on the worker's task, so it advances whenever the worker
-//! or its handler suspends.
+//! The machine makes every decision, and its documentation defines the terms used here. It asks for two kinds of work:
+//!
+//! - An *action* needs no waiting, so the settler carries it out at once.
+//! - A *step* has to wait, so it runs as a second future on the worker's task. The step makes progress whenever the worker or its handler suspends.
 
 use std::future::{pending, poll_fn};
 use std::mem::take;
@@ -39,11 +41,13 @@ use crate::settlement::{
 /// Where a worker's messages come from.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Source {
-    /// A retried dead letter or a stored retry. Its owner keeps it if it fails.
+    /// A retried dead letter or a stored retry. If the attempt fails, the code that submitted the retry keeps the message.
     PendingRetry,
+    /// The worker's own consumer, which receives from the broker.
     Consumer,
 }
 
+/// Drives the settlement machine of one worker's session.
 pub(crate) struct Settler<'a> {
     shared: &'a Arc<Shared>,
     chain: &'a Chain,
@@ -51,7 +55,7 @@ pub(crate) struct Settler<'a> {
     pub(crate) window: Arc<Window>,
     source: Source,
     clock: Clock,
-    /// Whether the pool may take the worker to be waiting for a redelivery.
+    /// Whether the pool may still have this worker marked as waiting for a redelivery.
     awaits_redelivery: AtomicBool,
     /// Whether a call has failed, or its messages have gone back to the broker without an outcome.
     has_failed: AtomicBool,
@@ -67,6 +71,7 @@ impl<'a> Settler<'a> {
     ) -> Self {
         let window = Window::new(session, |session| setup(shared, session));
         shared.workers.pool().set_window(worker, Some(Arc::clone(&window)));
+
         Self {
             shared,
             chain,
@@ -79,12 +84,12 @@ impl<'a> Settler<'a> {
         }
     }
 
-    /// Runs `work`, and takes the machine's steps whenever it is suspended.
+    /// Runs `work` to completion, and advances the machine's steps whenever `work` is suspended.
     pub(crate) async fn run_with<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
         let mut step = None;
         let running = poll_fn(|context| {
             self.window.poll_task(context.waker(), || {
-                // `work` can use up the task's budget, so the broker's responses come first.
+                // Poll the step first. `work` can use up the task's cooperative scheduling budget, and the step could then not read the broker's responses.
                 if step.is_some() {
                     self.advance(&mut step, context);
                 }
@@ -95,6 +100,7 @@ impl<'a> Settler<'a> {
                 poll
             })
         });
+
         self.window.blocked_time.measure(running).await
     }
 
@@ -104,6 +110,7 @@ impl<'a> Settler<'a> {
         if matches!(ending, Ending::Succeeded { .. }) {
             self.chain.rate_limited.on_progress();
         }
+
         let mut machine = self.window.lock();
         if let Some(reply) = reply {
             let bytes = reply.size();
@@ -114,12 +121,13 @@ impl<'a> Settler<'a> {
         {
             job.call = call;
         }
+
         machine.on_finished(ending);
         let has_acks_to_transmit = self.act(&mut machine);
         has_acks_to_transmit || (machine.has_earlier() && machine.should_yield(self.clock.monotonic()))
     }
 
-    /// Waits until the worker may receive another message, or has none left.
+    /// Waits until the worker may receive another message, or until it has no unsettled messages left.
     pub(crate) async fn wait_for_room(&self, prefetch: u32) {
         let is_ready = |machine: &WorkerMachine| {
             machine.is_empty() || machine.has_room(prefetch, self.clock.monotonic())
@@ -127,7 +135,8 @@ impl<'a> Settler<'a> {
         if is_ready(&self.window.lock()) {
             return;
         }
-        // A slow broker would otherwise shrink the prefetch window that hides it.
+
+        // Exclude this wait from the measurement for adaptive prefetch. Otherwise a slow broker would shrink the prefetch window, which is what hides the broker's latency.
         self.session().stop_measuring();
         self.window.wait_until(is_ready).await;
     }
@@ -136,7 +145,7 @@ impl<'a> Settler<'a> {
     #[inline]
     pub(crate) fn on_received(&self, deliveries: &[Delivery]) {
         self.shared.awaited_retries.on_started(self.worker, deliveries);
-        // Loading first spares almost every message a locked instruction.
+        // The flag is rarely set, so a plain load avoids the more expensive atomic swap for almost every message.
         if self.awaits_redelivery.load(Ordering::Relaxed)
             && self.awaits_redelivery.swap(false, Ordering::Relaxed)
         {
@@ -144,7 +153,7 @@ impl<'a> Settler<'a> {
         }
     }
 
-    /// Returns whether a call has failed since this method was last called. A postponement is no failure.
+    /// Returns whether a handler call has failed since this method was last called. A postponement does not count as a failure.
     pub(crate) fn take_failed(&self) -> bool {
         self.has_failed.swap(false, Ordering::Relaxed)
     }
@@ -154,7 +163,7 @@ impl<'a> Settler<'a> {
         &self.window.session
     }
 
-    /// Carries out the actions that are due. Returns whether acks wait for the provider's task.
+    /// Carries out the actions that are due. Returns whether acks are waiting for the provider's task to transmit them.
     fn act(&self, machine: &mut MutexGuard<'_, WorkerMachine>) -> bool {
         let mut has_acks_to_transmit = false;
         while let Some(action) = machine.next_action() {
@@ -174,6 +183,7 @@ impl<'a> Settler<'a> {
                 Action::Report(job, report) => MutexGuard::unlocked(machine, || self.report(job, &report)),
             }
         }
+
         self.window.publish(machine);
         has_acks_to_transmit
     }
@@ -219,11 +229,11 @@ impl<'a> Settler<'a> {
             self.awaits_redelivery.store(true, Ordering::Relaxed);
             self.shared.workers.pool().set_awaits_redelivery(self.worker, true);
         }
-        // During the delay, this worker may be unable to see a backlog or to hand it over.
+        // Let the pool grow. During the retry delay, this worker may be unable to notice a backlog or to hand it to other workers.
         self.shared.grow();
     }
 
-    /// Polls `step`, and starts further ones until one has to wait or there is none.
+    /// Polls the running `step`, and starts the following steps until a step has to wait or no step is left.
     fn advance<'s>(&'s self, step: &mut Option<BoxFuture<'s, ()>>, context: &mut Context<'_>) {
         loop {
             if let Some(running) = step {
@@ -234,6 +244,7 @@ impl<'a> Settler<'a> {
                 self.act(&mut self.window.lock());
                 self.window.notify();
             }
+
             let next = self.window.lock().next_step(self.clock.monotonic());
             *step = Some(match next {
                 Some(Step::Send(run)) => Box::pin(self.send(run)),
@@ -252,9 +263,11 @@ impl<'a> Settler<'a> {
         }
     }
 
+    /// Carries out `Step::Send`: submits the outputs of `run`, and waits for the broker's answer.
     async fn send(&self, run: SettlementRun) {
         let session = self.session();
         let mut sending = session.sending();
+
         {
             let mut machine = self.window.lock();
             let shared = (run.transaction == OutputTransaction::Shared).then(|| session.begin());
@@ -272,14 +285,17 @@ impl<'a> Settler<'a> {
                 job.transaction = Some(Box::new(transaction));
             }
         }
+
         if let Some(rejections) = self.await_broker(run, pin!(sending.rejections())).await {
             self.window.lock().on_sent(rejections);
         }
     }
 
+    /// Carries out `Step::Prepare`: commits the participants of the oldest message.
     async fn prepare(&self) {
         let Some((mut call, scope)) = self.borrow_call() else { return };
         let is_transacted = self.session().session().is_transacted();
+
         let commit = async {
             {
                 let participants = pin!(call.invocation.commit_participants());
@@ -291,10 +307,12 @@ impl<'a> Settler<'a> {
             Ok::<(), ListenerError>(())
         };
         call.error = self.run_user_code(scope, pin!(commit)).await.err();
+
         let has_committed = call.error.is_none();
         self.return_call(call).on_prepared(has_committed);
     }
 
+    /// Carries out `Step::Commit` for the transactions that `send` has opened.
     async fn commit(&self, run: SettlementRun) {
         let session = self.session();
         let acks_each = match run.transaction {
@@ -302,6 +320,7 @@ impl<'a> Settler<'a> {
             OutputTransaction::Each => 1,
             _ => run.len,
         };
+
         let commits: Vec<_> = {
             let mut machine = self.window.lock();
             let open =
@@ -312,6 +331,7 @@ impl<'a> Settler<'a> {
             };
             transactions.into_iter().map(commit).collect()
         };
+
         let rejections = async {
             let mut rejections = Vec::new();
             for commit in commits {
@@ -324,6 +344,7 @@ impl<'a> Settler<'a> {
         }
     }
 
+    /// Carries out `Step::Commit` for a message that uses the session's own transaction.
     async fn commit_session(&self) {
         let Some((mut call, scope)) = self.borrow_call() else { return };
         self.session().set_partial_send_delay(self.shared.partial_sends.next_delay(&scope.deliveries));
@@ -339,9 +360,11 @@ impl<'a> Settler<'a> {
                 rejections.push(Rejection { position: 0, what: Rejected::Commit, error, is_held: false });
             }
         }
+
         self.return_call(call).on_committed(rejections);
     }
 
+    /// Carries out `Step::Confirm`: acknowledges the oldest message, and waits for the result.
     async fn confirm(&self) {
         let deliveries: Vec<_> = deliveries(&self.window.lock(), 0, 1).cloned().collect();
         // The handler may already have acknowledged a message.
@@ -350,17 +373,20 @@ impl<'a> Settler<'a> {
         self.window.lock().on_acknowledged(result.map(drop));
     }
 
+    /// Carries out `Step::Resolve`: turns the oldest message's error into a `Failure`.
     async fn resolve(&self, rejection: Option<Box<Rejection>>, is_alone: bool) {
         let Some((delivery, is_batch)) = self.with_oldest(|job| (job.delivery.clone(), job.batch.is_some()))
         else {
             return;
         };
         let Some((mut call, scope)) = self.borrow_call() else { return };
+
         let error = match rejection.map(|rejection| (rejection.what, rejection.error)) {
             Some((Rejected::Reply, error)) => ReplyError(error).into(),
             Some((Rejected::Send | Rejected::Commit, error)) => error.into(),
             None => call.error.take().expect("a failed call has its error"),
         };
+
         let (mut failure, refusal) = {
             let handler = self.chain.error_handler.as_deref();
             let resolve = pin!(failure::resolve(error, &mut call.invocation, is_batch, handler));
@@ -369,6 +395,7 @@ impl<'a> Settler<'a> {
         };
         call.refusal = refusal;
         call.custody = failure.custody;
+
         match failure.disposition {
             Disposition::RateLimited { delay } => {
                 let hold = self.chain.rate_limited.begin(delay, &failure.text);
@@ -380,25 +407,27 @@ impl<'a> Settler<'a> {
             Disposition::DeadLetter | Disposition::Discard => self.chain.rate_limited.on_progress(),
             Disposition::Redeliver { .. } | Disposition::Postpone { .. } => {}
         }
+
         let is_suspended = self.shared.lifecycle.state() != ContainerState::Running;
         let resolution = Resolution { failure, is_settled: delivery.is_settled(), is_suspended };
         self.return_call(call).on_resolved(resolution);
     }
 
-    /// Returns whether the listener has promised that no later message passes one of `deliveries`.
+    /// Returns whether the listener guarantees that no later message overtakes one of `deliveries`.
     fn must_keep_place(&self, deliveries: &[Delivery]) -> bool {
         self.source == Source::Consumer
             && self.shared.settings.keeps_queue_order()
             && deliveries.iter().any(|delivery| delivery.group_id().is_none())
     }
 
-    /// Returns the length of the hold during which the oldest message keeps its place.
+    /// Returns the length of the rate limit's hold, if the oldest message keeps its place in the queue during that hold.
     fn awaited_hold(&self) -> Option<Duration> {
         self.with_oldest(|job| job.call.as_ref()?.awaited_hold).flatten()
     }
 
-    /// Adds a growing delay to `ack` if the oldest message has failed with a partial send. A delay
-    /// that the application has chosen stays.
+    /// Adds an exponential backoff to `ack` if the oldest message has failed with a partial send.
+    ///
+    /// A partial send is a send that only some subscribers have accepted. If the application has chosen a delay, that delay is kept.
     fn delay_partial_send(&self, ack: &mut AckKind) {
         let partial_sends = &self.shared.partial_sends;
         self.with_oldest(|job| match ack {
@@ -416,11 +445,13 @@ impl<'a> Settler<'a> {
         let Some((delivery, custody)) = self.with_oldest(|job| (job.delivery.clone(), custody(job))) else {
             return;
         };
+
         // `FailedAttempt::new` may ask the broker for its policy, which must not happen under the machine's lock.
         let mut attempt = FailedAttempt::new(&self.shared.settings, &delivery, ack, custody);
         if let Some(hold) = self.awaited_hold() {
             attempt.next = Some(NextAttempt::non_blocking(CauseKind::Postponed, hold));
         }
+
         match (ack, attempt.next) {
             (AckKind::Redelivered { cause, .. }, Some(next)) => {
                 self.shared.statistics.recorder.on_retry(
@@ -434,8 +465,9 @@ impl<'a> Settler<'a> {
         self.with_oldest(|job| job.failed_attempt = Some(Box::new(attempt)));
     }
 
-    /// Stores those of `deliveries` whose retries should wait in the data source, and returns them. The returned deliveries
-    /// need an ack instead of the `release`.
+    /// Stores the `deliveries` whose retries should wait in the data source, and returns the stored deliveries.
+    ///
+    /// The caller must acknowledge the returned deliveries instead of sending `release` for them.
     async fn store<'d>(&self, deliveries: &'d [Delivery], release: &AckKind) -> Vec<&'d Delivery> {
         let stored = match (&self.chain.stored_retries, release) {
             (Some(retries), AckKind::Redelivered { delay, cause }) if self.source == Source::Consumer => {
@@ -443,15 +475,18 @@ impl<'a> Settler<'a> {
             }
             _ => Vec::new(),
         };
+
         if stored.len() < deliveries.len()
             && report::redelivers_in_consumer(self.shared, self.session().session())
             && let Some(next) = self.with_oldest(|job| job.failed_attempt.as_ref()?.next).flatten()
         {
             self.shared.workers.pool().start_local_delay(self.worker, next.delay);
         }
+
         stored
     }
 
+    /// Carries out `Step::BackOff`: waits before outputs are resent to a full destination.
     async fn back_off(&self, delay: Duration, error: Box<JmsError>) {
         let listener = self.shared.listener.id;
         let error = error.to_string();
@@ -463,20 +498,24 @@ impl<'a> Settler<'a> {
         self.window.lock().on_backed_off();
     }
 
+    /// Carries out `Step::Release`: tells the broker what to do with the oldest message, which has failed.
     async fn release(&self, Release { mut kind, rolls_back, is_final }: Release) {
         let parts = |job: &mut Job| {
             let refusal = job.call.as_mut().map(|call| take(&mut call.refusal)).unwrap_or_default();
             (job.delivery.clone(), job.span.clone(), refusal)
         };
         let Some((delivery, span, refusal)) = self.with_oldest(parts) else { return };
+
         self.delay_partial_send(&mut kind);
         self.note_release(&kind);
         if let AckKind::Redelivered { cause, .. } | AckKind::Poison { cause } = &mut kind {
             cause.is_logged = true;
         }
+
         if !self.store(std::slice::from_ref(&delivery), &kind).await.is_empty() {
             kind = AckKind::Standard;
         }
+
         let result = self.session().release(&delivery, kind, rolls_back).await;
         match &result {
             Ok(()) if is_final => {
@@ -489,9 +528,11 @@ impl<'a> Settler<'a> {
                 tracing::warn!(listener, %error, "cannot report the failure to the broker; the message will be redelivered");
             }),
         }
+
         self.window.lock().on_released(result);
     }
 
+    /// Carries out `Step::Recover`: rolls back, and releases all of the session's messages.
     async fn recover(&self, cause: Cause, delay: Duration) {
         if cause.kind == CauseKind::Postponed || self.awaited_hold().is_some() {
             let kind = AckKind::Redelivered { delay: Some(delay), cause: cause.clone() };
@@ -503,11 +544,12 @@ impl<'a> Settler<'a> {
                 }
             }
         }
+
         let result = self.session().recover_after(cause, delay).await;
         self.window.lock().on_released(result);
     }
 
-    /// Waits for the broker's answer to a step of `run`. Returns `None` if the machine has given up on it.
+    /// Waits for the broker's answer to a step of `run`. Returns `None` if the machine has given up waiting.
     async fn await_broker(
         &self,
         run: SettlementRun,
@@ -525,8 +567,10 @@ impl<'a> Settler<'a> {
             }
             pending::<()>().await;
         });
-        // Unlike `tokio::select!`, this looks at the answer even if the task has used up its budget.
+
+        // Unlike `tokio::select!`, `select` polls the answer even if the task has used up its cooperative scheduling budget.
         let Either::Left((rejections, _)) = select(answer, given_up).await else { return None };
+
         for Rejection { position, error, .. } in &rejections {
             if let Some((job, _)) = self.window.lock().oldest(run.len).nth(*position) {
                 // Dropping the transaction rolls it back.
@@ -536,6 +580,7 @@ impl<'a> Settler<'a> {
                 }
             }
         }
+
         Some(rejections)
     }
 
@@ -553,7 +598,9 @@ impl<'a> Settler<'a> {
         inputs.scope(run_handler(self.session().session(), code)).instrument(scope.span).await
     }
 
-    /// Returns `None` if the worker has been abandoned, which ends its step.
+    /// Calls `read` with the oldest message of the window.
+    ///
+    /// Returns `None` if the worker has been abandoned. The running step is then over.
     fn with_oldest<T>(&self, read: impl FnOnce(&mut Job) -> T) -> Option<T> {
         self.window.lock().oldest(1).next().map(|(job, _)| read(job))
     }
@@ -567,7 +614,7 @@ impl<'a> Settler<'a> {
         })
     }
 
-    /// Reverses [`Self::borrow_call`], and locks the machine for the step's result.
+    /// Puts back the call that [`Self::borrow_call`] has taken. Returns the locked machine, so that the caller can pass it the step's result.
     fn return_call(&self, call: Box<Call>) -> MutexGuard<'_, WorkerMachine> {
         let mut machine = self.window.lock();
         if let Some((job, _)) = machine.oldest(1).next() {
@@ -608,6 +655,7 @@ fn setup(shared: &Shared, session: &OwnedSession) -> Setup {
     } else {
         session.send_timeout().map(Remedy::GiveUp)
     };
+
     Setup {
         listener: listener.id,
         mode: settings.acknowledge,

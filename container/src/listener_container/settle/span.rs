@@ -51,6 +51,7 @@ fn create(listener: &str, settings: &ContainerSettings, deliveries: &[Delivery])
         // This field lets a program without OpenTelemetry correlate its log with the sender's trace.
         traceparent = single.and_then(|delivery| delivery.properties().get("traceparent")?.as_str()),
     );
+
     #[cfg(feature = "opentelemetry")]
     match single {
         _ if span.is_disabled() => {}

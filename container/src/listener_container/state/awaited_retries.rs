@@ -1,8 +1,6 @@
 //! Remembers the retries that hold a listener back.
 //!
-//! The record belongs to the listener, because the next attempt can go to another worker. It can
-//! also go to another instance, which this one never hears of. An overdue retry is therefore no
-//! longer reported.
+//! The next attempt can go to another worker, so the record belongs to the whole listener. The attempt can also go to another instance of the service, and this instance would never find out. A retry is therefore no longer reported once it is overdue.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -31,7 +29,7 @@ pub(crate) struct AwaitedRetries {
 struct State {
     /// The messages that later messages must wait for.
     blocking: Vec<AwaitedRetry>,
-    /// The latest message that has met back pressure, if no call has had another outcome since.
+    /// The latest message that has run into back pressure. Cleared when any handler call has a different outcome.
     back_pressure: Option<AwaitedRetry>,
 }
 
@@ -84,6 +82,7 @@ impl AwaitedRetries {
                 // A worker that gets another message no longer waits for its retry.
                 retry.worker != worker && retry.is_pending(&self.clock)
             });
+
             if let Some(retry) = &mut state.back_pressure {
                 retry.worker = worker;
                 retry.is_running = retry.is_pending(&self.clock);

@@ -33,6 +33,7 @@ impl Chain {
         beans: Arc<Beans>,
     ) -> Result<Self, BeanError> {
         let ContainerSettings { options, clock, destination, .. } = settings;
+
         let mut layers = settings.layers.clone();
         if settings.converter.schemas().is_some() {
             layers.insert(0, Arc::new(FetchSchemas));
@@ -45,12 +46,14 @@ impl Chain {
         {
             layers.push(Arc::new(RateLimit::new(limit.per / limit.messages.max(1), clock.clone())));
         }
+
         let rate_limited = Arc::new(RateLimited::new(clock.clone()));
         if is_batch || options.rate_limit.is_some() {
             // A batch listener or a listener with a rate limit can keep a message waiting for a long time between taking it and
             // calling the handler.
             layers.push(Arc::clone(&rate_limited) as _);
         }
+
         layers.extend(beans.all::<ApplicationMiddleware>().map(|bean| Arc::clone(&bean.0)));
         for name in options.middleware.iter().flat_map(|names| &names.value) {
             layers.push(beans.named::<dyn Middleware>(name)?.into_arc());
@@ -62,18 +65,21 @@ impl Chain {
             };
             layers.push(Arc::new(IdempotentConsumer::new(idempotent.key.clone(), store)));
         }
+
         if let Some(breaker) = &options.circuit_breaker {
             layers.push(Arc::new(CircuitBreaker::new(breaker, destination.is_topic(), clock.clone())));
         }
         if let Some(timeout) = options.timeout {
             layers.push(Arc::new(Timeout::new(timeout)));
         }
+
         let error_handler = match beans
             .named(options.error_handler.as_ref().map_or(DEFAULT_ERROR_HANDLER, |name| &name.value))
         {
             Err(BeanError::NoSuchName { .. }) if options.error_handler.is_none() => None,
             result => Some(result?),
         };
+
         let stored_retries = StoredRetries::of(settings, &beans).map(Arc::new);
         Ok(Self { beans, layers, error_handler, rate_limited, stored_retries })
     }

@@ -1,6 +1,6 @@
-//! Notices a handler that leaves out its acknowledgement to ask for a redelivery.
+//! Detects a handler that omits its acknowledgement in order to have a message redelivered.
 //!
-//! That works in plain JMS. Here, as in Spring, a successful call acknowledges its message.
+//! Omitting the acknowledgement works in plain JMS. In Corriere, as in Spring, the container acknowledges the message whenever the handler succeeds.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};

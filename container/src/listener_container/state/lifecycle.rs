@@ -110,6 +110,7 @@ impl Lifecycle {
             }
             ContainerState::Stopping | ContainerState::Stopped => false,
         });
+
         if has_begun {
             self.shutdown().request();
         }

@@ -8,8 +8,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How long a loss is remembered beyond twice the handler's running time. A record must expire, because another process may
-/// finish the message.
+/// How long a loss is remembered, in addition to twice the handler's running time.
+///
+/// A record must expire, because another process may finish the message.
 const RETENTION: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]

@@ -121,7 +121,7 @@ impl Shared {
         if is_running || has_given_up { failure } else { None }
     }
 
-    /// Waits until the application's other listeners have subscribed, so that none misses what this one publishes.
+    /// Waits until the application's other listeners have subscribed, so that they miss no message that this listener publishes.
     pub(super) async fn wait_for_startup(&self) {
         if let Some(started) = &self.settings.started {
             started.run_until_cancelled(self.lifecycle.wait_for_stop()).await;

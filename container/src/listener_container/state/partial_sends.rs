@@ -67,7 +67,7 @@ impl PartialSends {
         self.is_set.store(true, Ordering::Relaxed);
     }
 
-    /// Records that the call for `deliveries` has had another outcome than a partial send.
+    /// Records that the handler call for `deliveries` has ended without a partial send.
     #[inline]
     pub(crate) fn forget(&self, deliveries: &[Delivery]) {
         if !self.is_set.load(Ordering::Relaxed) {
@@ -80,8 +80,9 @@ impl PartialSends {
         }
     }
 
-    /// Describes a message that waits or is `running`. Also drops the backoffs of messages that
-    /// have not come back.
+    /// Returns a hold if a message with a partial send is waiting for its retry or is among the `running` messages.
+    ///
+    /// Also drops the backoffs of messages that have not been redelivered to this listener.
     pub(crate) fn hold(&self, running: &[Delivery]) -> Option<Hold> {
         let now = self.clock.steady();
         let mut backoffs = self.backoffs.lock();

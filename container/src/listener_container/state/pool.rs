@@ -48,7 +48,7 @@ struct Entry {
     window: Option<Arc<Window>>,
     /// Whether the worker's consumer receives nothing until a released message comes back.
     awaits_redelivery: bool,
-    /// The start and the length of the last delay to end, among those that would end with the worker's consumer.
+    /// The start and the length of a redelivery delay that closing the worker's consumer would cut short. If there are several such delays, this is the delay that ends last.
     local_delay: Option<(Instant, Duration)>,
     task: Option<AbortHandle>,
 }
@@ -151,8 +151,9 @@ impl Pool {
         (0..added).map(|_| self.add()).collect()
     }
 
-    /// Returns whether the pool is below its maximum size, and at most a tenth of it is available. A large pool always has
-    /// some workers that are between two messages.
+    /// Returns whether the pool is below its maximum size, and at most a tenth of its workers are available.
+    ///
+    /// The threshold is not zero, because a large pool always has some workers that are between two messages.
     pub(crate) fn may_grow(&self) -> bool {
         let size = self.size();
         size < self.concurrency.upper() && self.summary.available <= size / 10
@@ -171,8 +172,9 @@ impl Pool {
         self.summary.workers - self.summary.replaced
     }
 
-    /// Returns whether another worker may be replaced. Returns `false` once the replaced workers could double the concurrency,
-    /// because a flapping connection would pile them up.
+    /// Returns whether another worker may be replaced.
+    ///
+    /// A flapping connection would pile up replaced workers. This method therefore returns `false` once the replaced workers could double the concurrency.
     pub(crate) fn may_replace(&self) -> bool {
         self.summary.replaced < self.concurrency.upper()
     }

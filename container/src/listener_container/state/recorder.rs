@@ -1,7 +1,6 @@
 //! Remembers a listener's latest failures, and samples its latency, for the console.
 //!
-//! A message that succeeds at once costs one comparison, unless it is chosen as a sample. None is until someone collects
-//! the samples.
+//! Recording a message that succeeds at its first attempt costs one comparison, unless the message is chosen as a sample. Sampling begins only when someone collects the samples.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -109,9 +108,9 @@ struct Samples {
 
 #[derive(Debug, Default)]
 struct Failures {
-    /// Oldest first.
+    /// The latest failures, oldest first.
     recent: VecDeque<RecentFailure>,
-    /// In the order of their latest failures.
+    /// The waiting retries, ordered by the time of their latest failure.
     retries: LinkedHashMap<MessageId, ScheduledRetry>,
 }
 
@@ -143,6 +142,7 @@ impl Recorder {
         if samples.latencies.len() > MAX_KEPT_SAMPLES {
             samples.latencies.pop_front();
         }
+
         samples.taken += 1;
         samples.last_success = Some((self.clock.now(), elapsed));
         let is_full = samples.taken >= 2 * SAMPLES;
@@ -167,6 +167,7 @@ impl Recorder {
             samples.taken = 0;
             self.next_sample.store(0, Ordering::Relaxed);
         }
+
         let latencies = samples.latencies.iter().copied().collect();
         Measurement { handled, failed, latencies, last_success: samples.last_success }
     }
@@ -183,6 +184,7 @@ impl Recorder {
             due_at: delay.map(|delay| failed_at.saturating_add(delay)),
             group: delivery.group_id().map(shorten),
         };
+
         let retries = &mut self.failures.lock().retries;
         retries.insert(id, retry);
         if retries.len() > MAX_RETRIES {
@@ -207,6 +209,7 @@ impl Recorder {
             error: shorten(error),
             elapsed: started_at.elapsed(),
         });
+
         if failures.recent.len() > MAX_FAILURES {
             failures.recent.pop_front();
         }

@@ -26,7 +26,7 @@ use crate::listener_container::failure::Refusal;
 use crate::listener_container::retries::attempt::FailedAttempt;
 use crate::settlement::{self, Arrival, Custody, Machine, Setup, Turn, Unsettled};
 
-/// How long a handler may block the worker's task while it waits for earlier messages, which that task must settle.
+/// How long a handler may block the worker's task while the handler waits for earlier messages. The wait needs a limit, because that same task must settle those messages.
 const MAX_BLOCKED_WAIT: Duration = Duration::from_secs(5);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -35,8 +35,9 @@ pub(crate) type WorkerMachine = Machine<Job, Output>;
 /// All deliveries of a batch, or `None` for a single message.
 pub(crate) type Gathered = Option<Arc<Vec<Delivery>>>;
 
-/// What a worker keeps about a message, or a batch, until it has an outcome. Every message moves this value several
-/// times, so its rarely used parts are behind pointers.
+/// The data that a worker keeps about a message or a batch until it has an outcome.
+///
+/// This value is moved several times for every message, so its rarely used parts are behind pointers.
 pub(crate) struct Job {
     /// The message, or the first one of the batch.
     pub(crate) delivery: Delivery,
@@ -47,13 +48,13 @@ pub(crate) struct Job {
     pub(crate) span: Span,
     /// Tracks whether a blocking handler is still running. `None` for an asynchronous handler.
     pub(crate) thread: Option<Arc<ListenerThread>>,
-    /// Set when the handler has returned, unless only an ack remains. A step that runs user code borrows it.
+    /// The finished handler call. It is set when the handler returns, unless the message only needs an ack. A step that runs user code borrows the call.
     pub(crate) call: Option<Box<Call>>,
     /// The open transaction of the run that begins with this message.
     pub(crate) transaction: Option<Box<RunTransaction>>,
     /// The failed attempt, which is set when the message is released after a failure.
     pub(crate) failed_attempt: Option<Box<FailedAttempt>>,
-    /// Set when the handler has returned, if the outcome may be logged.
+    /// The details for the log of outcomes. They are set when the handler returns, if that log may be enabled.
     pub(crate) notes: Option<CallNotes>,
 }
 
@@ -84,7 +85,7 @@ pub(crate) struct Call {
     pub(crate) error: Option<ListenerError>,
     pub(crate) refusal: Refusal,
     pub(crate) custody: Custody,
-    /// The length of the rate limit's hold, if the message waits in its place for the end of it.
+    /// The length of the rate limit's hold, if the message keeps its place in the queue until the hold ends.
     pub(crate) awaited_hold: Option<Duration>,
     pub(crate) reply: Option<SentReply>,
 }
@@ -130,7 +131,7 @@ pub(crate) struct Activity {
 
 /// The unsettled messages of one session.
 ///
-/// Lock the machine before the session, and run no user code under its lock.
+/// Always lock the machine before the session. Never run user code while the machine is locked.
 pub(crate) struct Window {
     pub(crate) session: OwnedSession,
     /// Measures the sends that the worker's handlers await.
@@ -157,7 +158,7 @@ struct Task {
 }
 
 impl Window {
-    /// Takes over `session`. `setup` describes it to the machine.
+    /// Creates a window that takes over `session`. `setup` describes the session to the machine.
     pub(crate) fn new(session: &Session, setup: impl FnOnce(&OwnedSession) -> Setup) -> Arc<Self> {
         Arc::new_cyclic(|window: &Weak<Self>| {
             let owner: Weak<Self> = window.clone();
@@ -206,20 +207,20 @@ impl Window {
         self.changed.notify_waiters();
     }
 
-    /// Returns whether the worker is running a handler, or waiting for a message that is alone.
+    /// Returns whether the worker is running a handler, or waiting for the settlement of a message that is alone.
     #[inline]
     pub(crate) fn has_current(&self) -> bool {
         self.has_current.load(Ordering::Acquire)
     }
 
-    /// Returns whether the worker has left unsettled messages behind.
+    /// Returns whether the window has earlier messages: unsettled messages from which the worker has moved on.
     #[inline]
     pub(crate) fn has_earlier(&self) -> bool {
         self.has_earlier.load(Ordering::Acquire)
     }
 
     pub(crate) fn is_busy(&self) -> bool {
-        // A message that the worker leaves behind becomes an earlier one before it ceases to be the current one.
+        // The order of these reads matters. When the worker moves on from a message, `publish` sets `has_earlier` before it clears `has_current`.
         self.has_current() || self.has_earlier()
     }
 
@@ -228,7 +229,7 @@ impl Window {
         self.is_broken.load(Ordering::Acquire)
     }
 
-    /// Waits until `is_ready` holds after a step. Cancel safe.
+    /// Waits until `is_ready` returns `true`, checking it again after each step. Cancel safe.
     pub(crate) async fn wait_until(&self, is_ready: impl Fn(&WorkerMachine) -> bool) {
         loop {
             // The future sees every `notify_waiters` call after its creation.
@@ -240,13 +241,14 @@ impl Window {
         }
     }
 
-    /// Waits until the messages that the worker has left behind have an outcome. Cancel safe.
+    /// Waits until all earlier messages have an outcome. Cancel safe.
     pub(crate) async fn flush(&self) {
         self.wait_until(|machine| !machine.has_earlier()).await;
     }
 
-    /// Asks the worker to cancel its handler, if the handler is running for the message `id`. Returns whether it was running
-    /// for that message, or why it cannot be cancelled.
+    /// Asks the worker to cancel its handler, if the handler is running for the message `id`.
+    ///
+    /// Returns whether the handler was running for that message. If the handler cannot be cancelled, the error gives the reason.
     pub(crate) fn cancel(&self, id: &str) -> Result<bool, &'static str> {
         let mut machine = self.lock();
         let is_running = machine.unsettled().any(|it| it.is_current && !it.has_succeeded);
@@ -256,12 +258,14 @@ impl Window {
         if !is_running || !has_message {
             return Ok(false);
         }
+
         if job.thread.is_some() {
             return Err("its handler is a plain `fn`, which cannot be cancelled; restart the instance");
         }
         if job.batch.is_some() {
             return Err("the message is part of a batch; set `timeout`, which splits a batch that hangs");
         }
+
         job.is_cancelled = true;
         self.cancelled.notify_one();
         Ok(true)
@@ -284,6 +288,7 @@ impl Window {
         self.task.is_being_polled.store(true, Ordering::Relaxed);
         let result = poll();
         self.task.is_being_polled.store(false, Ordering::Relaxed);
+
         // Only an operation that waits for earlier messages probes the task.
         if self.has_earlier() {
             self.task.waker.register(waker);
@@ -296,7 +301,7 @@ impl Window {
 
     /// Returns the oldest of the earlier messages, and the current one.
     pub(crate) fn activities(&self) -> Vec<Activity> {
-        // A provider can call the application's error handler under this lock, and that may ask for the status.
+        // Use a timeout to avoid a deadlock. A provider can call the application's error handler under this lock, and the error handler may ask for the status.
         self.machine
             .try_lock_for(STATUS_TIMEOUT)
             .map(|machine| activities(machine.unsettled()))
@@ -338,8 +343,9 @@ impl Window {
         self.session.problem()
     }
 
-    /// Requeues the earlier messages of a worker that has ended. The current one is left for [`Self::take_abandoned`].
-    /// Returns all messages that had no outcome yet.
+    /// Requeues the earlier messages of a worker that has ended, and returns all messages that had no outcome yet.
+    ///
+    /// The current message is not requeued. It is left for [`Self::take_abandoned`].
     pub(crate) fn abandon(&self) -> Vec<Job> {
         let unsettled = {
             let mut machine = self.lock();
@@ -350,6 +356,7 @@ impl Window {
             unsettled
         };
         self.notify();
+
         let borrowed = unsettled.iter().map(|it| Unsettled {
             message: &it.message,
             has_succeeded: it.has_succeeded,
@@ -369,6 +376,7 @@ impl Window {
         let waiter = Waiter::begin(self);
         let mut sending = self.session.sending();
         let mut is_probe_due = true;
+
         loop {
             let changed = self.changed.notified();
             {
@@ -383,10 +391,12 @@ impl Window {
                     }
                 }
             }
+
             if Handle::try_current().is_err() {
                 changed.await;
                 continue;
             }
+
             // The wait would never end if the handler were blocking the worker's task, as in a `block_on` call.
             if is_probe_due {
                 self.task.is_probed.store(true, Ordering::SeqCst);
@@ -402,6 +412,7 @@ impl Window {
             }
             is_probe_due = has_timed_out;
         }
+
         drop(waiter);
         match sending.rejections().await.pop() {
             Some(rejection) => Err(rejection.error),

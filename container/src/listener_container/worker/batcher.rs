@@ -14,11 +14,12 @@ use crate::config::ListenerOptions;
 /// back all other messages until the redelivered one is settled, for example because it suspects that message of a crash.
 const REDELIVERY_LINGER: Duration = Duration::from_millis(50);
 
-/// Collects messages into batches for one worker, and isolates a bad message in a batch of one, where redelivery and
-/// dead-lettering apply as usual.
+/// Collects messages into batches for one worker.
 ///
-/// A message that makes its batch fail is found by halving the batches. A message that crashes the process is found by starting
-/// small: after each restart, the messages before it are handled in growing batches, until it is the first message.
+/// The batcher also isolates a bad message in a batch of its own, where redelivery and dead-lettering apply as usual:
+///
+/// - To find a message that makes its batch fail, the batcher halves the batch size after each failure.
+/// - To find a message that crashes the process, the batcher starts with small batches after each restart. The messages ahead of the bad message are handled in growing batches, until the bad message comes first.
 pub(crate) struct Batcher {
     size: usize,
     linger: Duration,
@@ -47,6 +48,7 @@ impl Batcher {
         if has_redelivered && batch[0].is_last_attempt() {
             return;
         }
+
         // Use real time, so that a test does not need to advance its clock to receive a partial batch.
         let start = Instant::now();
         while batch.len() < self.limit {
@@ -54,12 +56,14 @@ impl Batcher {
             if has_redelivered && !takes_redelivered {
                 return;
             }
+
             let fits =
                 |next: &Dispatch| next.delivery_count == 1 || (takes_redelivered && !next.is_last_attempt);
             let mut wait = self.linger.saturating_sub(start.elapsed());
             if has_redelivered && !self.expects_retries {
                 wait = wait.min(REDELIVERY_LINGER);
             }
+
             // The worker's next receive reports a closed or failed consumer.
             let Ok(Some(delivery)) = timeout(wait, session.receive_if(consumer, &fits)).await else { return };
             has_redelivered |= delivery.delivery_count() > 1;

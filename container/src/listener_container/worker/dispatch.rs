@@ -29,7 +29,7 @@ use crate::settlement::{Arrival, Custody, Ending};
 
 const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What the worker knows about a delivery or batch that is in its window.
+/// The worker's notes about a delivery or batch that `admit` has added to the window.
 pub(crate) struct Admitted {
     pub(crate) started_at: Instant,
     pub(crate) count: usize,
@@ -42,7 +42,9 @@ pub(crate) struct Admitted {
     permit: Option<Permit>,
 }
 
-/// Adds `delivery`, or the `batch` that begins with it, to the window. The worker counts as busy from now on.
+/// Adds `delivery` to the worker's window of unsettled messages. The worker counts as busy from now on.
+///
+/// If there is a `batch`, `delivery` is its first message, and the whole batch is added.
 #[inline]
 pub(crate) fn admit(
     shared: &Shared,
@@ -59,6 +61,7 @@ pub(crate) fn admit(
         is_last_attempt: delivery.is_last_attempt(),
         group: group_of(delivery),
     };
+
     let admitted = Admitted {
         span: span::start(shared.listener.id, &shared.settings, deliveries),
         started_at: Instant::now(),
@@ -69,6 +72,7 @@ pub(crate) fn admit(
         thread: shared.listener.blocking.then(Arc::default),
         permit: admission.and_then(|admission| admission.begin(arrival.count)),
     };
+
     let job = Job {
         delivery: delivery.clone(),
         batch: batch.clone(),
@@ -82,17 +86,19 @@ pub(crate) fn admit(
         notes: None,
     };
     window.add(job, arrival);
+
     admitted
 }
 
-/// Returns a hash of the message's group. A collision only makes a handler run again needlessly.
+/// Returns a hash of the message's group. If two groups have the same hash, the only harm is that a handler may run again needlessly.
 #[inline]
 fn group_of(message: &Message) -> Option<u64> {
     Some(BuildHasherDefault::<DefaultHasher>::new().hash_one(message.group_id()?))
 }
 
-/// Calls the handler, and returns when the worker is free for the next message. Returns whether the worker should
-/// yield to the runtime first.
+/// Runs the middleware and the handler, and passes the result to the settler.
+///
+/// Completes when the worker is free for the next message. Returns `true` if the worker should yield to the runtime before it takes that message.
 pub(crate) async fn handle(
     shared: &Arc<Shared>,
     chain: &Chain,
@@ -105,13 +111,15 @@ pub(crate) async fn handle(
     let permit = admitted.permit.take();
     let session = &settler.window.session;
     let span = &admitted.span;
-    // The session must stay open until a message that is alone has been settled.
+    // This guard keeps the session open until the function returns, because a message that is alone is settled before then.
     let _running = session.enter_handler();
+
     let converter = Arc::clone(&shared.settings.converter);
     let watch = LossWatch::new(&delivery, deliveries_of(&delivery, &batch).last().unwrap_or(&delivery));
-    // No other consumer gets a dead letter that is being retried.
+    // A dead letter that is being retried cannot return to the broker, so no other consumer can get it.
     let can_return = shared.settings.outlives_connection() && !admitted.is_dead_letter;
     let shutdown = shutdown.watching(can_return.then(|| watch.clone()));
+
     let mut invocation = Invocation::new(shared.listener.id, delivery, converter, Arc::clone(&chain.beans));
     invocation.thread = admitted.thread.clone();
     invocation.shutdown = Some(shutdown);
@@ -119,13 +127,15 @@ pub(crate) async fn handle(
     if let Some(batch) = batch {
         invocation.set_deliveries(batch.to_vec());
     }
+
     if admitted.is_redelivered {
-        // Another worker may still be running the lost delivery of this message.
+        // The broker may have taken this message back from another worker, whose handler may still be running.
         shared.statistics.losses.wait_for_grace_periods().await;
         for delivery in invocation.deliveries() {
             delivery.attempt_recorded().await;
         }
     }
+
     let inputs = shared.settings.send_chain.inputs(invocation.deliveries());
     let outcome = {
         let handled = invocation.delivery().clone();
@@ -144,6 +154,7 @@ pub(crate) async fn handle(
             .run(called)
             .await
     };
+
     if admitted.is_redelivered && !watch.is_lost() {
         shared.statistics.losses.remove(invocation.delivery());
     }
@@ -155,9 +166,10 @@ pub(crate) async fn handle(
         shared.statistics.handler_acks.on_success(shared.listener.id, invocation.deliveries());
     }
     outcome_log::note_call(&settler.window, &invocation);
+
     let has_participant = invocation.has_participant() || invocation.has_success_actions();
     let should_yield = match outcome {
-        // Only the ack remains, so no user code can need the call any more.
+        // The message only needs an ack. No more user code will run for it, so the invocation need not be kept.
         Outcome::Handled { reply: None } if !has_participant && !session.session().is_transacted() => {
             settler.finish(Ending::Succeeded { has_participant, needs_session: false }, None, None)
         }
@@ -169,18 +181,22 @@ pub(crate) async fn handle(
         }
         Outcome::Failed(error) => finish(settler, invocation, has_participant, Err(error)),
     };
+
+    // A message that is alone, such as a failed message, must be settled before the worker moves on.
     if settler.window.has_current() {
         settler.window.wait_until(|machine| !machine.has_current()).await;
     }
+
     if let (Some(permit), Some(thread)) = (permit, &admitted.thread)
         && thread.is_running()
     {
         tokio::spawn(keep_permit(shared.listener.id, permit, Arc::clone(thread)));
     }
+
     should_yield
 }
 
-/// Holds the permit of a blocking handler that runs on after its timeout.
+/// Holds the `shared_concurrency` permit of a blocking handler that keeps running after its timeout.
 async fn keep_permit(listener: &'static str, _permit: Permit, thread: Arc<ListenerThread>) {
     tracing::warn!(listener, "the handler's thread counts towards `shared_concurrency` until it returns");
     while thread.is_running() {
@@ -188,7 +204,9 @@ async fn keep_permit(listener: &'static str, _permit: Permit, thread: Arc<Listen
     }
 }
 
-/// Passes on the result of a call that a later step may need.
+/// Passes a handler's result to the settler, together with the invocation, which a later step may need.
+///
+/// Returns whether the worker should yield to the runtime.
 fn finish(
     settler: &Settler<'_>,
     invocation: Invocation,
@@ -207,10 +225,12 @@ fn finish(
             reply,
         }))
     };
+
     let (output, reply) = match result {
         Ok(reply) => reply.unzip(),
         Err(error) => return settler.finish(Ending::Failed, call(invocation, Some(error), None), None),
     };
+
     let needs_session =
         output.as_ref().is_some_and(Output::needs_session) || (is_transacted && session.has_other_work());
     settler.finish(

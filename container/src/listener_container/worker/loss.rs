@@ -30,7 +30,7 @@ use crate::listener_container::state::chain::Chain;
 /// How long the handler of a lost message has to stop by itself, in real time.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// A handler call whose message can get lost.
+/// A running handler call, during which the broker may take the message back.
 pub(crate) struct RunningCall<'a> {
     pub(crate) shared: &'a Arc<Shared>,
     pub(crate) chain: &'a Chain,
@@ -50,6 +50,7 @@ impl RunningCall<'_> {
         poll_fn(|context| {
             let polled = handler.as_mut().poll(context);
             has_suspended |= polled.is_pending();
+
             // Most handlers never suspend, and need no supervision. If a handler has just stopped on request, the supervision
             // is still polled, so that the loss of its message is counted.
             if has_suspended
@@ -75,6 +76,7 @@ impl RunningCall<'_> {
                 _ => pending().await,
             }
         };
+
         tokio::select! {
             biased;
             () = message_lost => ListenerError::redeliver("the broker has taken the message back").into_interruption(),
@@ -95,6 +97,7 @@ impl RunningCall<'_> {
         let Some(first) = deliveries.first() else { return pending().await };
         let listener = shared.listener.id;
         let message_id = first.headers().jms_message_id();
+
         let grace = self.is_lost().then(|| shared.statistics.losses.add(first, self.started_at.elapsed()));
         tokio::time::sleep(GRACE_PERIOD).await;
         if self.is_lost() && self.must_cancel(&deliveries) {
@@ -105,15 +108,18 @@ impl RunningCall<'_> {
             );
             return;
         }
+
         drop(grace);
         tracing::warn!(
             listener,
             message_id,
             "the message can no longer be acknowledged; its handler may finish"
         );
+
         // Close the consumer. If its connection still works, it would keep its prefetched messages from the new worker.
         settler.window.flush().await;
         settler.window.session.close_consumer(first);
+
         // Wait until the pool allows a replacement, so that handlers that cannot be cancelled do not add a worker with each
         // lost connection.
         while !shared.workers.pool().may_replace() {

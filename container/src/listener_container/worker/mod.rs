@@ -31,12 +31,13 @@ use super::state::window::Window;
 use super::{ContainerState, drain};
 use crate::listener::AckMode;
 
-/// The time that a backlog must last before the pool first grows. A worker also counts as idle after waiting for this time, and
-/// may return prefetched messages after its handler has run for this time. A shorter burst usually ends before another worker
-/// could help.
+/// How long a backlog must last before the pool first grows.
+///
+/// A shorter burst usually ends before another worker could help. The threshold has two more uses. A worker counts as idle after it has waited this long for a message. A worker may also return its prefetched messages after its handler has run this long.
 const BACKLOG_THRESHOLD: Duration = Duration::from_millis(50);
-/// How long a handler runs before its worker returns prefetched messages even for a worker that is free but not idle. Under
-/// steady traffic, no worker becomes idle.
+/// How long a handler must run before its worker returns prefetched messages for the benefit of any free worker.
+///
+/// Until then, a free worker must also be idle. That rule alone is not enough, because no worker becomes idle under steady traffic.
 const SLOW_HANDLER_THRESHOLD: Duration = Duration::from_millis(250);
 /// How long a handler may keep its worker's prefetched messages from other processes, if returning them costs nothing.
 const HANDOVER_THRESHOLD: Duration = Duration::from_secs(1);
@@ -47,11 +48,13 @@ const FIXED_PREFETCH: u32 = 10;
 /// current adaptive prefetch size. The factor is large enough that a single slow message does not trigger
 /// this.
 const SURPLUS_FACTOR: usize = 8;
+
 /// Receives and handles messages until the container stops or removes this worker from the pool.
 async fn work(shared: Arc<Shared>, id: u64, mut backlog: Backlog) {
     let worker = Worker { shared, id };
     // The batch size limit outlives a session, because a failed batch can make its session unusable.
     let mut batcher = worker.shared.listener.batch.then(|| Batcher::new(&worker.shared.settings.options));
+
     while !worker.shared.workers.pool().is_replaced(id) {
         let session = tokio::select! {
             biased;
@@ -82,13 +85,13 @@ async fn close_consumer(consumer: &mut Option<ActiveConsumer>, window: &Window) 
 }
 
 impl Worker {
-    /// Tells the pool if the worker's occupancy is no longer the `reported` one.
+    /// Reports `occupancy` to the pool if it differs from the last `reported` value.
     #[inline]
     fn report(&self, reported: &mut Occupancy, occupancy: Occupancy) {
         if *reported == occupancy {
             return;
         }
-        // Nobody waits for the other changes, which can happen for each message.
+        // Publish the change only if the worker becomes idle or held, or stops being idle. No task waits for the other changes, which can happen for every message.
         if std::mem::replace(reported, occupancy) == Occupancy::Idle
             || matches!(occupancy, Occupancy::Idle | Occupancy::Held)
         {
@@ -121,11 +124,13 @@ impl Worker {
         let chain = self.shared.chain();
         let settler = Settler::new(&self.shared, &chain, self.id, session, Source::Consumer);
         let mut receive_loop = ReceiveLoop::new(self, session, &chain, &settler, batcher, backlog);
+
         let receiving = pin!(receive_loop.run());
-        // One scope for all handler calls saves entering it for each message.
+        // Enter the session's scope once for all handler calls, instead of once for each message.
         let receiving = pin!(with_session(session.clone(), receiving));
         let settling = pin!(settler.run_with(receiving));
         let next = self.shared.id.scope(pipeline_acks(session, settling)).await;
+
         if matches!(next, Next::Exit) {
             drain::leave_session(&self.shared, &settler.window.session);
         }
@@ -156,7 +161,7 @@ impl Worker {
         keeps_consumer: bool,
     ) {
         if let Some(open) = consumer {
-            // Most handlers finish at once, so the large future is created only when this one is polled.
+            // Most handlers finish at once. Boxing the large future here means that it is created only if the handler suspends.
             Box::pin(self.wait_to_release_prefetch(&open.consumer, window, keeps_consumer)).await;
             close_consumer(consumer, window).await;
         }
@@ -197,7 +202,8 @@ impl Worker {
             ContainerState::Paused => can_release && !self.keeps_groups_in_pause(window),
             ContainerState::Stopping | ContainerState::Stopped => true,
         });
-        // While its handler is suspended, the worker wakes only if messages wait behind the handler, and then ever more rarely.
+
+        // While the handler is suspended, the worker wakes only if messages are waiting behind the handler. The intervals between these wake-ups grow.
         let others = async {
             let started_at = tokio::time::Instant::now();
             let mut pause = BACKLOG_THRESHOLD;
@@ -219,10 +225,12 @@ impl Worker {
                 pause = HANDOVER_THRESHOLD.min(pause * 2);
             }
         };
+
         let other_processes = async {
             tokio::time::sleep(HANDOVER_THRESHOLD).await;
             consumer.wait_until_buffered().await;
         };
+
         tokio::select! {
             () = other_processes, if can_release && self.shared.settings.has_free_handover() => {}
             // The watch sender is owned by `shared`, so the channel cannot close during this wait.
@@ -247,6 +255,7 @@ impl Worker {
             max_workers: self.shared.settings.concurrency.upper().try_into().unwrap_or(u32::MAX),
             has_default_prefetch: self.prefetch().or(destination.consumer_prefetch()).is_none(),
         };
+
         let consumer = match &self.shared.settings.subscription {
             SubscriptionKind::Shared(name) => {
                 session.create_shared_consumer_with(destination, name, &options).await?
@@ -259,9 +268,11 @@ impl Worker {
             }
             SubscriptionKind::Unnamed => session.create_consumer_with(destination, &options).await?,
         };
+
         self.shared.connector.on_subscribed();
         self.shared.connector.reset_failure_count();
         self.shared.workers.update(|pool| pool.set_subscribed(self.id, true));
+
         Ok(ActiveConsumer {
             consumer,
             _guard: SubscribedGuard { shared: Arc::clone(&self.shared), id: self.id },
@@ -362,10 +373,11 @@ impl Drop for SubscribedGuard {
 impl Drop for Worker {
     fn drop(&mut self) {
         self.shared.workers.update(|pool| pool.remove(self.id));
-        // Only this worker could have ended these waits.
+        // Forget the awaited retries that only this worker could have ended.
         self.shared
             .awaited_retries
             .forget(|retry| retry.worker == self.id && (retry.is_running || retry.due_at.is_none()));
+
         // Handler panics are caught earlier. Other panics, for example in a tracing subscriber, must not
         // shrink the pool permanently.
         if std::thread::panicking() && !self.shared.lifecycle.is_stopping() {
@@ -403,6 +415,7 @@ mod tests {
             if state == ContainerState::Stopping {
                 shared.lifecycle.begin_stop();
             }
+
             let id = shared.workers.update(Pool::add_missing).unwrap();
             let worker = Worker { shared: Arc::clone(&shared), id };
             catch_panic_sync(move || {
@@ -410,6 +423,7 @@ mod tests {
                 panic!("outside of the listener");
             })
             .unwrap_err();
+
             assert!(!shared.workers.pool().contains(id));
             assert_eq!(shared.workers.pool().summary().workers, remaining, "{state:?}");
         }

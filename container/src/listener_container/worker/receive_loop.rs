@@ -1,4 +1,6 @@
-//! The states through which a worker passes while it has a session.
+//! The loop in which a worker receives and handles messages on one session.
+//!
+//! The loop is a state machine. A new worker usually passes through `Reviewing`, `Deciding` and `Subscribing`. It then repeats `Deciding`, `Receiving` and `Handling` for each message. The [settlement machine](crate::settlement) defines the terms *window*, *earlier* and *alone*.
 
 use std::future::{pending, poll_fn};
 use std::pin::pin;
@@ -42,30 +44,33 @@ async fn connection_loss(session: &Session) -> JmsError {
 
 /// The states of [`ReceiveLoop::run`].
 enum State<'a> {
-    /// Reads the container's state and the pool size. They hold for all messages until the container reports a change.
+    /// The worker reads the container's state and the pool size. It reuses these values for every message until the container reports a change.
     Reviewing,
-    /// Chooses the next state from the last review, the settler and the middleware.
+    /// The worker chooses its next state, based on the last review, the settler and the middleware.
     Deciding,
-    /// Receives nothing until the container resumes or, if there is one, the middleware's pause ends.
+    /// The worker receives nothing until the middleware's pause ends (`Some`), or until the container resumes (`None`).
     Paused(Option<Pause>),
+    /// The worker opens its consumer.
     Subscribing,
+    /// The worker waits for a message.
     Receiving,
-    /// A message or a pending retry is available. The worker takes neither until these shared limits let its handler start.
+    /// A message or a pending retry is available, but the worker must first wait for an *admission*. An admission is the permission to start a handler under the limits that all instances share.
     AwaitingAdmission(&'a Controls),
-    /// Adds further messages to the batch that begins with this one.
+    /// The worker collects further messages into the batch that begins with this message.
     Gathering(Delivery),
-    /// Handles this message, or the batch that begins with it.
+    /// The worker handles this message, or the batch that begins with this message.
     Handling(Delivery, Gathered),
-    /// Handles a retried dead letter or a stored retry, if one can start.
+    /// The worker handles a retried dead letter or a stored retry, if any is ready to start.
     Retrying,
     /// No message has arrived for the idle timeout.
     Idle,
     /// The connection or the consumer has failed.
     Failed(JmsError),
+    /// The worker closes its consumer, and then exits or opens a new session.
     Leaving(Next),
 }
 
-/// A worker's use of one session.
+/// The state that a worker keeps while it receives on one session.
 pub(super) struct ReceiveLoop<'a> {
     worker: &'a Worker,
     session: &'a Session,
@@ -74,12 +79,14 @@ pub(super) struct ReceiveLoop<'a> {
     window: &'a Window,
     shutdown: Shutdown,
     batcher: &'a mut Option<Batcher>,
-    /// The consumer. Only the settler may close it while there are earlier messages, so use `close_consumer`.
+    /// The worker's consumer, if it is open.
+    ///
+    /// Always close it with `close_consumer`, because only the settler may close the consumer while earlier messages are unsettled.
     consumer: Option<ActiveConsumer>,
     backlog: Backlog,
     /// The occupancy that the worker has last reported to the pool.
     occupancy: Occupancy,
-    /// Changes when the container's state or concurrency does. Only `review` marks a change as seen.
+    /// Signals each change of the container's state or concurrency. Only `review` marks a change as seen.
     container_state: watch::Receiver<ContainerState>,
     /// Whether the container was paused at the last review.
     is_container_paused: bool,
@@ -92,15 +99,15 @@ pub(super) struct ReceiveLoop<'a> {
     /// The source that the worker prefers next. Pending retries and new messages take turns, so that neither backlog stops the
     /// other.
     next_source: Source,
-    /// The listener's controls, if they have a limit.
+    /// The controls that the listener shares with other instances, or `None` if they include no limit.
     limits: Option<&'a Controls>,
     /// The admission that `limits` have granted for the message or the pending retry that the worker is about to take.
     admission: Option<Admission>,
 }
 
-/// Waits until `state` has an unseen change, and leaves it unseen.
+/// Waits until `state` has an unseen change. The change stays marked as unseen, so that it still triggers a review.
 async fn unseen_change(state: &mut watch::Receiver<ContainerState>) {
-    // The worker keeps the sender alive.
+    // The channel cannot close, because the worker keeps the sender alive.
     _ = state.changed().await;
     state.mark_changed();
 }
@@ -151,6 +158,7 @@ impl<'a> ReceiveLoop<'a> {
                 }
                 _ => self.worker.report(&mut self.occupancy, Occupancy::Free),
             }
+
             state = match state {
                 State::Reviewing => self.review().await,
                 State::Deciding => {
@@ -187,16 +195,18 @@ impl<'a> ReceiveLoop<'a> {
     async fn review(&mut self) -> State<'a> {
         let Worker { shared, id } = self.worker;
         let current = *self.container_state.borrow_and_update();
+
         if shared.workers.pool().is_replaced(*id) {
             return State::Leaving(Next::Exit);
         }
         if shared.workers.pool().has_surplus() {
-            // A stopping container waits only for the workers in its pool.
+            // Settle the earlier messages before leaving the pool, because a stopping container waits only for the workers in its pool.
             self.window.flush().await;
             if shared.workers.pool().retire_surplus(*id) {
                 return State::Leaving(Next::Exit);
             }
         }
+
         self.is_container_paused = match current {
             ContainerState::Running => false,
             ContainerState::Paused => true,
@@ -206,6 +216,7 @@ impl<'a> ReceiveLoop<'a> {
         self.is_pool_elastic = concurrency.lower() < concurrency.upper();
         self.may_have_peers = concurrency.upper() > 1;
         self.is_retrying = shared.pending_retries.inform(*id);
+
         State::Deciding
     }
 
@@ -218,15 +229,17 @@ impl<'a> ReceiveLoop<'a> {
         if self.container_state.has_changed().unwrap_or(true) {
             return State::Reviewing;
         }
+
         let pause = if self.is_container_paused { None } else { self.chain.pause(&shared.settings.clock) };
         let is_paused = self.is_container_paused || pause.is_some();
         match &self.consumer {
             // A paused topic listener still subscribes, so that it misses no messages.
             None if is_paused && !shared.settings.can_release_prefetch() => State::Subscribing,
-            // Only a consumer proves readiness, so a limit must not delay the first consumer.
+            // The listener counts as ready only after it has opened a consumer, so a limit must not delay the first consumer.
             None if !self.is_container_paused && !shared.connector.is_established() => State::Subscribing,
-            // Under slow limits, subscribing now would take the oldest message away from the worker that is admitted next.
+            // Under slow limits, wait for an admission first. Subscribing now would prefetch the oldest message, and so take it away from the worker that is admitted next.
             None if !is_paused => self.slow_limits().map_or(State::Subscribing, State::AwaitingAdmission),
+            // The consumer has prefetched too many messages. Reopening it returns them to the broker.
             Some(open)
                 if !is_paused
                     && self.worker.has_surplus(&open.consumer)
@@ -241,7 +254,7 @@ impl<'a> ReceiveLoop<'a> {
             {
                 State::Retrying
             }
-            // With an empty buffer, `receive` does everything that this attempt would do.
+            // Fast path for a buffered message. If the buffer is empty, skip this attempt, because `receive` would repeat the same work.
             Some(open) if !is_paused && open.consumer.has_buffered() && self.limits.is_none() => {
                 match open.consumer.try_receive_unacked() {
                     Some(delivery) => self.take(delivery),
@@ -260,6 +273,7 @@ impl<'a> ReceiveLoop<'a> {
         if (!self.keeps_messages_during(pause) || is_closed) && settings.can_release_prefetch() {
             close_consumer(&mut self.consumer, self.window).await;
         }
+
         // Flush batched acks, so that they are not delayed for the whole pause.
         if matches!(self.session.mode(), AcknowledgeMode::Auto | AcknowledgeMode::DupsOk)
             && let Some(open) = &self.consumer
@@ -267,6 +281,7 @@ impl<'a> ReceiveLoop<'a> {
         {
             return State::Failed(error);
         }
+
         let end_of_pause = async {
             match pause {
                 Some(pause) => settings.clock.sleep_until_steady(pause.until).await,
@@ -281,8 +296,9 @@ impl<'a> ReceiveLoop<'a> {
         }
     }
 
-    /// Returns whether the worker keeps its prefetched messages during the middleware's `pause`, or
-    /// else during the container's pause.
+    /// Returns whether the worker keeps its prefetched messages during a pause.
+    ///
+    /// `pause` is the middleware's pause, or `None` if the container itself is paused.
     fn keeps_messages_during(&self, pause: Option<Pause>) -> bool {
         let Worker { shared, id } = self.worker;
         let Some(pause) = pause else { return self.worker.keeps_groups_in_pause(self.window) };
@@ -291,35 +307,41 @@ impl<'a> ReceiveLoop<'a> {
         }
 
         let is_short = pause.until.since(shared.settings.clock.steady()) <= MAX_SHORT_HOLD;
-        // A new consumer might not wait for the retry that this one is waiting for.
+        // If this consumer is waiting for a retry, it must stay open to keep the order. A new consumer might not wait for that retry.
         let guards_order =
             shared.settings.keeps_queue_order() && shared.workers.pool().awaits_redelivery(*id);
         is_short || guards_order || !self.can_close_freely()
     }
 
-    /// Opens a consumer. If there already is one, it is closed first, which returns its buffered messages.
+    /// Opens a consumer. Any existing consumer is closed first, which returns its buffered messages to the broker.
     async fn subscribe(&mut self) -> State<'a> {
         close_consumer(&mut self.consumer, self.window).await;
+
         let Worker { shared, id } = self.worker;
         shared.workers.pool().set_subscribing_since(*id, Some(Instant::now()));
         let opened = self.worker.open_consumer(self.session).await;
         shared.workers.pool().set_subscribing_since(*id, None);
+
         match opened {
             Ok(opened) => self.consumer = Some(opened),
             Err(error) => return State::Failed(error),
         }
+
         shared.wait_for_startup().await;
         // The container's state may have changed during the wait.
         State::Deciding
     }
 
+    /// Waits for the next message, or for an event that makes the worker decide again.
     async fn receive(&mut self) -> State<'a> {
         let Some(open) = &self.consumer else { return State::Subscribing };
+
         // Another worker can cause a pause during this wait. The check needs no waker, because it only has to run
         // before an arriving message is taken.
         let Self { worker, chain, window, .. } = *self;
         let clock = &worker.shared.settings.clock;
         let paused = poll_fn(|_| if chain.pause(clock).is_some() { Poll::Ready(()) } else { Poll::Pending });
+
         let limits = self.limits;
         let arrival = async {
             match limits {
@@ -330,11 +352,13 @@ impl<'a> ReceiveLoop<'a> {
                 }
             }
         };
+
         let become_idle = async {
             tokio::time::sleep(BACKLOG_THRESHOLD).await;
             worker.report(&mut self.occupancy, Occupancy::Idle);
             pending().await
         };
+
         tokio::select! {
             biased;
             () = unseen_change(&mut self.container_state) => State::Deciding,
@@ -364,20 +388,24 @@ impl<'a> ReceiveLoop<'a> {
             error = self.watch_consumer(limits) => return State::Failed(error),
         };
         self.admission = Some(admission);
+
         let must_subscribe = self.consumer.is_none();
         if must_subscribe && let State::Failed(error) = self.subscribe().await {
             return State::Failed(error);
         }
         let Some(open) = &self.consumer else { return State::Subscribing };
+
         let is_paused = shared.lifecycle.state() != ContainerState::Running
             || self.chain.pause(&shared.settings.clock).is_some();
         if is_paused || self.has_lost_admission() {
             return self.give_admission_back(State::Deciding);
         }
+
         let has_pending_retry = self.is_retrying && shared.pending_retries.has_waiting();
         if has_pending_retry && self.next_source == Source::PendingRetry {
             return State::Retrying;
         }
+
         let received = if must_subscribe {
             open.consumer.receive_unacked_timeout(Duration::ZERO).await
         } else {
@@ -386,7 +414,7 @@ impl<'a> ReceiveLoop<'a> {
         match received {
             Ok(Some(delivery)) => self.take(delivery),
             Ok(None) if has_pending_retry => State::Retrying,
-            // The message has expired or gone elsewhere, or it is a redelivery that waits for earlier acks.
+            // No message can be taken after all. It has expired or gone elsewhere, or it is a redelivery that must wait for the acks of earlier messages.
             Ok(None) => {
                 self.window.flush().await;
                 self.give_admission_back(State::Deciding)
@@ -396,7 +424,9 @@ impl<'a> ReceiveLoop<'a> {
         }
     }
 
-    /// Watches the consumer while the worker waits for `limits`. Returns only if the connection is lost.
+    /// Closes the consumer if the wait for `limits` turns out to be long and closing costs nothing.
+    ///
+    /// Returns only if the connection is lost.
     async fn watch_consumer(&mut self, limits: &Controls) -> JmsError {
         let asked_at = Instant::now();
         while self.session.connection().is_open() {
@@ -408,8 +438,9 @@ impl<'a> ReceiveLoop<'a> {
         ProviderError::ConnectionLost.into()
     }
 
-    /// Returns the listener's limits if they are so slow that a worker opens a consumer only to take one message or batch. The
-    /// other messages stay in their queue, where they can expire, be overtaken or deleted, or go to other instances.
+    /// Returns the listener's limits if they admit messages so slowly that the worker should not prefetch.
+    ///
+    /// Under such *slow limits*, a worker opens a consumer only to take one message or batch. The other messages stay in their queue, where they can expire, be overtaken or deleted, or go to other instances.
     #[inline]
     fn slow_limits(&self) -> Option<&'a Controls> {
         self.limits.filter(|limits| limits.is_slow() && self.can_close_freely())
@@ -435,6 +466,7 @@ impl<'a> ReceiveLoop<'a> {
         next
     }
 
+    /// Handles one retried dead letter or stored retry, and then gives the consumer's messages a turn.
     async fn retry(&mut self) -> State<'a> {
         let Worker { shared, id } = self.worker;
         if !shared.pending_retries.has_waiting() {
@@ -446,8 +478,9 @@ impl<'a> ReceiveLoop<'a> {
         {
             return State::AwaitingAdmission(limits);
         }
+
         self.next_source = Source::Consumer;
-        // The pool knows one window for each worker, and the letter needs its own.
+        // The retry needs a window of its own, but the pool tracks only one window for each worker. Empty the worker's usual window first.
         self.window.flush().await;
         if self.slow_limits().is_some() {
             close_consumer(&mut self.consumer, self.window).await;
@@ -455,6 +488,7 @@ impl<'a> ReceiveLoop<'a> {
         if self.has_lost_admission() {
             return self.give_admission_back(State::Deciding);
         }
+
         let workers: Vec<_> = shared.workers.pool().windows().into_iter().map(|(worker, _)| worker).collect();
         let Some((pending_retry, _entered)) = shared.pending_retries.take(&workers) else {
             return self.give_admission_back(State::Receiving);
@@ -463,26 +497,30 @@ impl<'a> ReceiveLoop<'a> {
         if self.cannot_detect_backlog(0) {
             shared.grow();
         }
+
         let shutdown = self.shutdown.clone();
         let handled = pin!(retry::handle(shared, self.chain, &shutdown, *id, pending_retry, admission));
         if let Err(error) = self.worker.run_call(handled, &mut self.consumer, self.window, false).await {
             tracing::warn!(listener = shared.listener.id, %error, "cannot give a retried message to its listener");
         }
         shared.workers.pool().set_window(*id, Some(Arc::clone(&self.settler.window)));
+
         let may_continue = self.limits.is_none()
             && !self.container_state.has_changed().unwrap_or(true)
             && self.chain.pause(&shared.settings.clock).is_none();
         if !may_continue {
             return State::Deciding;
         }
+
         match self.consumer.as_ref().and_then(|open| open.consumer.try_receive_unacked()) {
             Some(delivery) => self.take(delivery),
             None => State::Deciding,
         }
     }
 
-    /// Returns whether the prefetch has no room beside this many `running` messages. A backlog then
-    /// stays invisible, so the pool grows whenever all workers are busy.
+    /// Returns whether this many `running` messages fill the whole prefetch window.
+    ///
+    /// If they do, no message is buffered and the worker cannot see a backlog. The pool then grows whenever all workers are busy.
     #[inline]
     fn cannot_detect_backlog(&self, running: usize) -> bool {
         self.consumer.as_ref().is_some_and(|open| open.consumer.prefetch() as usize <= running)
@@ -520,31 +558,36 @@ impl<'a> ReceiveLoop<'a> {
                 () = unseen_change(&mut self.container_state) => {}
             }
         }
-        // The broker has already given the messages of a lost connection to other consumers.
+
+        // Do not handle the batch if the connection was lost, because the broker has already given its messages to other consumers.
         if !self.session.connection().is_open() && self.worker.shared.settings.outlives_connection() {
             return State::Failed(ProviderError::ConnectionLost.into());
         }
+
         State::Handling(first, (batch.len() > 1).then(|| Arc::new(batch)))
     }
 
     async fn handle(&mut self, delivery: Delivery, batch: Gathered) -> State<'a> {
         let shared = &self.worker.shared;
-        // The worker has not suspended since it received the message, so no earlier one can have gone back unnoticed.
+        // The worker has not suspended since it received this message. No earlier message can therefore have returned to the broker without the window noticing that this message must follow.
         let mut admitted = dispatch::admit(shared, self.window, &delivery, &batch, self.admission.take());
         self.next_source = Source::PendingRetry;
+
         let _entered = if self.is_retrying {
             Some(Box::pin(shared.pending_retries.enter(deliveries_of(&delivery, &batch))).await)
         } else {
             None
         };
         self.settler.on_received(deliveries_of(&delivery, &batch));
+
         let has_buffered = self.consumer.as_ref().is_some_and(|open| open.consumer.has_buffered());
         if self.backlog.is_sustained(has_buffered, admitted.started_at)
             || self.cannot_detect_backlog(admitted.count)
         {
             shared.grow();
         }
-        // If a retry failed again after its consumer had closed, it would get no delay.
+
+        // Keep the consumer open during a retry if the consumer implements the retry delays. Otherwise the message would get no delay if it failed again.
         let keeps_consumer = admitted.is_redelivered && report::redelivers_in_consumer(shared, self.session);
         if admitted.is_grouped {
             shared.statistics.has_groups.store(true, Ordering::Relaxed);
@@ -554,12 +597,13 @@ impl<'a> ReceiveLoop<'a> {
             && self.worker.may_rebalance(self.window)
             && self.backlog.has_new_workers(shared.workers.pool().summary())
         {
-            // Groups stay with their consumer, so new workers would get none. Closing it redistributes them.
+            // Each message group stays with its consumer, so the new workers would get no groups. Closing the consumer redistributes its groups.
             close_consumer(&mut self.consumer, self.window).await;
         }
         if self.slow_limits().is_some() {
             close_consumer(&mut self.consumer, self.window).await;
         }
+
         let should_yield = {
             let handled = pin!(dispatch::handle(
                 shared,
@@ -572,8 +616,8 @@ impl<'a> ReceiveLoop<'a> {
             ));
             self.worker.run_call(handled, &mut self.consumer, self.window, keeps_consumer).await
         };
-        // A blocking handler keeps running after its timeout. It must not join the next message's transaction.
-        // Any other session is kept, because closing it would discard the messages of a non-durable subscription.
+
+        // A blocking handler keeps running after its timeout, and must not join the next message's transaction. A transacted session is therefore replaced. Any other session is kept, because closing it would discard the messages of a non-durable subscription.
         let is_in_use = admitted.thread.as_ref().is_some_and(|thread| thread.is_running())
             && self.session.is_transacted();
         let is_unusable = is_in_use || self.window.is_broken();
@@ -584,15 +628,18 @@ impl<'a> ReceiveLoop<'a> {
                 batcher.on_success(admitted.count, admitted.is_redelivered);
             }
         }
+
         if is_unusable {
             return State::Leaving(Next::NewSession);
         }
-        // A pause or a stop returns the prefetched messages first.
+
+        // Do not yield if the container's state has changed. After a pause or a stop, returning the prefetched messages comes first.
         if should_yield && !self.container_state.has_changed().unwrap_or(true) {
-            // The message's span ends here.
+            // End the message's span before yielding.
             drop(admitted);
             tokio::task::yield_now().await;
         }
+
         State::Deciding
     }
 }

@@ -1,10 +1,8 @@
 //! Lets a listener's workers handle dead letters between the messages of their consumers.
 //!
-//! A resend would reach every subscriber of a topic, and every consumer group on Kafka. So the letter goes straight to a
-//! worker, which gives it a session of its own on a [`Loopback`] connection. From there it takes the path of any message:
-//! the middleware, the handler and the settlement machine. The ack that would go to the broker is the result.
+//! Resending a dead letter would deliver it to every subscriber of a topic, and to every consumer group on Kafka. The dead letter therefore goes straight to a worker, which opens a separate session for it on a [`Loopback`] connection. Like any other message, it then passes through the middleware, the handler and the settlement machine. The ack that would normally go to the broker becomes the result of the retry.
 //!
-//! Workers learn of a retry as they learn of a pause, so that a listener without one does no work for this.
+//! Workers learn of a retry through the same signal as a pause, so this feature costs nothing while no retry is running.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,7 +22,7 @@ use crate::listener_container::state::Shared;
 use crate::listener_container::state::chain::Chain;
 use crate::listener_container::{ContainerState, ListenerContainer};
 
-/// A running retry of one listener. There must be at most one at a time.
+/// A running retry of one listener's dead letters. A listener must have at most one `Retry` at a time.
 #[derive(Debug)]
 pub(crate) struct Retry {
     shared: Arc<Shared>,
@@ -32,7 +30,7 @@ pub(crate) struct Retry {
 }
 
 impl Retry {
-    /// Connects for the sends of the handlers. The retry does not keep `container` running.
+    /// Begins a retry by opening the connection on which the handlers send. The retry does not keep `container` running.
     pub(crate) async fn begin(container: ListenerContainer) -> Result<Self, JmsError> {
         let shared = Arc::clone(container.shared());
         drop(container);
@@ -60,7 +58,7 @@ impl Retry {
         settled.await.ok()
     }
 
-    /// Makes idle workers look for attempts. Call it regularly, because one can become free to start at any time.
+    /// Makes idle workers look for attempts. Call this method regularly, because a waiting attempt can become ready to start at any time.
     pub(crate) fn wake_workers(&self) {
         if self.shared.pending_retries.has_waiting() {
             self.shared.lifecycle.wake_workers();
@@ -93,7 +91,9 @@ impl Drop for Retry {
     }
 }
 
-/// Handles a pending retry as `worker`, whose own window is empty. The caller must give that window back to the pool.
+/// Handles a pending retry on behalf of `worker`, whose own window must be empty.
+///
+/// The retry's window replaces the worker's window in the pool. The caller must register the worker's window again afterwards.
 pub(crate) async fn handle(
     shared: &Arc<Shared>,
     chain: &Chain,
@@ -106,12 +106,14 @@ pub(crate) async fn handle(
     if attempts.iter().flat_map(|attempt| &attempt.lease).any(|lease| lease.is_in_doubt()) {
         return Ok(());
     }
+
     let session = loopback.connection.create_session(shared.settings.acknowledge.session_mode()).await?;
     let consumer = loopback.consumer(&session, attempts).await?;
     let received = std::iter::from_fn(|| consumer.try_receive_unacked());
     let deliveries = Vec::from_iter(received.map(Delivery::with_pipelined_ack));
     let Some(delivery) = deliveries.first().cloned() else { return Ok(()) };
     let batch = (deliveries.len() > 1).then(|| Arc::new(deliveries));
+
     let settler = Settler::new(shared, chain, worker, &session, Source::PendingRetry);
     let handled = async {
         let mut admitted = dispatch::admit(shared, &settler.window, &delivery, &batch, admission);
@@ -122,8 +124,9 @@ pub(crate) async fn handle(
         dispatch::handle(shared, chain, &settler, shutdown, &mut admitted, delivery, batch).await;
         settler.window.flush().await;
     };
+
     let handled = pin!(with_session(session.clone(), handled));
-    // The session ends with its last handle, which a `manual` listener may still have.
+    // The session is not closed here, because a `manual` listener may still have a handle to it. The session ends when its last handle is dropped.
     settler.run_with(handled).await;
     Ok(())
 }
