@@ -1,4 +1,4 @@
-//! Shows the queues in PostgreSQL to the operators' API.
+//! Exposes the queues in PostgreSQL to the operators' API.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +15,9 @@ use corriere_container::service::{Backend, Count, Operation, QueueSummary, Queue
 use corriere_core::{ConnectionFactory, Destination, Value, dead_letter};
 use corriere_postgres::{MessageRow, Prefilter, QueueCounts, Queues, RowId, Selection, StateCount};
 
-/// The most messages that one statement reads.
+/// The maximum number of messages that one statement reads.
 const MAX_READ_MESSAGES: usize = 250;
-/// The most bytes of payloads that are read for one page, unless the query names the ids.
+/// The maximum number of payload bytes that are read for one page. The limit does not apply if the query names the ids.
 const MAX_READ_BYTES: i64 = 8 << 20;
 
 inventory::submit!(CatalogProvider(open));
@@ -38,6 +38,7 @@ impl PostgresCatalog {
         summary.subscription = subscription;
         summary.is_unconsumed = !is_consumed;
         summary.is_dead_letter_queue = queue.starts_with("queue://DLQ.");
+
         for state in [State::Waiting, State::Scheduled, State::Retrying, State::Running] {
             let selection = Selection { queues: self.0.clone(), queue: queue.clone(), state: state.name() };
             summary.set(
@@ -46,6 +47,7 @@ impl PostgresCatalog {
                 Some(Arc::new(Rows { selection, state })),
             );
         }
+
         summary
     }
 }
@@ -84,7 +86,7 @@ struct Rows {
     state: State,
 }
 
-/// The rows that may belong to a page. Only reading them can tell.
+/// The rows that may belong to a page. Each row must still be read to find out whether it matches the query.
 struct Candidates {
     positions: Vec<i64>,
     /// The number of rows that the database has ruled out.
@@ -171,8 +173,9 @@ impl Source for Rows {
     }
 }
 
-/// Returns a test for the database that every message passes if it meets `condition`. Without it,
-/// reaching a flood would mean reading the whole backlog in front of the flood.
+/// Returns a coarse filter that the database can apply. Every message that meets `condition` passes the filter.
+///
+/// Without the filter, finding a flood of matching messages would require reading the whole backlog in front of them.
 fn prefilter(condition: &Condition) -> Option<Prefilter<'_>> {
     let is_plain = |character: char| character.is_ascii_alphanumeric() || "-_.:@".contains(character);
     match condition {

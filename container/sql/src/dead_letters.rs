@@ -62,14 +62,16 @@ impl LetterTable for DeadLetterTable {
             }
         );
         let insert = self.database.sql(&insert);
+
         let mut copies = HashMap::<String, u32>::new();
         let mut transaction = self.database.begin(BEGIN_WRITE).await?;
         for letter in letters {
             let Columns { cause_hash, failed_at, cause, native_record, message } = Columns::of(letter)?;
-            // A crash before the acknowledgement brings the letter back. Two that only look alike must both be kept.
+            // A crash before the acknowledgement delivers the dead letter again, and the unique key filters out that duplicate. Two dead letters that only look alike must both be kept, so the key includes a copy number.
             let identity = identity::of(letter).unwrap_or_else(|| ConnectionId::unique().to_string());
             let key = format!("{owner} {identity} {failed_at}");
             let copy = *copies.entry(key.clone()).and_modify(|copy| *copy += 1).or_default();
+
             sqlx::query(insert.clone())
                 .bind(listener(owner))
                 .bind(digest(&format!("{key} {copy}")))
@@ -82,6 +84,7 @@ impl LetterTable for DeadLetterTable {
                 .execute(&mut *transaction)
                 .await?;
         }
+
         Ok(transaction.commit().await?)
     }
 
@@ -95,6 +98,7 @@ impl LetterTable for DeadLetterTable {
              ) g JOIN corriere_dead_letters l ON l.id = g.oldest ORDER BY g.letters DESC, g.oldest",
             CauseGroup::LIMIT
         );
+
         let mut groups = Vec::new();
         for row in self.database.fetch_all(self.database.statement(&select).bind(listener(owner))).await? {
             let (cause, count, latest): (Vec<u8>, i64, i64) = FromRow::from_row(&row)?;
@@ -105,12 +109,14 @@ impl LetterTable for DeadLetterTable {
                 latest,
             ));
         }
+
         let mut count = groups.iter().map(|group| group.messages).sum();
         if groups.len() == CauseGroup::LIMIT {
             let select = self.database.statement(&format!("SELECT COUNT(*) FROM (SELECT id {rows}) counted"));
             let total: i64 = self.database.fetch_one(select.bind(listener(owner))).await?.try_get(0)?;
             count = total.unsigned_abs();
         }
+
         Ok(LetterCounts { count, is_complete: count < MAX_COUNTED_LETTERS, groups })
     }
 
@@ -151,6 +157,7 @@ impl LetterTable for DeadLetterTable {
         if let Some(cause) = cause {
             select = select.bind(hash(cause));
         }
+
         let read_row = |row: &AnyRow| {
             let id = row.try_get::<i64, _>(0)?.unsigned_abs();
             let message = row::stored(row, 2)?;
@@ -180,7 +187,7 @@ impl LetterTable for DeadLetterTable {
     }
 }
 
-/// The columns that a letter determines.
+/// The columns whose values come from the dead letter.
 struct Columns {
     cause_hash: i64,
     failed_at: i64,

@@ -100,6 +100,7 @@ impl JobRow {
             "SELECT claimed, completed, failed, (SELECT COUNT(*) {LEASE_ROWS} AND name = ?) FROM corriere_jobs WHERE job = ?"
         );
         let select = || database.statement(&select).bind(&self.resource).bind(&self.name);
+
         let row = match database.fetch_optional(select()).await? {
             Some(row) => row,
             None => {
@@ -109,6 +110,7 @@ impl JobRow {
                 database.fetch_one(select()).await?
             }
         };
+
         let time = |index: usize| row.try_get(index).map(|millis: i64| Timestamp(millis.unsigned_abs()));
         let is_running = row.try_get::<i64, _>(3)? > 0;
         if is_running {
@@ -122,8 +124,9 @@ impl JobRow {
         // The id becomes the inbox key, so an occurrence takes effect once even if clocks disagree by hours.
         let id = MessageId::new("ID:job".into(), occurrence.0);
         set_send_headers(&mut message, &self.queue, &id, &SendOptions::default(), occurrence);
+
         let mut transaction = self.database.begin(BEGIN_WRITE).await?;
-        // The row is locked last, so that a process that freezes is unlikely to hold up the others.
+        // The job's row is locked last, so that a process that freezes is unlikely to block the other processes.
         self.route.send::<Any>(&mut transaction, message, Some(&self.name)).await?;
         let update =
             self.database.statement("UPDATE corriere_jobs SET claimed = ? WHERE job = ? AND claimed = ?");
@@ -131,6 +134,7 @@ impl JobRow {
         if update.execute(&mut *transaction).await?.rows_affected() == 0 {
             return transaction.rollback().await;
         }
+
         transaction.commit().await?;
         self.route.announce_sends();
         Ok(())

@@ -1,4 +1,4 @@
-//! The table in which messages wait for a retry that their broker cannot delay.
+//! The table of stored retries. A failed message waits in this table if its broker cannot delay the retry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ use crate::outbox::row;
 pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "retries",
     versions: &[&[
-        // `holder` is the id of a lease. `claims` counts the leases since the last outcome.
+        // `holder` is the id of the lease under which an instance has claimed the row for processing. `claims` counts how often the row has been claimed since an outcome was last recorded.
         "CREATE TABLE IF NOT EXISTS corriere_retries (id {serial}, source {key} NOT NULL, due_at BIGINT NOT NULL, \
          failures BIGINT NOT NULL, claims BIGINT NOT NULL, holder {key} NOT NULL, state {key} NOT NULL, \
          cause {blob} NOT NULL, native_record {blob} NOT NULL, headers {text} NOT NULL, body {blob} NOT NULL)",
@@ -45,10 +45,9 @@ const IS_SAME_ROW: &str = "id = ? AND due_at = ?";
 /// The longest delay that is stored. The limit keeps a due time from overflowing.
 const MAX_DELAY: Duration = Duration::from_hours(100 * 365 * 24);
 const MAX_CAUSE_BYTES: usize = 4_096;
-/// How often a claim looks for due messages if other instances keep taking them first.
+/// The maximum number of times that a claim searches for due messages, if other instances keep taking them first.
 const CLAIM_ATTEMPTS: usize = 4;
-/// The number of stored retries from which the instances share one count. Counting fewer rows costs hardly more than
-/// looking up the shared count.
+/// With at least this many stored retries, the instances share one count instead of each counting the rows. Counting fewer rows costs hardly more than looking up the shared count.
 const SHARED_COUNT_MESSAGES: u64 = 1_000;
 const SHARED_COUNT_LIFETIME: Duration = Duration::from_secs(15);
 
@@ -88,8 +87,9 @@ impl Retries {
         Ok(Self { database, next_due: Mutex::default(), latest_counts: Mutex::default() })
     }
 
-    /// Returns `false` if no earlier run has created the table. Returns `true` if that is unknown, because the table may
-    /// have messages.
+    /// Returns whether an earlier run may have created the table.
+    ///
+    /// If the database cannot answer, the result is `true`, because the table may contain messages.
     pub(crate) async fn may_exist(database: &Database) -> bool {
         match database.fetch_all(database.statement("SELECT id FROM corriere_retries LIMIT 1")).await {
             Err(error @ sqlx::Error::Database(_)) => is_unavailable(&error),
@@ -111,6 +111,7 @@ impl Retries {
         if let Some(content) = self.database.read(EntryKind::Count, SCHEMA.component).await?.content {
             return Ok(serde_json::from_str(&content)?);
         }
+
         let counts = self.count_all().await?;
         let content = serde_json::to_string(&counts)?;
         self.database.put(EntryKind::Count, SCHEMA.component, &content, Some(SHARED_COUNT_LIFETIME)).await?;
@@ -129,7 +130,7 @@ impl Retries {
     /// Assigns the `due` rows to `holder`, except for rows that another instance has taken meanwhile. Returns the assigned rows.
     async fn take(&self, holder: &str, due: &[DueRow]) -> Result<Vec<StoredRetry>> {
         let ids = Vec::from_iter(due.iter().map(|row| row.id.to_string())).join(", ");
-        // An ended lease never returns, so a row that still has its former holder is free.
+        // A lease that has ended never becomes valid again, so a row that still names its former holder is free.
         let former_holders = BTreeSet::from_iter(due.iter().map(|row| row.former_holder.as_str()));
         let update = self.database.statement(&format!(
             "UPDATE corriere_retries SET holder = ?, claims = claims + 1 \
@@ -137,6 +138,7 @@ impl Retries {
             vec!["?"; former_holders.len()].join(", ")
         ));
         self.database.execute(former_holders.into_iter().fold(update.bind(holder), Statement::bind)).await?;
+
         let select = self
             .database
             .statement(&format!("{SELECT} WHERE id IN ({ids}) AND holder = ? ORDER BY due_at, id"));
@@ -152,6 +154,7 @@ impl Retries {
              WHERE source = ? AND due_at <= (SELECT {{now}}) AND {} ORDER BY due_at, id LIMIT {limit}",
             has_no_lease()
         ));
+
         let mut due = Vec::new();
         for row in self.database.fetch_all(select.bind(source(owner))).await? {
             due.push(DueRow { id: row.try_get(0)?, former_holder: columns::text(&row, 1)? });
@@ -160,6 +163,7 @@ impl Retries {
                 break;
             }
         }
+
         Ok(due)
     }
 
@@ -192,7 +196,8 @@ impl RetryStore for Retries {
                 .bind(stored.headers)
                 .bind(stored.body.to_vec());
         }
-        // A caller that times out keeps its messages, so an insert that ends later must roll back.
+
+        // A caller that times out keeps its messages. The explicit transaction makes sure that an insert that finishes after the timeout is rolled back.
         let mut transaction = self.database.begin(BEGIN_WRITE).await?;
         insert.execute(&mut *transaction).await?;
         transaction.commit().await?;
@@ -202,6 +207,7 @@ impl RetryStore for Retries {
     async fn has_due(&self, owner: &str) -> Result<bool> {
         const DELAY: &str =
             "COALESCE((SELECT MIN(due_at) FROM corriere_retries WHERE source = ?) - {now}, ?)";
+
         let mut next_due = self.next_due.lock().await;
         let delay = *next_due.delays.entry(owner.to_owned()).or_default();
         if let Some(age) = next_due.read_at.map(|time| time.elapsed())
@@ -209,11 +215,13 @@ impl RetryStore for Retries {
         {
             return Ok(delay <= millis(age));
         }
+
         let columns = vec![DELAY; next_due.delays.len()].join(", ");
         let mut select = self.database.statement(&format!("SELECT {columns}"));
         for known in next_due.delays.keys() {
             select = select.bind(source(known)).bind(millis(MAX_DELAY));
         }
+
         let row = self.database.fetch_one(select).await?;
         for (index, delay) in next_due.delays.values_mut().enumerate() {
             *delay = row.try_get(index)?;
@@ -262,6 +270,7 @@ impl RetryStore for Retries {
                 .bind(state_name(wait.state))
                 .bind(cause(wait));
         }
+
         self.database
             .execute(update.bind(id_column(retry.id)).bind(column(retry.due_at)).bind(holder))
             .await?;
@@ -303,6 +312,7 @@ impl RetryStore for Retries {
         let select = self
             .database
             .statement(&format!("{SELECT} WHERE source = ? AND id > ? {among} ORDER BY id LIMIT {limit}"));
+
         let read_row = |row: &AnyRow| {
             let retry = decode(row)?;
             let size = retry.message.size();

@@ -27,7 +27,7 @@ pub trait Driver: Database {
     fn execute_script(connection: &mut Self::Connection, script: SqlStr) -> BoxFuture<'_, sqlx::Result<u64>>;
 }
 
-/// A `sqlx` transaction, connection or pooled connection, on which a message can be sent.
+/// A `sqlx` transaction, connection or pooled connection that can be used to send a message.
 #[diagnostic::on_unimplemented(
     note = "for another driver, or another version of `sqlx` than 0.9, use `SendStatement`"
 )]
@@ -84,6 +84,7 @@ macro_rules! driver {
                 if let Some(blob) = blob {
                     query = query.bind(blob);
                 }
+
                 Box::pin(async move { Ok(in_time(query.execute(connection)).await?.rows_affected()) })
             }
 

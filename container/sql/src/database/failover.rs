@@ -1,8 +1,8 @@
 //! Replaces the connections that lead to a former primary, and ends the work that waits on them.
 //!
-//! After a failover, the former primary may be a read-only standby. A connection to it stays open and answers every ping,
-//! so a pool would hand it out forever. The former primary may also have vanished without closing its sockets, which the
-//! renewer of the [leases](super::leases) reports.
+//! After a failover, the former primary may be a read-only standby. A connection to the standby stays open and answers every ping, so a pool would keep handing out that connection forever.
+//!
+//! The former primary may also have vanished without closing its sockets. The renewer of the [leases](super::leases) detects and reports this case.
 
 use std::io;
 use std::sync::Arc;
@@ -19,14 +19,13 @@ use tokio::time::{sleep, timeout};
 
 /// How long a connection is reused while the database cannot be written. Reading may still work.
 const MAX_SUSPECT_AGE: Duration = Duration::from_secs(1);
-/// The time after which a statement or a broker that does not respond is given up, even if nothing else is wrong.
+/// The timeout for a statement or a broker that does not respond. It applies even if there is no other sign of a failure.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time after which a ping that gets no answer is given up. It is short, because a ping waits for no lock.
+/// The timeout for a ping. It is short, because a ping never waits for a lock.
 pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long after the ping at its release a connection can be used again without another ping.
+/// How long a released connection can be reused without another ping. The connection was already pinged when it was released.
 const PING_VALIDITY: Duration = Duration::from_millis(5);
-/// How long after its release a handler's connection needs no ping. If the connection is dead, the handler's message is
-/// only delayed.
+/// How long a released connection can be given to a handler without a ping. If the connection turns out to be dead, the handler's message is only delayed.
 const HANDLER_PING_VALIDITY: Duration = Duration::from_millis(250);
 pub(super) const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -70,9 +69,11 @@ impl Failover {
         &self.activity
     }
 
-    /// Makes a pool report a read-only server, and close the connections that may lead to such a server or do not answer.
-    /// The pool's sockets belong to the current runtime, because the runtime of a caller, such as a worker of actix-web,
-    /// may end first.
+    /// Adds hooks to a pool that protect it against a failover.
+    ///
+    /// The hooks report a read-only server. They also close connections that may lead to a read-only server or that do not answer.
+    ///
+    /// The pool's sockets belong to the runtime on which this method is called. The runtime of a task that uses the pool, such as an actix-web worker, may end before the pool does.
     pub(crate) fn guard<DB: Database>(
         self: &Arc<Self>,
         source: &DataSource,
@@ -85,6 +86,7 @@ impl Failover {
         if dialect == Dialect::Sqlite {
             return options;
         }
+
         let on_connect = Arc::clone(self);
         let on_acquire = Arc::clone(self);
         let on_release = Arc::clone(self);
@@ -108,6 +110,7 @@ impl Failover {
                 failover.examine(dialect, &mut *connection).await
             })
         });
+
         // The pool's own pings have no time limit. A connection whose ping hangs at its release would keep its place in the
         // pool forever.
         let options = options.test_before_acquire(false).before_acquire(move |connection, metadata| {
@@ -117,6 +120,7 @@ impl Failover {
                 async move { Ok(is_trusted && (metadata.idle_for < validity || answers(connection).await)) },
             )
         });
+
         options.after_release(move |connection, metadata| {
             let is_watched = is_for_handler();
             let failover = Arc::clone(&on_release);
@@ -130,12 +134,13 @@ impl Failover {
     pub(super) async fn drain(&self, connection: &mut impl Connection, open_at: Instant) -> bool {
         let asked_at = Instant::now();
         let answer = self.activity.wait_for(open_at, connection.ping()).await;
-        // The MySQL driver can mistake the late answer to an abandoned request for the ping's.
+        // The MySQL driver can mistake the late answer to an abandoned request for the answer to the ping.
         matches!(answer, Some(Ok(()))) && asked_at.elapsed() < PING_TIMEOUT
     }
 
-    /// Runs the `release` of a handler's connection, unless the connection is dead. This replaces
-    /// the ping that [`Self::guard`] otherwise adds before the pool's own.
+    /// Runs `release`, which returns a handler's connection to its pool, and gives up if the connection is dead.
+    ///
+    /// This replaces the extra ping that [`Self::guard`] otherwise sends before the pool's own ping.
     pub(super) async fn release_for_handler(&self, open_at: Instant, release: impl Future<Output = ()>) {
         self.activity.wait_for(open_at, FOR_HANDLER.scope((), release)).await;
     }
@@ -183,8 +188,9 @@ impl Failover {
         }
     }
 
-    /// Runs `request` [in time](in_time), and starts it again whenever the connections are replaced. The request may be
-    /// waiting for a dead connection, or for an attempt to connect to the former server.
+    /// Runs `request` with a [timeout](in_time), and restarts it whenever the connections are replaced.
+    ///
+    /// The restart is needed because the request may be waiting on a dead connection, or on an attempt to connect to the former server.
     pub(crate) async fn repeating<T, F>(&self, request: impl Fn() -> F) -> sqlx::Result<T>
     where
         F: Future<Output = sqlx::Result<T>>,
@@ -235,7 +241,7 @@ impl Failover {
         }
     }
 
-    /// Returns whether a connection of this `age` may be reused, which it may not if it could lead to a former primary.
+    /// Returns whether a connection of this `age` may be reused. A connection that could lead to a former primary must not be reused.
     pub(crate) fn trusts(&self, age: Duration) -> bool {
         match *self.state.lock() {
             State::Undisturbed => true,
@@ -274,7 +280,7 @@ fn timeout_error(reason: String) -> sqlx::Error {
     io::Error::new(io::ErrorKind::TimedOut, reason).into()
 }
 
-/// Returns a query that has a row if the session cannot write.
+/// Returns a query that produces a row if the session is read-only.
 pub(crate) const fn read_only_query(dialect: Dialect) -> Option<&'static str> {
     match dialect {
         Dialect::Postgres => Some("SELECT 1 WHERE current_setting('transaction_read_only') = 'on'"),

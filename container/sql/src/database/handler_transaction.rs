@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use super::driver::Driver;
 use super::failover::{Failover, PING_TIMEOUT, acquire_for_handler, in_time};
 
-/// The pool's size divided by this number is the reserve of connections that handlers leave to the rest of the application.
+/// Determines how many connections handlers must leave to the rest of the application. This reserve is the pool's size divided by this number.
 const RESERVE_DIVISOR: u32 = 5;
 const IN_USE: &str = "only dropping the transaction takes its connection";
 
@@ -42,8 +42,9 @@ impl HandlerShares {
     }
 }
 
-/// A transaction like [`sqlx::Transaction`], except that dropping it frees its place in the pool even if the connection is
-/// dead. A pool that the application has built lacks the hooks that would otherwise free the place.
+/// The database transaction of a handler.
+///
+/// Unlike a [`sqlx::Transaction`], it frees its place in the pool when it is dropped, even if the connection is dead. This matters for a pool that the application has built itself, because such a pool lacks the hooks that would otherwise free the place.
 pub(crate) struct HandlerTransaction<DB: Driver> {
     /// The connection, until the transaction is dropped.
     connection: Option<PoolConnection<DB>>,
@@ -77,15 +78,17 @@ impl<DB: Driver> HandlerTransaction<DB> {
             stage: Stage::Beginning,
             permit,
         };
+
         let statement = statement.map(|statement| AssertSqlSafe(statement).into_sql_str());
         let is_sqlite = DB::dialect(&this) == Dialect::Sqlite;
         let begin = DB::TransactionManager::begin(&mut *this, statement);
         if is_sqlite {
-            // This is where a handler waits for the others, because SQLite has one writer at a time.
+            // SQLite allows one writer at a time, so a handler waits here for the other handlers.
             BlockedTime::exclude(begin).await?;
         } else {
             begin.await?;
         }
+
         this.stage = Stage::Open;
         Ok(this)
     }
@@ -96,14 +99,15 @@ impl<DB: Driver> HandlerTransaction<DB> {
         Ok(())
     }
 
-    /// Runs `statements`, each with its semicolon, and commits if they succeed, in one round trip to PostgreSQL. Returns the
-    /// sum of their rows.
+    /// Runs `statements` and commits if they succeed, all in one round trip to PostgreSQL.
+    ///
+    /// Each statement must end with a semicolon. Returns the total number of affected rows.
     pub(crate) async fn commit_after(mut self, statements: &str) -> sqlx::Result<u64> {
         debug_assert_eq!(DB::dialect(&self), Dialect::Postgres);
         // The driver does not notice this commit, so the script begins an empty transaction for the driver to end.
         let script = AssertSqlSafe(format!("{statements}COMMIT; BEGIN")).into_sql_str();
         let rows = DB::execute_script(&mut self, script).await?;
-        // A rollback would save a round trip, but the server would count it, and monitoring alerts on the share of rollbacks.
+        // Rolling the empty transaction back would save a round trip. However, the server would count the rollback, and monitoring systems alert on a high share of rollbacks.
         tokio::spawn(timeout(PING_TIMEOUT, self.commit()));
         Ok(rows)
     }

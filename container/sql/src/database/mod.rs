@@ -1,13 +1,12 @@
 //! The handle through which the outbox, sagas, jobs, stored retries, dead letters and shared controls use a data source.
 //!
-//! This folder may touch the data source's connections and the table `corriere_service`. It never contacts the broker, and
-//! the other tables belong to the features that use them.
+//! This module may access the data source's connections and the table `corriere_service`. It never contacts the broker. The other tables belong to the features that use them.
 //!
-//! | Connections | For |
-//! | --- | --- |
-//! | This handle's small pool | All of Corriere's own statements. It is not the application's, which handlers can use up. |
-//! | One for the `leases` | Their renewals, which wait for no other work. It also notices connections that have died silently. |
-//! | The application's pools | The transactions of handlers. `failover` guards them. |
+//! A data source has three kinds of connections:
+//!
+//! - This handle has a small pool for all of Corriere's own statements. It is separate from the application's pools, because handlers can exhaust those pools.
+//! - One connection renews the `leases`, so that a renewal never waits for other work. It also detects connections that have died silently.
+//! - The application's pools run the transactions of handlers. The `failover` module guards these pools.
 
 pub(crate) mod begin;
 pub(crate) mod columns;
@@ -76,6 +75,7 @@ impl Database {
             _ if has_queues => 2,
             _ => 6,
         };
+
         let closed = CancellationToken::new();
         let failover = Arc::new(Failover::new(source.clone()));
         let activity = Arc::clone(failover.activity());
@@ -88,6 +88,7 @@ impl Database {
             handler_shares: HandlerShares::default(),
             closed: closed.clone(),
         };
+
         (Self(Arc::new(shared)), closed.drop_guard())
     }
 
@@ -165,6 +166,7 @@ impl Database {
         in_time(async {
             let mut connection = self.connection().await?;
             let mut rows = statement.fetch(&mut *connection);
+
             let mut page = Vec::new();
             let mut bytes = 0;
             while bytes < max_bytes
@@ -175,7 +177,8 @@ impl Database {
                 bytes += size;
             }
             drop(rows);
-            // The ping reads past the rows that were not wanted.
+
+            // If the page is full, the ping drains the remaining rows from the connection.
             if bytes < max_bytes || connection.ping().await.is_ok() {
                 connection.release();
             }
@@ -207,17 +210,19 @@ impl Database {
             if self.is_closed() {
                 return Err(sqlx::Error::PoolClosed);
             }
+
             let this = self.clone();
             let reservation = self.0.pool.reserve().await;
             let connection =
                 reservation.connection(WAIT_BEFORE_CONNECTING, async move { this.connect().await }).await?;
-            // The pool has replaced a silent connection. Without a renewer, no handler has a transaction that would be
-            // ended by mistake if the other connections are declared dead too.
+
+            // The pool has replaced a connection that did not answer. If no renewer is running, no handler has a transaction that could be ended by mistake. It is then safe to declare the other connections dead too.
             if let Some(asked_at) = connection.replaces_silent()
                 && !self.0.leases.has_renewer()
             {
                 self.failover().replace_connections(asked_at);
             }
+
             if self.failover().trusts(connection.opened_at().elapsed()) {
                 return Ok(connection);
             }
@@ -312,7 +317,9 @@ impl DerefMut for OwnTransaction<'_> {
     }
 }
 
-/// Returns an `INSERT`, continued by `rest`, that skips a row whose key exists, and then affects no row.
+/// Builds an `INSERT` that skips a row whose key already exists. A skipped row does not count as affected.
+///
+/// `rest` is the text of the statement from `INTO` onwards.
 pub(crate) fn insert_if_new(dialect: Dialect, rest: &str) -> String {
     match dialect {
         Dialect::MySql => format!("INSERT IGNORE {rest}"),

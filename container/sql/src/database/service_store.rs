@@ -1,4 +1,4 @@
-//! Keeps what the instances of a service share in `corriere_service`.
+//! Stores the state that the instances of a service share, in the table `corriere_service`.
 //!
 //! The contents are stored as bytes, because a database's encoding may lack the characters of an error or a group.
 
@@ -27,6 +27,7 @@ impl ServiceStore for Database {
         );
         let fetch = || self.fetch_all(self.statement(&select));
         let rows: Vec<AnyRow> = self.failover().repeating(fetch).await?;
+
         let mut entries = Vec::new();
         for row in &rows {
             let name = text(row, 0)?;
@@ -34,6 +35,7 @@ impl ServiceStore for Database {
                 entries.push((*kind, text(row, 1)?));
             }
         }
+
         Ok(entries)
     }
 
@@ -43,6 +45,7 @@ impl ServiceStore for Database {
         let fetch =
             || self.fetch_one(self.statement(select).bind(kind.name()).bind(bounded(name.to_owned())));
         let row: AnyRow = self.failover().repeating(fetch).await?;
+
         let now: i64 = row.try_get(0)?;
         let expires_at: i64 = row.try_get(2)?;
         let content = if expires_at > now { Some(text(&row, 3)?) } else { None };
@@ -59,6 +62,7 @@ impl ServiceStore for Database {
         let update = "UPDATE corriere_service SET version = version + 1, content = ?, expires_at = {now} + ? \
                       WHERE kind = ? AND name = ?";
         let lifetime = lifetime.map_or(FOREVER_MILLIS, millis);
+
         if !self.write_entry(update, content, lifetime, kind, name).await? {
             // If another instance inserts the entry first, that instance's write counts as the later one.
             self.write_entry(&insert_if_new(self.dialect(), NEW_ROW), content, lifetime, kind, name).await?;
@@ -72,6 +76,7 @@ impl ServiceStore for Database {
                 .write_entry(&insert_if_new(self.dialect(), NEW_ROW), content, FOREVER_MILLIS, kind, name)
                 .await;
         }
+
         let update = "UPDATE corriere_service SET version = version + 1, content = ? WHERE version = ? AND kind = ? AND name = ?";
         self.write_entry(update, content, version, kind, name).await
     }

@@ -39,6 +39,7 @@ impl Database {
             }
             Ok(is_read_only)
         };
+
         match is_read_only.await {
             Ok(true) => Some("it accepts only read-only sessions".to_owned()),
             Err(error) if is_unavailable(&error) => Some(error.to_string()),

@@ -1,7 +1,6 @@
 //! Passes a rotated PostgreSQL login on to all connections of a data source, and to the queues in its database.
 //!
-//! A pool of `sqlx` neither asks for a password before it connects nor announces new options, so this module polls the
-//! source of the login.
+//! A `sqlx` pool does not ask for a password before it connects, and does not announce changes to its options. This module therefore polls the source of the credentials.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -23,8 +22,9 @@ const PASSWORD_SOURCE_INTERVAL: Duration = Duration::from_secs(5);
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Makes `source` log in like the application's pool, or else with the password file or password source of the queues in
-/// its database. The login follows changes until the returned task is dropped.
+/// Keeps the credentials of `source` up to date until the returned task is dropped.
+///
+/// If the application has provided its own pool, the credentials come from that pool. Otherwise, they come from the password file or password source of the queues in the same database.
 pub(super) async fn follow(
     source: &DataSource,
     own_pool: Option<&OwnPool>,
@@ -33,9 +33,11 @@ pub(super) async fn follow(
     if source.dialect() != Dialect::Postgres {
         return Ok(None);
     }
+
     let database = source.driver_url().parse()?;
     let login = factory.connect_options();
     let queues = Queues::of(factory).filter(|queues| queues.is_in(&database));
+
     let task = if let Some(own) = own_pool {
         tokio::spawn(follow_pool(own.pool.clone(), source.begin_rotation(), queues))
     } else if queues.is_some() && login.password_source.is_some() {
@@ -45,6 +47,7 @@ pub(super) async fn follow(
     } else {
         return Ok(None);
     };
+
     Ok(Some(AbortOnDropHandle::new(task)))
 }
 

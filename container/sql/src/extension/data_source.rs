@@ -93,7 +93,7 @@ fn possible_types() -> Vec<BeanRequest> {
         .collect()
 }
 
-/// Returns the names of the sagas that select the data source `name`, or none in particular.
+/// Returns the names of the sagas that either select the data source `name` or select no data source.
 fn sagas_in(name: &str, listeners: &[ListenerDef]) -> Vec<&'static str> {
     let mut sagas = Vec::new();
     for listener in listeners {
@@ -128,6 +128,7 @@ fn define_valid(
     let build_error = |error: SqlError| BeanBuildError::Constructor(error.into());
     let source = DataSource::of_application(&schema::url_of(table)).map_err(build_error)?;
     schema::check(plan, &source, &factory).map_err(|reason| BeanBuildError::Constructor(reason.into()))?;
+
     let pools = PoolType::all(source.dialect());
     let mut types: Vec<_> =
         pools.iter().map(|pool| pool.request).chain([BeanRequest::of::<Outbox>()]).collect();
@@ -136,9 +137,10 @@ fn define_valid(
     if !sagas.is_empty() {
         types.push(BeanRequest::of::<SagaStore>());
     }
+
     #[cfg(feature = "postgres")]
     let own_pool = OwnPool::of(plan);
-    // The relay would publish that database's outbox rows to the test broker, and delete them.
+    // In a test, the relay would publish the outbox rows of the pool's database to the test broker, and then delete them.
     #[cfg(feature = "postgres")]
     if own_pool.is_some() && plan.is_test {
         let reason = "a test cannot use an existing pool; set the data source's `url`, and it gets a schema of its own";
@@ -149,6 +151,7 @@ fn define_valid(
         Some(_) => vec![PoolType::of::<Any>()],
         None => pools,
     };
+
     #[cfg(feature = "postgres")]
     let queue_factory = factory.clone();
     let has_retries = !plan.is_test && needs_retry_store(&factory);
@@ -157,6 +160,7 @@ fn define_valid(
     let is_test = plan.is_test;
     let is_send_only = plan.configuration.application.send_only;
     let is_worker = !is_send_only && !plan.listeners.is_empty();
+
     let build = async move {
         #[cfg(feature = "postgres")]
         let rotation = super::credentials::follow(&source, own_pool.as_ref(), &queue_factory)
@@ -171,12 +175,14 @@ fn define_valid(
         if !is_test {
             database.wait_until_available().await;
         }
+
         let options = outbox_options(&table, target.queues.is_some(), is_test);
         let outbox = Outbox::start(database.clone(), target, options.clone(), clock.clone()).await;
         let outbox = Bean::new(outbox.map_err(BeanBuildError::Constructor)?);
         if is_worker {
             database.pin_renewer();
         }
+
         let jobs = Bean::new(Jobs { database: database.clone(), route: Arc::clone(outbox.route()) });
         let mut bean =
             BeanInstance::new(outbox.clone()).and_interface::<_, dyn JobStores>(&jobs, Some(|it| it));
@@ -184,6 +190,7 @@ fn define_valid(
         if !is_test {
             bean = bean.and_interface::<_, dyn ServiceStore>(&Bean::new(database.clone()), Some(|it| it));
         }
+
         let pool_source = if is_test { source.suspending() } else { source.clone() };
         for pool in &pools {
             bean = (pool.add_to)(bean, &pool_source, &table, &database).map_err(build_error)?;
@@ -192,6 +199,7 @@ fn define_valid(
         if let Some(pool) = own_pool {
             bean = pool.add_to(bean, &database).await.map_err(build_error)?;
         }
+
         if table.collect_dead_letters {
             let letters = DeadLetterTable::open(database.clone()).await.map_err(build_error)?;
             bean = bean.and_interface::<_, dyn LetterTable>(&Bean::new(letters), Some(|it| it));
@@ -200,6 +208,7 @@ fn define_valid(
             let retries = Retries::open(database.clone()).await.map_err(build_error)?;
             bean = bean.and_interface::<_, dyn RetryStore>(&Bean::new(retries), Some(|it| it));
         }
+
         let mut store = None;
         if !sagas.is_empty()
             && let Some(pool) = bean.cloned::<sqlx::AnyPool>()
@@ -207,6 +216,7 @@ fn define_valid(
             let started = SagaStore::start(pool, outbox.clone().into_arc(), options, clock, &sagas).await;
             bean = bean.and(store.insert(Bean::new(started.map_err(build_error)?)).clone());
         }
+
         let running = Running { outbox, store, is_send_only, _tasks: tasks };
         Ok(bean.closed_by(Bean::new(running), CloseKind::Async, |running| {
             Box::pin(async move {
@@ -215,6 +225,7 @@ fn define_valid(
             })
         }))
     };
+
     Ok((types, Box::new(|_| Box::pin(build))))
 }
 
@@ -245,6 +256,7 @@ fn outbox_options(table: &DataSourceConfig, is_direct: bool, is_test: bool) -> O
         if is_direct && is_default { DIRECT_POLL_INTERVAL } else { table.outbox_poll_interval };
     // A test's clock can make a row due at any moment.
     let may_rest = is_default && !is_test;
+
     OutboxOptions {
         poll_interval,
         resting_poll_interval: if may_rest {

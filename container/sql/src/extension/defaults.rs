@@ -1,4 +1,4 @@
-//! The data source and the queues that an application gets if it defines none.
+//! The default data source and the default queues, for an application that does not configure its own.
 
 use std::path::Path;
 
@@ -26,7 +26,7 @@ pub(super) fn add(draft: &mut Draft<'_>) {
     }
 }
 
-/// An application has one collector, so a second table would stay empty.
+/// Reports an error if several data sources collect dead letters. An application has only one collector, so a second table would stay empty.
 fn check_dead_letter_tables(draft: &mut Draft<'_>) {
     let (configuration, _) = draft.document.read_partial(draft.listener_ids);
     let collecting = configuration.data_sources.values().filter(|table| table.collect_dead_letters);
@@ -43,7 +43,7 @@ fn has_factory(draft: &Draft<'_>) -> bool {
 }
 
 fn add_data_source(draft: &mut Draft<'_>) {
-    // A service on another broker may have the variable only for its own tables, and a broker's process for its store.
+    // `DATABASE_URL` alone does not imply a data source. A service that uses another broker may set the variable only for its own tables, and a broker process may set it for its message store.
     let has_transactions =
         draft.listeners.iter().any(|listener| transaction_arguments(listener).next().is_some());
     if draft.document.variable("DATABASE_URL").is_some_and(|url| Dialect::from_url(url).is_ok())
@@ -53,6 +53,7 @@ fn add_data_source(draft: &mut Draft<'_>) {
     {
         draft.document.set_default(&["data_sources", "database", "url"], "${env:DATABASE_URL}");
     }
+
     if needs_saga_database(draft.listeners, &draft.document) {
         let provider = draft.document.read_partial(draft.listener_ids).0.local_provider;
         let directory = provider.and_then(|provider| provider.data_directory);

@@ -29,8 +29,9 @@ pub struct TestSchema {
 }
 
 impl TestSchema {
-    /// Gives each PostgreSQL data source of `document` one new schema for the application's tables and another for
-    /// Corriere's, unless its URL has `postgres.schema`. A `search_path` in the URL is kept.
+    /// Creates the test's own schemas for each PostgreSQL data source of `document`.
+    ///
+    /// Each data source gets one new schema for the application's tables, and another for Corriere's tables. No schemas are created for a data source whose URL sets `postgres.schema`. A `search_path` in the URL is kept.
     ///
     /// # Errors
     /// Fails if a database is unreachable, or its user may not create a schema.
@@ -46,14 +47,17 @@ impl TestSchema {
                 document.set(key, with_options(&url, &format!("options[corriere_test.schema]={own}")));
                 continue;
             }
+
             let digest = Sha256::digest(ConnectionId::unique().as_str());
             let name = format!("corriere_test_{:02x?}", &digest[..8]).replace([',', ' ', '[', ']'], "");
             run(&source, &format!("CREATE SCHEMA {name}; CREATE SCHEMA {name}_queues")).await?;
             schemas.push(Self { source: source.clone(), name: name.clone() });
+
             let configured = document.text_in_each("data_sources", "schema");
             let configured =
                 configured.iter().find(|(path, _)| path.strip_suffix("schema") == key.strip_suffix("url"));
             install_send(&url, configured.map_or(DEFAULT_SCHEMA, |(_, schema)| schema)).await?;
+
             let mut options = format!(
                 "postgres.schema={name}_queues&application_name={name}&options[corriere_test.schema]={name}_queues"
             );
@@ -63,6 +67,7 @@ impl TestSchema {
             }
             document.set(key, with_options(&url, &options));
         }
+
         Ok(schemas)
     }
 
@@ -74,6 +79,7 @@ impl TestSchema {
              SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE application_name = '{name}'; \
              DROP SCHEMA {name}, {name}_queues CASCADE"
         );
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         // The first attempt can deadlock with a task that has connected again.
         if runtime.block_on(run(&self.source, &drop)).is_err() {
@@ -100,10 +106,12 @@ async fn install_send(url: &str, schema: &str) -> Result<(), SqlError> {
     let select =
         sqlx::query("SELECT 1 FROM pg_views WHERE schemaname = $1 AND viewname = 'messages'").bind(schema);
     let is_installed = select.fetch_optional(&mut connection).await.map_err(source.error("query"))?.is_some();
+
     if !is_installed {
         #[cfg(feature = "postgres")]
         corriere_postgres::SCHEMA.migrate_on(&mut connection, &source).await?;
     }
+
     _ = connection.close().await;
     Ok(())
 }
@@ -126,15 +134,16 @@ pub fn place_saga_database(
     builder.set(SAGA_DATABASE_KEY, saga_database_url(&directory()))
 }
 
-/// Lets the sagas fire their due timeouts at once. The listeners must be idle, which the application would conclude only
-/// after waiting.
+/// Lets the sagas fire their due timeouts immediately.
+///
+/// The caller must make sure that the listeners are idle. Without this call, the application would wait for a while before it concludes that they are idle.
 pub fn assume_sagas_caught_up(application: &Application) {
     for store in application.beans().all::<SagaStore>() {
         assume_caught_up(&store, &application.listener_registry());
     }
 }
 
-/// Makes the transactional sends of the templates of `factory` use the tables of `application`, and not another test's.
+/// Makes the templates of `factory` write their transactional sends to the tables of `application`, instead of the tables of another test.
 pub fn adopt_factory(application: &Application, factory: &ConnectionFactory) {
     for outbox in application.beans().all::<Outbox>() {
         outbox.route().test_factory.get_or_init(|| factory.clone());

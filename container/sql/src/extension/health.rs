@@ -12,7 +12,9 @@ use crate::internal::OutboxInternals;
 use crate::outbox::Outbox;
 use crate::saga::SagaStore;
 
-/// The references are weak, because the health checks outlive the beans.
+/// The health indicator for an application's data sources.
+///
+/// It holds weak references, because the health checks outlive the beans.
 #[derive(Debug)]
 pub(super) struct DataSources {
     outboxes: Vec<(String, Weak<Outbox>)>,
@@ -37,7 +39,7 @@ impl DataSources {
 }
 
 impl HealthIndicator for DataSources {
-    /// A restart would not end an outage of a database, so only the readiness check asks.
+    /// Reports nothing. Restarting the application would not end a database outage, so only the readiness check queries the database.
     fn check(&self, _: HealthProbe<'_>, _: bool) -> Vec<(String, ComponentHealth)> {
         Vec::new()
     }
@@ -56,9 +58,11 @@ impl HealthIndicator for DataSources {
         if !is_running {
             return;
         }
+
         for (data_source, outbox) in self.outboxes() {
             sample_outbox(data_source, outbox.last_status());
         }
+
         for (saga, failing) in
             self.saga_stores.iter().filter_map(Weak::upgrade).flat_map(|store| store.sagas())
         {
@@ -79,12 +83,14 @@ async fn check_database(outbox: &Outbox, timeout: Duration) -> ComponentHealth {
     if let Some(detail) = failure {
         return ComponentHealth::new(HealthStatus::Down, detail);
     }
+
     if outbox.database().failover().is_recovering() {
         return ComponentHealth::new(
             HealthStatus::Down,
             "the pool's connections do not answer; replacing them",
         );
     }
+
     let detail = match (outbox.succeeding_broker(), outbox.last_status().failing) {
         (None, 0) => return ComponentHealth::UP,
         (None, failing) => {

@@ -15,7 +15,7 @@ use corriere_core::internal::{ConnectionFactoryInternals, DestinationRoutingInte
 use crate::inbox::{WatchTransaction, transaction_arguments};
 use crate::saga::{SagaInput, SagaLayer};
 
-/// What a listener is, and what it should be instead.
+/// A configuration conflict: a description of what was found, and a description of what was expected.
 type Conflict = (&'static str, &'static str);
 
 pub(super) fn plan(plan: &mut ListenerPlans<'_>) {
@@ -28,6 +28,7 @@ pub(super) fn plan(plan: &mut ListenerPlans<'_>) {
             plan.reject(index, found, expected);
         }
     }
+
     check_saga_inputs(plan);
     check_inbox_subscriptions(plan);
     add_layers(plan);
@@ -40,6 +41,7 @@ fn add_layers(plan: &mut ListenerPlans<'_>) {
             // A saga orders its sends by instance, and a group would take its reply out of that order.
             settings.options.inherit_group = false;
         }
+
         if let Some(layer) = SagaLayer::of(listener, settings) {
             settings.layers.push(Arc::new(layer));
         }
@@ -49,7 +51,9 @@ fn add_layers(plan: &mut ListenerPlans<'_>) {
     }
 }
 
-/// Returns the redelivery policy of a saga's listener. The saga applies it itself, so it must know all of it.
+/// Returns the redelivery policy of a saga's listener.
+///
+/// A saga performs its own retries, so it needs the complete policy, including the settings from the URL and the broker.
 fn saga_redelivery(settings: &ContainerSettings, configuration: &Configuration) -> RedeliveryOverrides {
     let mut policy = settings.options.redelivery.clone();
     if let Some(from_url) = settings.factory.redelivery() {
@@ -57,7 +61,7 @@ fn saga_redelivery(settings: &ContainerSettings, configuration: &Configuration) 
     }
     if let Some(provider) = &configuration.local_provider {
         let mut from_broker = RedeliveryOverrides::from(provider.redelivery.clone());
-        // The broker's default must not pass for the listener's own choice.
+        // The broker's default must not be mistaken for a value that the listener has chosen.
         from_broker.non_blocking.take_if(|non_blocking| !*non_blocking);
         let has_default_growth = matches!(provider.redelivery.with_default_backoff(), Cow::Owned(_));
         if has_default_growth {
@@ -69,16 +73,17 @@ fn saga_redelivery(settings: &ContainerSettings, configuration: &Configuration) 
         }
         policy = policy.or(&from_broker);
     }
+
     policy
 }
 
-/// Detects the arguments and settings that do not go with a database transaction.
+/// Detects arguments and settings that are incompatible with a database transaction.
 fn argument_conflict(PlannedListener { listener, settings, .. }: &PlannedListener) -> Option<Conflict> {
     Some(match transaction_arguments(listener).count() {
         1 if settings.acknowledge == AckMode::Manual => {
             ("an `Inbox` listener with `ack = \"manual\"`", "another `ack` mode")
         }
-        // The key of an early message would be stored when it is held, and its copy would be skipped.
+        // A saga stores a message that arrives early, and later delivers a copy. `idempotent` would record the key when the message is stored, and would then skip the copy.
         1 if listener.saga.is_some() && settings.options.idempotent.is_some() => (
             "a saga's method with `idempotent`",
             "no `idempotent`, because a saga already skips messages with the same `corriereMessageKey`",
@@ -120,6 +125,7 @@ fn saga_conflict(
             "`data_source = \"NAME\"` in `#[corriere::saga]`",
         ));
     }
+
     // All listeners of one saga have the location of its attribute.
     let mut others = plan.listeners.iter().map(|other| &other.listener);
     if others.any(|other| other.saga == Some(saga) && other.location != listener.location) {
@@ -143,6 +149,7 @@ fn check_saga_inputs(plan: &mut ListenerPlans<'_>) {
         } else {
             continue;
         };
+
         let location =
             in_definition(&planned.listener, if destination.is_topic() { "topic" } else { "queue" });
         plan.problems.push(ConfigError::value(location, found, expected.to_owned()));
@@ -161,7 +168,7 @@ fn check_inbox_subscriptions(plan: &mut ListenerPlans<'_>) {
     }
 }
 
-/// Returns what the listener must consume instead, if the saga's own messages could not reach it.
+/// Checks that the messages that a saga sends to itself can reach the listener. If they cannot, returns a description of what the listener must consume instead.
 fn required_source(input: SagaInput, planned: &PlannedListener) -> Option<&'static str> {
     let ContainerSettings { destination, selector, .. } = &planned.settings;
     let is_plain_queue = !destination.is_topic() && destination.is_physical() && selector.is_none();
@@ -190,6 +197,7 @@ fn compete(first: &PlannedListener, second: &PlannedListener) -> bool {
     if one.subscription.is_shared() {
         return one.subscription == other.subscription;
     }
+
     let is_divided = match (&one.selector, &other.selector) {
         (Some(one), Some(other)) => one.to_string() != other.to_string(),
         _ => false,

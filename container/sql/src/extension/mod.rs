@@ -1,7 +1,6 @@
-//! Joins the SQL features to an application.
+//! Integrates the SQL features into an application.
 //!
-//! This folder may touch the configuration, the beans and the listeners' plans, and it starts and stops the other folders'
-//! components. It leaves the handling of messages to them.
+//! This module may access the configuration, the beans and the listeners' plans. It starts and stops the components of the other modules, and leaves the handling of messages to those components.
 
 #[cfg(feature = "postgres")]
 mod credentials;

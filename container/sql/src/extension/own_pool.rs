@@ -16,14 +16,18 @@ use crate::database::Database;
 use crate::database::failover::{Failover, read_only_query};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the connections are examined after a disturbance. A busy one is reached only when it is idle.
+/// How long the pool's connections keep being checked after a suspected failover. A busy connection can only be checked once it has become idle.
 const SWEEP_DURATION: Duration = Duration::from_secs(60);
 
-/// Adds an existing `PgPool` to an [`ApplicationBuilder`]. It is in the prelude.
+/// Lets an [`ApplicationBuilder`] use an existing `PgPool` as a data source.
+///
+/// This trait is in the prelude.
 pub trait UsePgPool {
-    /// Defines the data source `name` in the database of `pool`. `Bean<PgPool>` and `Inbox<Postgres>` then use `pool`.
-    /// Everything else opens its own connections with the pool's connect options, but without its callbacks. Those
-    /// connections follow `set_connect_options`, so a password can rotate. Certificates and keys must be in files.
+    /// Defines a data source called `name` for the database that `pool` connects to.
+    ///
+    /// `Bean<PgPool>` and `Inbox<Postgres>` then use `pool`. For everything else, Corriere opens its own connections. These connections use the pool's connect options, but do not run the pool's callbacks.
+    ///
+    /// To rotate a password, call `set_connect_options` on the pool. Corriere's own connections pick up the new options too. TLS certificates and keys must be given as files.
     #[must_use]
     fn data_source(self, name: &str, pool: PgPool) -> Self;
 }
@@ -55,6 +59,7 @@ impl OwnPool {
         let source = database.source();
         let select = source.namespace().sql("SELECT 1 FROM corriere_inbox WHERE false");
         self.pool.execute(select).await.map_err(source.error("use the given pool for the inbox in"))?;
+
         tokio::spawn(sweep(self.pool.clone(), Arc::downgrade(database.failover())));
         database.watch_pool(&self.pool);
         Ok(bean.and(Bean::new(self.pool)))
@@ -76,7 +81,9 @@ async fn sweep(pool: PgPool, failover: Weak<Failover>) {
     }
 }
 
-/// Returns a URL for `options`. The one from the driver lacks the session's options, and misspells certificate paths.
+/// Returns a URL for `options`.
+///
+/// The URL that the driver builds needs corrections, because it lacks the session options and misspells certificate paths.
 pub(super) fn url(options: &PgConnectOptions) -> String {
     // The driver panics if the host is a directory of sockets, or an IPv6 address without brackets.
     let host = options.get_host();
@@ -87,6 +94,7 @@ pub(super) fn url(options: &PgConnectOptions) -> String {
     } else {
         options.to_url_lossy()
     };
+
     let pairs: Vec<_> = url.query_pairs().into_owned().collect();
     let mut query = url.query_pairs_mut();
     query.clear();
@@ -101,6 +109,7 @@ pub(super) fn url(options: &PgConnectOptions) -> String {
         }
     }
     drop(query);
+
     url.into()
 }
 

@@ -39,6 +39,7 @@ impl RunningExtension for Publishers {
     fn application_started(&self, application: &Application) {
         let beans = application.beans();
         let registry = application.listener_registry();
+
         for outbox in beans.all::<Outbox>() {
             self.spawn(open_when_subscribed(outbox, registry.clone()));
         }
@@ -46,10 +47,11 @@ impl RunningExtension for Publishers {
             self.stores.lock().push(store.clone());
             self.spawn(watch_inputs(store, registry.clone()));
         }
+
         application.health().add_indicator(Arc::new(DataSources::of(beans)));
     }
 
-    /// Fires no more timeouts, and keeps a waiting outbox closed.
+    /// Stops firing saga timeouts. An outbox that is still waiting for subscriptions does not start to publish.
     fn application_stopping(&self) {
         self.tasks.lock().iter().for_each(AbortOnDropHandle::abort);
         for store in self.stores.lock().drain(..) {
@@ -63,8 +65,9 @@ impl RunningExtension for Publishers {
     }
 }
 
-/// A row that is published before a new subscription exists would reach nobody. A refusal can last forever, so it holds
-/// back only the rows for that subscription.
+/// Lets the outbox publish once the broker has answered the application's subscription requests.
+///
+/// A row that is published before a new subscription exists would reach nobody. However, the broker may refuse a subscription forever, so a refusal holds back only the rows for that subscription.
 async fn open_when_subscribed(outbox: Bean<Outbox>, registry: ListenerRegistry) {
     let mut refused = Vec::new();
     for container in registry.all() {
@@ -73,6 +76,7 @@ async fn open_when_subscribed(outbox: Bean<Outbox>, registry: ListenerRegistry) 
         if !settings.is_subscriber() || !outbox.connection_factory().is_same(&settings.factory) {
             continue;
         }
+
         if tokio::time::timeout(WARNING_DELAY, is_refused(&container)).await.is_err() {
             tracing::warn!(
                 listener,
@@ -90,11 +94,12 @@ async fn open_when_subscribed(outbox: Bean<Outbox>, registry: ListenerRegistry) 
             refused.push(container);
         }
     }
+
     outbox.open();
     join_all(refused.iter().map(|container| release_when_subscribed(&outbox, container))).await;
 }
 
-/// Waits for the broker's answer to the subscription of `container`. Returns `false` if it is paused or stopped first.
+/// Waits for the broker's answer to the subscription of `container`, and returns whether it is a refusal. Returns `false` if the container is paused or stopped first.
 async fn is_refused(container: &ListenerContainer) -> bool {
     tokio::select! {
         biased;

@@ -56,9 +56,11 @@ pub(super) fn check(
             return Err(format!("`{key}` needs a PostgreSQL URL that has no other `postgres.schema`"));
         }
     }
+
     if plan.is_test || source.dialect() != Dialect::Postgres {
         return Ok(());
     }
+
     // Only the PostgreSQL provider knows the options `postgres.*`, so it validates them.
     let own = ConnectionFactory::from_url(&url).map_err(|error| error.to_string())?;
     own.provider().map_err(|error| error.to_string())?;
@@ -71,6 +73,7 @@ pub(super) fn check(
              belongs to"
         ));
     }
+
     // The tables do not follow the queues' schema by default, because a move to another broker would then leave the sagas
     // and the inbox behind.
     if let Some(queues) = DatabaseQueues::in_database(factory, source.driver_url())
@@ -83,5 +86,6 @@ pub(super) fn check(
              there too"
         ));
     }
+
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Describes the broker that a data source feeds.
+//! Describes the broker to which a data source publishes its messages.
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +16,9 @@ use crate::outbox::{DatabaseQueues, Target};
 /// The file in an embedded broker's data directory by which the broker is recognised after a restart.
 const ID_FILE: &str = "broker-id";
 
-/// Returns a function that completes the description at startup. A configuration check must create no file.
+/// Returns a function that builds the `Target` at startup.
+///
+/// The work is deferred because it can create a file, which a configuration check must not do.
 pub(super) fn describe(
     plan: &DataSourcePlan<'_>,
     source: DataSource,
@@ -26,8 +28,9 @@ pub(super) fn describe(
     let is_test = plan.is_test;
     let data_source = plan.name.to_owned();
     let provider = plan.configuration.local_provider.clone();
-    // A send in the application's transaction could not tell two such databases apart.
+    // With two PostgreSQL data sources, a send could not tell which database the application's transaction belongs to.
     let is_unambiguous = postgres_sources(plan.configuration).count() == 1;
+
     move || {
         let is_postgres = source.dialect() == Dialect::Postgres;
         let queues =
@@ -42,6 +45,7 @@ pub(super) fn describe(
             }
             (None, None, None) => addresses(factory.broker_urls()),
         };
+
         let previous = table.previous_broker.map(|previous| previous.value);
         let name = if is_test { None } else { Some(BrokerName { name: name(), previous, data_source }) };
         let queues = if is_unambiguous { queues } else { None };
@@ -49,7 +53,7 @@ pub(super) fn describe(
     }
 }
 
-/// Returns an id of the data directory, or else of this process.
+/// Returns the id of an embedded broker. The id identifies the data directory if possible, and otherwise this process.
 fn embedded_id(directory: Option<&Path>) -> String {
     static PROCESS: LazyLock<String> = LazyLock::new(|| ConnectionId::unique().to_string());
     let Some(file) = directory.map(|directory| directory.join(ID_FILE)) else { return PROCESS.clone() };

@@ -16,11 +16,13 @@ impl<DB: Driver> FromDelivery for Inbox<DB> {
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         let pool = invocation.bean::<Pool<DB>>()?;
         let outbox = invocation.bean::<Outbox>()?;
+
         if let Some(work) = UnitOfWork::of(invocation) {
             // A saga's method shares the transaction of its step.
             let reason = "a handler can have only one `Inbox` argument, and in a saga it must use the saga's data source";
             return work.take_inbox(&outbox).ok_or_else(|| ListenerError::new(WAIT_FOR_DATABASE, reason));
         }
+
         UnitOfWork::check(invocation, &outbox)?;
         let (inbox, transaction) = Self::begin(&pool, &outbox, invocation).await.map_err(begin_error)?;
         UnitOfWork::new(invocation, outbox).with_transaction(transaction).join(invocation);

@@ -1,13 +1,12 @@
-//! Begins a handler's transaction, and keeps the duplicates of its messages out until it ends.
+//! Begins a handler's transaction, and prevents duplicates of its messages from being processed until the transaction ends.
 //!
-//! On MySQL and SQLite, inserting a message's key keeps its duplicates out. On PostgreSQL, a transaction that has written
-//! keeps the whole database from removing dead rows, which slows every queue down. There, an advisory lock replaces the key
-//! until the commit, and the table's primary key remains the final check. The key is looked up in a short transaction
-//! before the handler's. The handler's transaction then neither holds up a migration of the table, nor conflicts with other
-//! handlers at a higher isolation level.
+//! On MySQL and SQLite, the transaction starts by inserting the message's deduplication key, which blocks any duplicate.
 //!
-//! If the queues are in the same database, the commit also deletes the messages, and fails if they are gone. A message that
-//! cannot have a duplicate in another row then needs no key.
+//! On PostgreSQL, an early insert would slow down every queue, because an open transaction that has written prevents the whole database from removing dead rows. The transaction therefore takes an advisory lock instead, and inserts the key only when it commits. The table's primary key remains the final check.
+//!
+//! On PostgreSQL, the key is also looked up in a separate, short transaction before the handler's transaction begins. As a result, the handler's transaction does not block a migration of the table. Nor does it conflict with other handlers at a higher isolation level.
+//!
+//! If the queues are in the same database, the commit also deletes the messages, and fails if they are already gone. In that case, a message needs a key only if another row could contain a duplicate of it.
 
 use std::collections::VecDeque;
 use std::fmt::Write;
@@ -40,18 +39,19 @@ const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// message's former consumer, and is evicted.
 const FIRST_EVICTION_DELAY: Duration = Duration::from_secs(5);
 const REMEMBERED_EVICTIONS: usize = 1_000;
-/// How much longer the server's timeouts are than the listener's, which must expire first.
+/// How much longer the server's timeouts are than the listener's timeout. The listener's timeout must expire first.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 const BEGIN_LOOKUP: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 /// The lookup of the keys encodes its result as a number of rows, because the drivers return only the sum of a script's rows.
 const LOCKED_ROWS: u64 = 2;
 const DUPLICATE_ROWS: u64 = 3;
-/// The text whose failing cast reports a rollback. Plain SQL has no other way to stop a script before its `COMMIT`.
+/// The text that the commit script casts to a boolean in order to report a rollback. The cast fails on purpose, because plain SQL has no other way to stop a script before its `COMMIT`.
 const ROLLED_BACK: &str = "the handler has rolled back its inbox transaction";
 
-/// The latest locks whose holders this process has evicted. A holder can also be a live duplicate, which will evict this
-/// process in turn. So each eviction makes the next one wait longer, until one of the two handlers can finish.
+/// The locks whose holders this process has evicted most recently.
+///
+/// A holder may be a live handler that is processing a duplicate, and that will evict this process in turn. Each eviction therefore increases the wait before the next eviction, until one of the two handlers has enough time to finish.
 static EVICTIONS: Mutex<VecDeque<i64>> = Mutex::new(VecDeque::new());
 
 /// The inbox keys of one handler call.
@@ -91,11 +91,12 @@ impl KeyLock {
             Some(queues) => Some(queues.claimed(deliveries).ok_or(InboxError::LeaseLost)?),
             None => None,
         };
+
         let namespace = route.namespace.clone();
         Ok(Self { namespace, listener, keys, token: ConnectionId::unique(), claimed, is_keyless: false })
     }
 
-    /// Leaves the keys out if deleting the rows of `deliveries` keeps out every duplicate that the keys would.
+    /// Skips storing the keys if deleting the rows of `deliveries` already prevents every duplicate that the keys would prevent.
     pub(crate) fn omit_needless_keys(&mut self, outbox: &Outbox, deliveries: &[Delivery]) {
         self.is_keyless = self.claimed.as_ref().is_some_and(Claimed::is_complete)
             && !outbox.route().has_strict_isolation.load(Ordering::Relaxed)
@@ -118,6 +119,7 @@ impl KeyLock {
         if self.keys.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err(InboxError::Duplicate);
         }
+
         let is_redelivered = invocation.deliveries().iter().any(|delivery| delivery.headers().redelivered());
         let mut busy_since = None;
         loop {
@@ -133,11 +135,13 @@ impl KeyLock {
                     continue;
                 }
             };
+
             let waited = busy_since.get_or_insert_with(Instant::now).elapsed();
             if is_redelivered && waited >= self.eviction_delay() {
                 self.evict_holders::<DB>(&mut transaction).await?;
                 busy_since = None;
             }
+
             // Waiting in the database would take a connection for as long as the other handler runs.
             drop(transaction);
             BlockedTime::exclude(tokio::time::sleep(waited.clamp(MIN_PAUSE, MAX_PAUSE))).await;
@@ -156,6 +160,7 @@ impl KeyLock {
             invocation.deliveries().iter().any(|delivery| requests::is_request(delivery.message()));
         let permit =
             if is_request { None } else { Some(outbox.database().handler_shares().acquire(pool).await?) };
+
         let failover = outbox.database().failover();
         let statement = statement(outbox.dialect());
         if outbox.dialect() == Dialect::Postgres {
@@ -170,6 +175,7 @@ impl KeyLock {
                 },
             };
         }
+
         let mut transaction = HandlerTransaction::begin(pool, failover, statement, permit).await?;
         let insert = "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";
         for key in &self.keys {
@@ -180,10 +186,11 @@ impl KeyLock {
                 return Ok(Attempt::Refused(insert_error(error)));
             }
         }
+
         Ok(Attempt::Locked(transaction))
     }
 
-    /// Begins the handler's transaction with the statement `begin`, in one round trip without keys, and in two with them.
+    /// Begins the handler's transaction with the statement `begin`. This takes one round trip if no keys are stored, and two round trips otherwise.
     async fn begin_on_postgres<DB: Driver>(
         &self,
         pool: &Pool<DB>,
@@ -200,6 +207,7 @@ impl KeyLock {
         let token = literal(self.token.as_str());
         let timeouts = timeout.map(adapt_server_timeouts).unwrap_or_default();
         let begin = format!("{begin}; SELECT set_config('corriere.inbox', {token}, false){timeouts}");
+
         if self.is_keyless {
             return HandlerTransaction::begin(
                 pool,
@@ -210,13 +218,12 @@ impl KeyLock {
             .await
             .map(Attempt::Locked);
         }
+
         let locks = Vec::from_iter(self.locks().map(|lock| format!("pg_try_advisory_xact_lock({lock})")))
             .join(" AND ");
         let keys = Vec::from_iter(self.keys.iter().map(|key| literal(key))).join(", ");
         let listener = literal(&self.listener);
-        // The first statement fails on a standby, before the handler has run in vain. The lookup needs a snapshot from
-        // after the lock. If the lookup were a prepared statement, it could keep the sequential scan that was planned for
-        // an empty table.
+        // The `DELETE` fails on a standby, so that the handler does not run in vain. The lookup is a separate statement, because it needs a snapshot that is taken after the lock. If the lookup were a prepared statement, it could keep using a sequential scan that was planned for an empty table.
         let lookup = self.namespace.sql(&format!(
             "DELETE FROM corriere_inbox WHERE false; \
              SELECT 1 WHERE {locks}; \
@@ -224,6 +231,7 @@ impl KeyLock {
         ));
         let script =
             format!("{}; COMMIT; {begin} WHERE CASE WHEN {enlist} THEN {locks} END", lookup.as_str());
+
         let mut transaction = HandlerTransaction::begin(pool, failover, Some(BEGIN_LOOKUP), permit).await?;
         Ok(match DB::execute_script(&mut transaction, AssertSqlSafe(script).into_sql_str()).await? {
             DUPLICATE_ROWS.. => Attempt::Refused(InboxError::Duplicate),
@@ -232,8 +240,9 @@ impl KeyLock {
         })
     }
 
-    /// Makes the keys part of the commit. Fails if the transaction has been rolled back, in which case `COMMIT` would still
-    /// report success. The method succeeds if the handler has committed by itself.
+    /// Makes sure that the keys are stored when the transaction commits.
+    ///
+    /// Fails if the transaction has been rolled back. This check is needed because `COMMIT` would still report success. The method succeeds if the handler has committed the transaction itself.
     pub(crate) async fn record<DB: Driver>(&self, connection: &mut DB::Connection) -> Result<(), InboxError> {
         if self.namespace.dialect() == Dialect::Postgres {
             let script = AssertSqlSafe(self.record_script()).into_sql_str();
@@ -242,6 +251,7 @@ impl KeyLock {
                 .map(drop)
                 .map_err(|error| self.explain(error));
         }
+
         let verify =
             "UPDATE corriere_inbox SET processed_at = processed_at WHERE listener = ? AND message_key = ?";
         let rows =
@@ -259,6 +269,7 @@ impl KeyLock {
         if self.is_keyless {
             return verify;
         }
+
         let listener = literal(&self.listener);
         let rows =
             Vec::from_iter(self.keys.iter().map(|key| format!("({{now}}, {listener}, {})", literal(key))));
@@ -269,8 +280,7 @@ impl KeyLock {
         verify + self.namespace.sql(&insert).as_str()
     }
 
-    /// Commits a transaction whose keys are [recorded](Self::record), and with it the removal of its messages from queues in
-    /// this database.
+    /// Commits a transaction whose keys have been [recorded](Self::record). If the queues are in this database, the same commit removes the messages from their queues.
     pub(crate) async fn commit<DB: Driver>(
         &self,
         transaction: HandlerTransaction<DB>,
@@ -291,6 +301,7 @@ impl KeyLock {
             self.record::<DB>(&mut transaction).await?;
             return self.commit(transaction).await;
         }
+
         let recorded_keys = if self.is_keyless { 0 } else { self.keys.len() as u64 };
         self.commit_after(transaction, self.record_script(), recorded_keys).await
     }
@@ -308,12 +319,14 @@ impl KeyLock {
             }
             script.extend([&claimed.delete_sql(self.is_keyless), "; "]);
         }
+
         let rows = transaction.commit_after(&script).await.map_err(|error| self.explain(error))?;
         if let Some(claimed) = &self.claimed
             && rows > script_rows
         {
             claimed.on_deleted();
         }
+
         Ok(())
     }
 
@@ -334,7 +347,7 @@ impl KeyLock {
         }
     }
 
-    /// Takes the keys out of the commit again, so that their messages can return.
+    /// Deletes the recorded keys before the commit, so that their messages are not skipped as duplicates when they are delivered again.
     pub(crate) async fn forget<DB: Driver>(&self, connection: &mut DB::Connection) -> sqlx::Result<()> {
         let delete = "DELETE FROM corriere_inbox WHERE listener = ? AND message_key = ?";
         for key in &self.keys {
@@ -352,6 +365,7 @@ impl KeyLock {
                  AND ((classid::bigint << 32) | objid::bigint) IN ({}))",
             self.locks().collect::<Vec<_>>().join(", ")
         );
+
         if DB::execute_script(connection, self.namespace.sql(&terminate)).await? > 0 {
             tracing::warn!(
                 listener = self.listener,
@@ -361,6 +375,7 @@ impl KeyLock {
             evictions.push_front(self.hash(&self.keys[0]));
             evictions.truncate(REMEMBERED_EVICTIONS);
         }
+
         Ok(())
     }
 
@@ -384,11 +399,9 @@ impl KeyLock {
     }
 }
 
-/// Returns further columns for a `SELECT`, which adapt the transaction to the listener's `timeout`.
+/// Returns additional `SELECT` columns that adapt the server's timeouts to the listener's `timeout`.
 ///
-/// The first column extends the user's idle limit, if there is a shorter one. The second limits each
-/// statement, unless the user has a shorter limit. A statement that outlasted its handler would
-/// keep its locks and its place in the pool.
+/// The first column extends `idle_in_transaction_session_timeout` if the user has set a shorter value. The second column sets `statement_timeout`, unless the user has set a shorter value. Without that timeout, a statement that outlasted its handler would keep its locks and its place in the pool.
 fn adapt_server_timeouts(timeout: Duration) -> String {
     const IDLE: &str = "'idle_in_transaction_session_timeout'";
     const STATEMENT: &str = "'statement_timeout'";

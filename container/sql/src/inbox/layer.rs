@@ -26,8 +26,10 @@ impl Middleware for WatchTransaction {
         };
         // If the bean is missing, resolving the handler's argument reports the error.
         let Ok(outbox) = outbox else { return next.run(invocation).await };
+
         // The renewer detects dead connections. It is pinned here, because a listener can be registered at any time.
         outbox.database().pin_renewer();
+
         match outbox.database().failover().unless_lost(Instant::now(), next.run(invocation)).await {
             Ok(Outcome::Failed(error)) if has_idled_too_long(&error) => {
                 Outcome::Failed(ListenerError::new(error.disposition(), InboxError::IdleTimeout))

@@ -1,7 +1,6 @@
 //! The `Inbox` handler argument, which runs each handler call in a database transaction and skips duplicate messages.
 //!
-//! This folder may touch the handler's transaction and the keys in `corriere_inbox`. It sends messages, and deletes them
-//! from queues in the same database, only through `outbox`.
+//! This module may access the handler's transaction and the keys in `corriere_inbox`. It always goes through `outbox` to send messages, and to delete messages from queues in the same database.
 
 mod argument;
 mod key_lock;
@@ -29,9 +28,7 @@ use crate::outbox::{Outbox, Route, keys};
 
 /// A handler argument that applies the handler's database changes exactly once per message.
 ///
-/// A broker can deliver a message twice. The inbox records each message in the same transaction as your changes, and
-/// so recognises a repeat, by default for seven days (`inbox_retention`). It uses the database of a
-/// `[data_sources.NAME]` table in the configuration.
+/// A broker can deliver the same message twice. The inbox makes your database changes idempotent: it records each message's deduplication key in the same transaction as your changes, and so recognises a duplicate. Keys are kept for seven days by default (`inbox_retention`). The inbox uses the database that is configured in a `[data_sources.NAME]` table.
 ///
 /// ```rust,standalone_crate
 /// // Needs Corriere's `postgres`, `mysql` or `sqlite` feature.
@@ -45,12 +42,14 @@ use crate::outbox::{Outbox, Route, keys};
 /// }
 /// ```
 ///
-/// The argument dereferences to a connection with an open transaction, so pass `&mut *inbox` to `sqlx`. The
-/// transaction has already locked the message. If the handler returns `Ok`, the
-/// container writes the handler's sends and its reply to the outbox, commits, and then acknowledges the
-/// message. Otherwise it rolls back. A message that has been handled before is acknowledged without calling
-/// the handler. If the queues are in the same PostgreSQL database, that one commit also sends and acknowledges, and
-/// a key is stored only for a message that could arrive a second time in another row.
+/// The argument dereferences to a connection with an open transaction, so pass `&mut *inbox` to `sqlx`. When the handler starts, the transaction has already locked the message. Corriere ends the transaction for you:
+///
+/// - If the handler returns `Ok`, Corriere writes the handler's reply and the messages that it has sent to the outbox. Corriere then commits the transaction, and finally acknowledges the received message.
+/// - Otherwise, Corriere rolls the transaction back.
+///
+/// A message that has been handled before is acknowledged without calling the handler.
+///
+/// If the queues are in the same PostgreSQL database, the commit itself also sends the outgoing messages and acknowledges the received message. In that case, a key is stored only for a message that could arrive a second time in another row.
 ///
 /// `DB` is the `sqlx` driver, such as `Postgres`. The default, `Any`, works with every database but supports
 /// only basic column types.
@@ -94,7 +93,7 @@ pub enum InboxError {
     /// The connection to the queues has ended while the handler was running, so the message will be delivered again.
     #[error("the lease on the message has ended, so the inbox transaction was rolled back")]
     LeaseLost,
-    /// PostgreSQL has ended the transaction, because the handler ran no statement for too long.
+    /// PostgreSQL ended the transaction, because the handler went too long without running a statement.
     #[error(
         "PostgreSQL ended the inbox transaction after its `idle_in_transaction_session_timeout`; give the listener a \
          `timeout` that covers the handler, which extends that limit"
@@ -128,6 +127,7 @@ impl<DB: Driver> Inbox<DB> {
             invocation.deliveries(),
         )?;
         lock.omit_needless_keys(outbox, invocation.deliveries());
+
         let transaction = Arc::new(Mutex::new(lock.begin(outbox, pool, BEGIN_WRITE, invocation).await?));
         let inbox = Self(Arc::clone(&transaction).lock_owned().await);
         Ok((inbox, Box::new(OpenTransaction { transaction, route: Arc::clone(outbox.route()), lock })))
@@ -149,11 +149,13 @@ impl<DB: Driver> InboxTransaction for OpenTransaction<DB> {
             if sends.is_empty() {
                 return lock.record_and_commit(transaction).await;
             }
-            // After a handler's own `ROLLBACK`, each send would commit at once.
+
+            // Check for a rollback before sending. If the handler has run `ROLLBACK` itself, each send would commit immediately.
             lock.record::<DB>(&mut transaction).await?;
             for message in sends {
                 route.send::<DB>(&mut transaction, Arc::unwrap_or_clone(message), None).await?;
             }
+
             lock.commit(transaction).await
         })
     }

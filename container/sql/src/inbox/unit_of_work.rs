@@ -27,7 +27,7 @@ pub(crate) struct UnitOfWork {
     /// A saga's handle to the transaction, until its method takes it as an argument. The mutex is never locked. It exists
     /// only to make this type `Sync`.
     inbox: Mutex<Option<Inbox>>,
-    /// `None` while a saga's method runs, because its `SagaCall` still changes the transaction.
+    /// The transaction to commit. It is `None` while a saga's method runs, because the `SagaCall` still needs to change the transaction.
     transaction: Option<Box<dyn InboxTransaction>>,
     sends: SendCapture,
     outbox: Bean<Outbox>,
@@ -37,7 +37,7 @@ pub(crate) struct UnitOfWork {
     begun_at: Instant,
 }
 
-/// The participant. It is empty after a commit or a rollback.
+/// Holds the unit of work as a `Participant` of the handler call. The slot is empty after a commit or a rollback.
 #[derive(Debug)]
 struct Slot(Option<UnitOfWork>);
 
@@ -89,7 +89,7 @@ impl UnitOfWork {
         }
     }
 
-    /// Takes the kept handle, if it has the driver `DB` and belongs to the database of `outbox`.
+    /// Takes the `Inbox` that `with_inbox` has stored, if it has the driver `DB` and belongs to the database of `outbox`.
     pub(super) fn take_inbox<DB: Driver>(&mut self, outbox: &Outbox) -> Option<Inbox<DB>> {
         if !std::ptr::eq(&*self.outbox, outbox) {
             return None;
@@ -120,6 +120,7 @@ impl Participant for Slot {
             return Ok(());
         };
         drop(inbox);
+
         // Middleware may have cancelled a saga's method and still returned `Ok`.
         let Some(transaction) = transaction else { return Ok(()) };
         // A handler can release a message and still return `Ok`. The rest of its batch must not be acknowledged.
@@ -128,6 +129,7 @@ impl Participant for Slot {
                 "the handler released a message, so its inbox transaction was rolled back",
             ));
         }
+
         let sends = sends.finish();
         let has_sends = !sends.is_empty();
         let commit = transaction.commit(sends);
@@ -135,6 +137,7 @@ impl Participant for Slot {
             Ok(result) => result.map_err(commit_error)?,
             Err(error) => return Err(ListenerError::redeliver(error).into_interruption()),
         }
+
         if has_sends {
             outbox.route().announce_sends();
         }
@@ -142,7 +145,9 @@ impl Participant for Slot {
     }
 }
 
-/// A connection that breaks without a reason counts as an attempt, because a slow handler can be the cause.
+/// Converts a failed commit into a listener error, and decides whether the failure counts as a delivery attempt.
+///
+/// An outage does not count. A connection that breaks for no known reason does count, because a slow handler can be the cause.
 fn commit_error(error: InboxError) -> ListenerError {
     let is_outage = match &error {
         // A duplicate can wait like a message in an outage, because the inbox skips it at its next delivery.
@@ -154,8 +159,7 @@ fn commit_error(error: InboxError) -> ListenerError {
     if is_outage { ListenerError::new(WAIT_FOR_DATABASE, error).into_outage() } else { error.into() }
 }
 
-/// Returns whether a statement of the inbox has met a serialization failure, a deadlock, or the user's time limit for a
-/// statement or for the wait for a lock.
+/// Returns whether an inbox statement has failed with a serialization failure, a deadlock, or a statement timeout or lock timeout that the user has configured.
 fn is_contention(error: &sqlx::Error) -> bool {
     let Some(error) = error.as_database_error() else { return false };
     matches!(error.code().as_deref(), Some("40001" | "40P01" | "55P03" | "57014" | "70100"))

@@ -6,8 +6,9 @@ use corriere_core::internal::{MessageInternals, PropertiesInternals, ScheduleInt
 use corriere_core::schedule::{JOB_ID, ORIGINAL_JOB_ID};
 use corriere_core::{Message, Schedule, Timestamp};
 
-/// Returns the time at which a message that is scheduled at `now` is due. Returns `None` unless it has a single
-/// delivery that needs a scheduler.
+/// Returns the due time of a message that is scheduled at `now`.
+///
+/// Returns `None` if the message needs no scheduler, or if its schedule is recurring.
 pub(super) fn due_time(message: &Message, now: Timestamp) -> Option<Timestamp> {
     let schedule = Schedule::of(message).ok()??;
     if schedule.is_recurring() || schedule.has_elapsed(now) {
@@ -17,8 +18,9 @@ pub(super) fn due_time(message: &Message, now: Timestamp) -> Option<Timestamp> {
     Some(start.saturating_add(schedule.delay.unwrap_or_default()))
 }
 
-/// Turns a due message into its delivery, as a scheduler would. Returns how much of its `age` counts against its time
-/// to live.
+/// Prepares a due message for delivery by removing its schedule, as a broker's scheduler would.
+///
+/// Returns how much of the message's `age` counts against its time to live.
 pub(super) fn release(message: &mut Message, age: Duration) -> Duration {
     let lives_from_send = matches!(Schedule::of(message), Ok(Some(schedule)) if schedule.is_delivery_time());
     Schedule::default().apply_to(message);

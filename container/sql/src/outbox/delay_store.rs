@@ -28,6 +28,7 @@ impl DelayStore for Relay {
         let reason = |error: sqlx::Error| {
             format!("the outbox in `{}` cannot hold the delayed message: {error}", self.database.source())
         };
+
         let begun = if self.is_closed() {
             Err(sqlx::Error::PoolClosed)
         } else {
@@ -39,7 +40,7 @@ impl DelayStore for Relay {
             Err(error @ sqlx::Error::Database(_)) if self.database.dialect() == Dialect::Sqlite => {
                 return Err(ProviderError::Store { reason: reason(error) });
             }
-            // An outage is back pressure, and only this kind remains so when it surfaces at a commit.
+            // A database outage must be treated as back pressure. `ResourceExhausted` is the only kind of error that still counts as back pressure when it surfaces at a commit.
             Err(error) => {
                 return Err(ProviderError::ResourceExhausted {
                     message_id,
@@ -48,6 +49,7 @@ impl DelayStore for Relay {
                 });
             }
         };
+
         self.route.sending.notify_one();
         let stored = in_time(self.insert_delayed(transaction, messages)).await;
         stored.map_err(|error| ProviderError::Store { reason: reason(error) })
@@ -74,6 +76,7 @@ impl Relay {
         let insert = "INSERT INTO corriere_outbox (created_at, due_at, message_key, destination, message_group, headers, body) \
                       VALUES ({now}, ?, ?, ?, ?, ?, ?)";
         let now = self.tables.clock.now();
+
         for message in messages {
             let due = delay::due_time(&message, now).unwrap_or(now);
             let mut message = Arc::unwrap_or_clone(message);
@@ -83,6 +86,7 @@ impl Relay {
             let query = query.bind(key).bind(destination).bind(group);
             query.bind(stored.headers).bind(&*stored.body).execute(&mut *transaction).await?;
         }
+
         transaction.commit().await
     }
 }

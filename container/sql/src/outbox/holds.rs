@@ -1,4 +1,4 @@
-//! Keeps the relay from publishing rows that a missing subscription would lose.
+//! Keeps the relay from publishing messages that would be lost because a subscription does not exist yet.
 
 use corriere_core::Destination;
 use corriere_core::internal::DestinationRoutingInternals;

@@ -19,6 +19,7 @@ pub(super) async fn tables(
     {
         return Err(reason.into());
     }
+
     match migrate(database).await {
         Err(error) if is_denied(&error) => Err(format!(
             "{error}; if the schema is installed, grant the user access to it and its tables; otherwise grant `CREATE`, \
@@ -52,6 +53,7 @@ async fn reason_not_to_install(
     // PostgreSQL's default `search_path` puts a schema with the name of the user before `public`.
     let hides = "SELECT 1 WHERE current_user::text = $1 AND current_setting('search_path') LIKE '%$user%' \
                  AND NOT EXISTS (SELECT 1 FROM pg_namespace WHERE nspname = current_user)";
+
     for schema in [source.namespace().schema(), queue_schema] {
         if let Some(schema) = schema
             && database.fetch_optional(sqlx::query(hides).bind(schema)).await?.is_some()
@@ -62,5 +64,6 @@ async fn reason_not_to_install(
             )));
         }
     }
+
     Ok(None)
 }

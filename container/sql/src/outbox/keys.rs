@@ -11,11 +11,13 @@ pub(crate) fn inbox_key(message: &Message) -> Option<String> {
     identity::of(message).map(bounded)
 }
 
-/// Returns whether no other row of the queues in PostgreSQL can have the identity of `message`.
+/// Returns whether `message` is certain to have no duplicate in another row of the PostgreSQL queues.
 ///
-/// Each send has a new id and inserts one row into a queue. A message that may be sent twice has a key other than that id.
-/// This applies to the rows of the outbox, bridged messages, the sends of a `failover:` connection, and messages whose
-/// sender has set a key. A topic's message has a row for each subscription, and a dead letter has a row for each listener.
+/// Each send has a new id and inserts one row into a queue. Several rows can have the same identity in these cases:
+///
+/// - The message may be sent twice, and therefore has a key that differs from its id. This applies to messages from the outbox, bridged messages, messages sent on a `failover:` connection, and messages whose sender has set a key.
+/// - The message was sent to a topic, and has a row for each subscription.
+/// - The message is a dead letter, and has a row for each listener.
 pub(crate) fn has_only_one_row(message: &Message) -> bool {
     let headers = message.headers();
     headers.destination.as_ref().is_some_and(|destination| !destination.is_topic())
@@ -23,8 +25,9 @@ pub(crate) fn has_only_one_row(message: &Message) -> bool {
         && identity::sender_key(message) == headers.message_id.as_ref().map(ToString::to_string)
 }
 
-/// Returns the key of the rows that must be published in order with `message`: those of its group, or else
-/// those of its `sender`. The key is empty if it has neither.
+/// Returns the key that `message` shares with the rows that must be published in order with it.
+///
+/// The key is based on the message's group, or on `sender` if the message has no group. The key is empty if there is neither a group nor a sender.
 pub(crate) fn group_key(message: &Message, sender: Option<&str>) -> String {
     property(message, GROUP_ID).as_deref().or(sender).map(|group| scoped(message, group)).unwrap_or_default()
 }

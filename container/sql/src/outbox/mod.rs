@@ -1,7 +1,6 @@
 //! The transactional outbox.
 //!
-//! This folder may touch the outbox's tables, the queues in the same database, and the broker. It also creates the tables
-//! of the inbox, the jobs and the service, and deletes expired inbox keys. It never calls a handler.
+//! This module may access the outbox's tables, the queues in the same database, and the broker. It also creates the tables of the inbox, the jobs and the service, and deletes expired inbox keys. It never calls a handler.
 
 mod delay;
 mod delay_store;
@@ -53,7 +52,7 @@ use crate::database::Database;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The broker that an outbox feeds.
+/// The broker to which an outbox publishes.
 #[derive(Debug)]
 pub(crate) struct Target {
     pub(crate) factory: ConnectionFactory,
@@ -65,9 +64,9 @@ pub(crate) struct Target {
 
 /// Publishes the messages that committed transactions have written to a database.
 ///
-/// A database and a broker commit separately, so a crash can leave a change without its message. To prevent that,
-/// [`SendInTransaction`](crate::SendInTransaction) stores the message as a row in your own transaction, and the outbox's
-/// *relay* sends it to the broker afterwards. You need this type only to watch or stop the relay:
+/// A database and a broker commit separately. If a service crashes between the two commits, a database change can be saved while its message is never sent. The transactional outbox prevents this. [`SendInTransaction`](crate::SendInTransaction) stores the message as a row in your own transaction. After the commit, a background task called the *relay* sends the message to the broker.
+///
+/// You need this type only to monitor or stop the relay:
 ///
 /// ```
 /// // Needs Corriere's `postgres`, `mysql` or `sqlite` feature.
@@ -83,9 +82,9 @@ pub(crate) struct Target {
 /// }
 /// ```
 ///
-/// An application creates this bean for each `[data_sources.NAME]` table. Every row is published at least once,
-/// and the rows of a message group are published in order. Any number of processes can share the database.
-/// If the queues are in the same PostgreSQL database, transactions insert their messages there, and the outbox stays empty.
+/// An application creates an `Outbox` bean for each `[data_sources.NAME]` table in its configuration. Every row is published at least once, and the rows of a message group are published in order. Any number of processes can share the database.
+///
+/// If the queues are in the same PostgreSQL database, transactions insert their messages directly into the queues, and the outbox stays empty.
 ///
 /// Dropping the outbox stops the relay immediately. All async methods are cancel safe.
 #[derive(Debug)]
@@ -109,6 +108,7 @@ impl Outbox {
     ) -> Result<Self, Box<dyn StdError + Send + Sync>> {
         let queue_schema = target.queues.as_ref().map(DatabaseQueues::schema);
         install::tables(&database, queue_schema).await?;
+
         let source = database.source().clone();
         let tables = Tables {
             database: database.clone(),
@@ -121,6 +121,7 @@ impl Outbox {
         if let Some(queues) = &target.queues {
             queues.migrate().await?;
         }
+
         let broker = match target.name {
             Some(name) => Some(BrokerRecord::register(name, &target.factory, database.clone()).await?),
             None => None,
@@ -128,6 +129,7 @@ impl Outbox {
         let name = broker.as_ref().map_or_else(|| target.factory.url().to_owned(), BrokerRecord::expected);
         let send_target = SendTarget::record(&tables, &name, &target.factory, queue_schema).await;
         let send_target = send_target.map_err(source.error("write to"))?;
+
         let relay = Arc::new(Relay {
             route: Route::new(source.namespace().clone(), target.factory, target.queues),
             database,
@@ -141,6 +143,7 @@ impl Outbox {
         });
         relay.route.factory.add_delay_store(Arc::<Relay>::downgrade(&relay));
         outboxes::register(Arc::<Relay>::downgrade(&relay));
+
         let task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&relay).run()));
         Ok(Self { relay, task: Mutex::new(Some(task)) })
     }
@@ -197,8 +200,9 @@ impl Outbox {
         Error::Database(self.database().source().error("query")(error).into())
     }
 
-    /// Stops the relay after its current batch. The remaining rows are published by another instance or after
-    /// the next start.
+    /// Stops the relay after it has finished its current batch.
+    ///
+    /// The remaining rows stay in the database. They are published by another instance of the service, or after the next start.
     pub async fn stop(&self) {
         self.stop_relay().await;
         if let Some(broker) = &self.relay.broker {
@@ -207,7 +211,7 @@ impl Outbox {
         self.relay.is_closed.store(true, Ordering::Relaxed);
     }
 
-    /// Gives the relay a moment to publish the rows that are due. A command would otherwise exit before the next poll.
+    /// Gives the relay a moment to publish the rows that are due. A short-lived program would otherwise exit before the relay's next poll.
     pub(crate) async fn flush(&self) {
         self.open();
         let flushed = async {
@@ -227,7 +231,9 @@ impl Outbox {
         }
     }
 
-    /// Returns whether every committed row has been published or is waiting for its due time or a retry.
+    /// Returns whether the relay has nothing to publish at the moment.
+    ///
+    /// This is the case if every committed row has been published, is waiting for its due time, or is waiting for a retry.
     ///
     /// # Errors
     /// Fails if the database is unavailable.

@@ -1,4 +1,4 @@
-//! What an operator can see of the rows that cannot be published, and do to them.
+//! Lets an operator inspect, retry and discard the outbox rows that cannot be published.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub struct FailingRow {
     pub id: i64,
     /// The destination, such as `queue://orders`.
     pub destination: String,
-    /// Whether later rows of its group wait behind it.
+    /// Whether the row belongs to a message group. If so, the later rows of the group wait for this row.
     pub is_grouped: bool,
     /// The number of failed attempts.
     pub attempts: u64,
@@ -74,8 +74,9 @@ pub impl Outbox {
         Ok(is_found)
     }
 
-    /// Deletes a failing row, which lets the rest of its group pass. A relay that is sending the row at this moment may still
-    /// publish it. Returns `false` if there is no such row.
+    /// Deletes a failing row, which unblocks the rest of its group. Returns `false` if there is no such row.
+    ///
+    /// A relay that is sending the row at this moment may still publish it.
     async fn discard_row(&self, id: i64) -> Result<bool, SqlError> {
         let is_found = self.change_row("DELETE FROM corriere_outbox", id).await?;
         if is_found {

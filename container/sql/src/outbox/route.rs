@@ -19,7 +19,7 @@ use crate::database::failover::in_time;
 
 static RUNNING: Mutex<Vec<Weak<Route>>> = Mutex::new(Vec::new());
 
-/// The way from a data source to its broker.
+/// The path that messages take from a data source to its broker.
 #[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) namespace: Namespace,
@@ -58,13 +58,14 @@ impl Route {
             wakeup: Notify::new(),
             test_factory: OnceLock::new(),
         });
+
         let mut running = RUNNING.lock();
         running.retain(|route| route.strong_count() > 0);
         running.push(Arc::downgrade(&route));
         route
     }
 
-    /// Returns the routes of this process from databases of one kind.
+    /// Returns the routes of this process whose database is of the kind `dialect`.
     pub(super) fn running(dialect: Dialect) -> Vec<Arc<Self>> {
         RUNNING
             .lock()
@@ -101,8 +102,9 @@ impl Route {
         if must_wait || destination.is_composite() { None } else { Some(queues) }
     }
 
-    /// Sends `message`, whose headers are set, if the transaction of `connection` commits. Messages without a group stay in
-    /// order if they have the same destination and `sender`.
+    /// Writes `message` so that it is sent if the transaction of `connection` commits.
+    ///
+    /// The message's headers must already be set. Messages without a group stay in order if they have the same destination and `sender`.
     pub(crate) async fn send<DB: Driver>(
         &self,
         connection: &mut DB::Connection,
@@ -113,6 +115,7 @@ impl Route {
             let delete = "DELETE FROM corriere_outbox WHERE message_key = ?";
             return DB::execute(connection, self.namespace.sql(delete), &[key], None).await.map(drop);
         }
+
         row::prepare(&mut message)?;
         self.insert::<DB>(connection, &message, sender).await
     }
@@ -147,6 +150,7 @@ async fn follows_outbox_row<DB: Driver>(
     if group.is_empty() {
         return Ok(false);
     }
+
     // PostgreSQL counts the selected rows as affected.
     let earlier = "SELECT 1 FROM corriere_outbox WHERE message_group = ? LIMIT 1";
     Ok(DB::execute(connection, namespace.sql(earlier), &[&group], None).await? > 0)

@@ -21,14 +21,14 @@ use crate::database::{Driver, columns};
 /// message gets when it is published.
 const MAX_ROW_HEADER_BYTES: usize = MAX_HEADER_BYTES - 1024;
 
-/// A handler's message with a property of this name is not stored, but deletes the row whose key is the value. The name
-/// never leaves the process, so a forwarded message cannot have it.
+/// The name of a property that turns a handler's message into a request to delete an outbox row.
+///
+/// A message with this property is not stored. Instead, the row whose key equals the property's value is deleted. The name never leaves the process, so a forwarded message cannot have the property.
 pub(super) static WITHDRAWAL: LazyLock<String> = LazyLock::new(|| ConnectionId::unique().to_string());
 
-/// The property of a row whose destination is the `JMSReplyTo` of a request, which the relay must not create.
+/// The property that marks a row whose destination is the `JMSReplyTo` of a request. The relay must not create such a destination.
 const ANSWER: &str = "corriereAnswer";
-/// The property of a row whose `duplicate_id` was set by a previous sender of the message, so that the broker need not
-/// support it.
+/// The property that marks a row whose `duplicate_id` was set by a previous sender of the message. Such a row can be published even if the broker does not support `duplicate_id`.
 const INHERITED_ID: &str = "corriereInheritedId";
 
 /// The columns of an outbox row whose values come from the message.
@@ -106,6 +106,7 @@ pub(super) fn prepare(message: &mut Message) -> sqlx::Result<()> {
             "cannot send to the wildcard destination `{destination}`"
         )));
     }
+
     let schedule = Schedule::of(message).map_err(|error| sqlx::Error::Encode(error.into()))?;
     let key = row_key(message);
     if schedule.is_some() && !key.is_empty() {

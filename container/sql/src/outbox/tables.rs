@@ -1,4 +1,12 @@
 //! The outbox and inbox tables, and the statements that the background tasks run on them.
+//!
+//! [`Tables`] describes how a relay publishes a batch, and which invariants the statements must keep.
+//!
+//! # Placeholders and clocks
+//!
+//! The statements are portable SQL, which `Database::statement` translates for each database. `{serial}`, `{key}`, `{text}` and `{blob}` become column types. `{now}` becomes the database's current time, and is written `{{now}}` inside `format!`.
+//!
+//! Times are stored as milliseconds since the Unix epoch, and come from two clocks. The column `due_at` uses the application's clock, so the time to compare it with is bound as a parameter. The other times of the outbox, the relay lease and the inbox use the database's clock.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,24 +23,38 @@ use super::row::stored;
 use crate::database::columns::{duration, millis};
 use crate::database::{Database, insert_if_new};
 
+/// The tables of the outbox, the inbox, the service's shared state and the jobs.
 pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "outbox",
     versions: &[&[
-        // `due_at` is 0 unless the outbox delays the message. It is a time of the application's clock.
+        // One row for each message that has not been published yet.
+        //
+        // - `message_key` identifies the message when the application cancels it.
+        // - `message_group` is the same for all rows that must be published in order. It is empty if the row needs no order.
+        // - `due_at` is 0 unless the outbox delays the message. In that case, it is the time on the application's clock at which the message is due.
+        // - `attempts`, `retry_at` and `last_error` record the failed attempts to publish the row.
         "CREATE TABLE IF NOT EXISTS corriere_outbox (id {serial}, created_at BIGINT NOT NULL, \
          message_key {key} NOT NULL, destination {key} NOT NULL, message_group {key} NOT NULL, \
          due_at BIGINT NOT NULL DEFAULT 0, attempts BIGINT NOT NULL DEFAULT 0, retry_at BIGINT NOT NULL DEFAULT 0, \
          last_error TEXT, headers {text} NOT NULL, body {blob} NOT NULL)",
+        // Lets `DUE_ROWS` check whether a group has a row that is waiting for a retry.
         "CREATE INDEX corriere_outbox_group ON corriere_outbox (message_group, retry_at)",
+        // Finds the row of a message that is being cancelled.
         "CREATE INDEX corriere_outbox_key ON corriere_outbox (message_key)",
+        // Provides the order in which the relay reads the rows.
         "CREATE INDEX corriere_outbox_due ON corriere_outbox (due_at, id)",
+        // This table has a single row. `holder` and `expires_at` are the relay lease. `broker` and `broker_renewed_at` record which broker the outbox publishes to (see `relay::broker_record`).
         "CREATE TABLE IF NOT EXISTS corriere_outbox_lease (id BIGINT PRIMARY KEY, holder {key} NOT NULL, \
          expires_at BIGINT NOT NULL, broker {key} NOT NULL, broker_renewed_at BIGINT NOT NULL)",
+        // The deduplication keys of processed messages. The primary key rejects a duplicate.
         "CREATE TABLE IF NOT EXISTS corriere_inbox (listener {key} NOT NULL, message_key {key} NOT NULL, \
          processed_at BIGINT NOT NULL, PRIMARY KEY (listener, message_key))",
+        // Finds the keys that are older than the retention time.
         "CREATE INDEX corriere_inbox_age ON corriere_inbox (processed_at)",
+        // The state that the instances of a service share (see `database::service_store` and `database::leases`).
         "CREATE TABLE IF NOT EXISTS corriere_service (kind {key} NOT NULL, name {key} NOT NULL, version BIGINT NOT NULL, \
          content {blob} NOT NULL, expires_at BIGINT NOT NULL, PRIMARY KEY (kind, name))",
+        // The progress of each recurring job (see `jobs`).
         "CREATE TABLE IF NOT EXISTS corriere_jobs (job {key} PRIMARY KEY, claimed BIGINT NOT NULL, \
          completed BIGINT NOT NULL, failed BIGINT NOT NULL, next_run BIGINT NOT NULL DEFAULT 0)",
     ]],
@@ -40,18 +62,25 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
     oldest_compatible: 1,
 };
 
+/// The maximum number of rows that each of the two queries for a batch returns.
 const MAX_BATCH_ROWS: usize = 1_000;
+/// The total message size at which a batch is full. The last row of a batch may exceed the limit.
 const MAX_BATCH_BYTES: usize = 16 << 20;
 
-/// The SQL fragment that selects the rows that can be published now. A row that is waiting for a retry blocks
-/// only the rows in the same message group. The parameter is the application's time.
+/// The `FROM` and `WHERE` clauses that select the rows that can be published now.
 ///
-/// No retry is delayed for more than a minute, so a later time was written before the database's clock was set back.
+/// The only parameter is the application's time. Callers may append conditions with `AND`. A row is selected if all of the following are true:
+///
+/// 1. The row is not delayed, or its due time has come.
+/// 2. The row is not waiting for a retry.
+/// 3. The row has no message group, or no row of its group is waiting for a retry. A failed row therefore blocks only its own group.
+///
+/// A row counts as waiting only if its `retry_at` is within the next minute. No retry is delayed for longer, so a later `retry_at` must have been written before the database's clock was set back.
 const DUE_ROWS: &str = "FROM corriere_outbox o WHERE due_at <= ? AND retry_at NOT BETWEEN {now} + 1 AND {now} + 60000 \
     AND (message_group = '' OR NOT EXISTS (SELECT 1 FROM corriere_outbox b \
     WHERE b.message_group = o.message_group AND b.retry_at BETWEEN {now} + 1 AND {now} + 60000))";
 
-/// The backlog of an outbox.
+/// The backlog of an outbox: the messages that are still waiting to be published.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OutboxStatus {
@@ -59,21 +88,25 @@ pub struct OutboxStatus {
     pub pending: u64,
     /// The number of pending rows that the relay has failed to publish at least once.
     pub failing: u64,
-    /// The age of the oldest pending row, or zero if the outbox is empty.
+    /// The age of the oldest pending row, or zero if no row is pending.
     pub lag: Duration,
 }
 
-/// Identifies a row. The id alone does not, because a promoted replica can issue an id again.
+/// Identifies an outbox row by its id and its creation time.
+///
+/// The id alone is not enough. After a database failover, the promoted replica can give the same id to another message.
 #[derive(Clone, Copy)]
 pub(super) struct RowIdentity {
     pub(super) id: i64,
     created_at: i64,
 }
 
+/// A row that the relay has read in order to publish it.
 pub(super) struct OutboxRow {
     pub(super) identity: RowIdentity,
     /// The key of the message group. It is empty for an ungrouped message.
     pub(super) group: Vec<u8>,
+    /// The time since the row was written, according to the database's clock.
     pub(super) age: Duration,
     /// Whether the outbox has delayed the message, which is now due.
     pub(super) was_delayed: bool,
@@ -83,8 +116,9 @@ pub(super) struct OutboxRow {
 /// The result of publishing a batch. A row that is in none of the lists was not attempted.
 #[derive(Default)]
 pub(super) struct BatchResult {
+    /// The rows that the relay has finished with, and that can be deleted.
     pub(super) published: Vec<RowIdentity>,
-    /// The identity and the due time of each row that the broker cannot delay.
+    /// The rows that must wait in the outbox because the broker cannot delay them, with their due times.
     pub(super) delayed: Vec<(RowIdentity, Timestamp)>,
     /// The identity and the error text of each failed row.
     pub(super) failed: Vec<(RowIdentity, String)>,
@@ -92,6 +126,25 @@ pub(super) struct BatchResult {
     pub(super) rejections: HashMap<String, usize>,
 }
 
+/// Runs the relay's statements on the outbox and inbox tables.
+///
+/// # Publishing a batch
+///
+/// Every process that shares the database runs a relay. The relays take turns through the *relay lease*, which gives its holder the right to publish for a limited time. For each batch, a relay takes these steps:
+///
+/// 1. [`Self::has_due_rows`] checks for work without taking the lease.
+/// 2. [`Self::claim`] takes the lease and reads a batch. It neither locks nor marks the outbox rows.
+/// 3. The relay sends the messages to the broker, and collects the outcomes in a [`BatchResult`]. The lease is not renewed during this step.
+/// 4. [`Self::complete`] writes the outcomes and releases the lease. This step is needed even if the batch was empty.
+///
+/// # Invariants
+///
+/// - The relay deletes a row only after the broker has confirmed its message, or has reported that its temporary destination no longer exists. If a relay crashes before step 4, its lease expires and the rows are published again. Delivery is therefore at least once.
+/// - While a row waits for a retry, no row of its message group is claimed. Otherwise, later messages would overtake the failed message.
+/// - The retry backoff in `complete` must not exceed the 60,000 ms in [`DUE_ROWS`]. A row with a longer backoff would count as due immediately.
+/// - `complete` matches rows by both parts of their [`RowIdentity`], so that it does not delete an unpublished message after a failover.
+/// - Unless it expires, the lease is held from before the rows are read until after they are sent. The cancellation of a scheduled message relies on this (see [`Self::current_lease`]).
+/// - `claim` and `complete` must be safe to repeat, because the relay calls them again when the database connections are replaced.
 #[derive(Debug)]
 pub(super) struct Tables {
     pub(super) database: Database,
@@ -99,15 +152,17 @@ pub(super) struct Tables {
     pub(super) clock: Clock,
     /// The name under which this process holds the relay lease.
     pub(super) holder: String,
-    /// The average size of the messages in the previous batch, in bytes.
+    /// The average size of the messages in the previous batch, in bytes. It determines the [`row_limit`] of the next batch.
     pub(super) average_size: AtomicUsize,
 }
 
 impl Tables {
+    /// Returns the application's time, for comparisons with `due_at`.
     fn now(&self) -> i64 {
         column(self.clock.now())
     }
 
+    /// Returns whether any row can be published now.
     pub(super) async fn has_due_rows(&self) -> sqlx::Result<bool> {
         let select = self.database.statement(&format!("SELECT id {DUE_ROWS} ORDER BY due_at, id LIMIT 1"));
         Ok(self.database.fetch_optional(select.bind(self.now())).await?.is_some())
@@ -119,6 +174,8 @@ impl Tables {
             // On SQLite, a write would wait for the transaction of a running handler.
             return self.has_due_rows().await.map(drop);
         }
+
+        // A read-only server rejects an `UPDATE` even if it matches no row.
         self.run("UPDATE corriere_outbox_lease SET holder = holder WHERE 1 = 0").await
     }
 
@@ -127,14 +184,18 @@ impl Tables {
         self.database.execute(self.database.statement(statement)).await.map(drop)
     }
 
-    /// Acquires the relay lease and returns the next batch in insertion order, omitting rows for the `skipped`
-    /// destinations. Returns `None` if another relay holds the lease, or if the database has recorded another `broker`.
+    /// Acquires the relay lease for the duration `lease`, and returns the next batch.
+    ///
+    /// The batch starts with the delayed rows that have become due, ordered by due time. The rows without a delay follow in insertion order. Rows for the `skipped` destinations are left out.
+    ///
+    /// Returns `None` if another relay holds the lease, or if `broker` is given and the database has recorded a different broker.
     pub(super) async fn claim(
         &self,
         lease: Duration,
         broker: Option<String>,
         skipped: Vec<String>,
     ) -> sqlx::Result<Option<Vec<OutboxRow>>> {
+        // A single `UPDATE` checks and takes the lease, so only one of several competing relays succeeds. The lease is available in three cases: this relay already holds it, it has expired or been released, or its expiry is too far ahead to be valid (see `max_lease_millis`).
         let acquire = format!(
             "UPDATE corriere_outbox_lease SET holder = ?, expires_at = {{now}} + ? \
              WHERE (holder = ? OR expires_at NOT BETWEEN {{now}} AND {{now}} + ?) {}",
@@ -151,78 +212,93 @@ impl Tables {
         if self.database.execute(acquire).await? == 0 {
             return Ok(None);
         }
+
         let limit = row_limit(self.average_size.load(Ordering::Relaxed));
         let mut batch = Vec::new();
         let mut bytes = 0;
-        // Each kind of row has its own limit, so that a backlog of one cannot starve the other.
-        for kind in ["due_at > 0", "due_at = 0"] {
+        // Delayed rows and rows without a delay are read separately, each with their own row limit, so that a backlog of one kind cannot starve the other kind. The byte limit is shared.
+        for delay_condition in ["due_at > 0", "due_at = 0"] {
+            // `read_batch_row` reads these columns by position. The parameters are the application's time, followed by the skipped destinations.
             let select = format!(
                 "SELECT id, message_group, {{now}} - created_at, due_at, headers, body, created_at \
-                 {DUE_ROWS} AND {kind} {} ORDER BY due_at, id LIMIT {limit}",
+                 {DUE_ROWS} AND {delay_condition} {} ORDER BY due_at, id LIMIT {limit}",
                 "AND destination <> ? ".repeat(skipped.len())
             );
             let select = self.database.statement(&select).bind(self.now());
             let select = skipped.iter().cloned().fold(select, Query::bind);
             for row in
-                self.database.fetch_page(select, MAX_BATCH_BYTES.saturating_sub(bytes), read_row).await?
+                self.database.fetch_page(select, MAX_BATCH_BYTES.saturating_sub(bytes), read_batch_row).await?
             {
                 bytes += row.message.size();
                 batch.push(row);
             }
         }
+
         self.average_size.store(bytes / batch.len().max(1), Ordering::Relaxed);
         Ok(Some(batch))
     }
 
-    /// Deletes the published rows, postpones the delayed and the failed rows and releases the lease.
+    /// Records the result of a batch, and releases the relay lease.
+    ///
+    /// Published rows are deleted, delayed rows get their due time, and failed rows are scheduled for a retry. Rows that were not attempted stay unchanged for a later batch.
     ///
     /// Each statement commits by itself, so that a process that stalls here holds no database locks.
     pub(super) async fn complete(&self, result: &BatchResult) -> sqlx::Result<()> {
         if !result.published.is_empty() {
-            // Preparing a statement that is never repeated would push a useful one out of the cache.
+            // The statement contains the ids of this batch, so it is never used again. Caching it would push a useful prepared statement out of the cache.
             let delete = self.database.statement(&self.delete_statement(&result.published)).persistent(false);
             self.database.execute(delete).await?;
         }
+
+        // Setting `due_at` hides a row from `DUE_ROWS` until that time. When the row is claimed again, the nonzero value tells the relay that the delay is already over.
         for (row, due) in &result.delayed {
             let delay = self
                 .database
                 .statement("UPDATE corriere_outbox SET due_at = ? WHERE id = ? AND created_at = ?");
             self.database.execute(delay.bind(column(*due)).bind(row.id).bind(row.created_at)).await?;
         }
+
         for (row, error) in &result.failed {
-            // The delay grows from 1 s to about 1 min. The jitter separates a row that breaks the connection from
-            // the rows that failed only because they were in the same batch.
+            // The backoff grows from 1 s to about 1 min. It is a base of 1,000 to 1,499 ms, multiplied by 1, 2, 5, 10, 17, 26, 37, and from then on by 40.
+            //
+            // The base varies with the row's id and attempt, which provides jitter. If one row breaks the connection to the broker, other rows of its batch fail with it. The jitter gives those rows different retry times from the row that caused the failure.
+            //
+            // `attempts` is assigned last, because MySQL would use its new value in any later assignment.
             let postpone = "UPDATE corriere_outbox SET last_error = ?, \
                 retry_at = {now} + (1000 + id * (attempts + 1) * 131 % 500) \
                     * CASE WHEN attempts < 7 THEN 1 + attempts * attempts ELSE 40 END, \
                 attempts = attempts + 1 WHERE id = ? AND created_at = ?";
-            // Printable ASCII is valid in every database encoding.
+
+            // The error is reduced to printable ASCII, which is valid in every database encoding.
             let printable = |c| if (' '..='~').contains(&c) { c } else { '?' };
             let error: String = error.chars().take(1_000).map(printable).collect();
             let postpone = self.database.statement(postpone).bind(error);
             self.database.execute(postpone.bind(row.id).bind(row.created_at)).await?;
         }
+
+        // The condition on `holder` leaves the lease alone if it has expired and another relay has taken it.
         let release =
             self.database.statement("UPDATE corriere_outbox_lease SET expires_at = 0 WHERE holder = ?");
         self.database.execute(release.bind(&self.holder)).await.map(drop)
     }
 
-    /// Returns the id and the encoded message of each row that has the given key and destination. Omits a delayed row
-    /// that is due, because a relay may be delivering it.
+    /// Returns the id and the encoded message of each row that has the given key and destination.
+    ///
+    /// A delayed row that has become due (its `due_at` is between 1 and now) is left out, because a relay may be delivering it.
     pub(super) async fn find(&self, key: &str, destination: &str) -> sqlx::Result<Vec<(i64, Stored)>> {
         let select = "SELECT id, headers, body FROM corriere_outbox \
                       WHERE message_key = ? AND destination = ? AND due_at NOT BETWEEN 1 AND ?";
         let select = self.database.statement(select).bind(key).bind(destination).bind(self.now());
-        self.database.fetch_all(select).await?.iter().map(number_and_message).collect()
+        self.database.fetch_all(select).await?.iter().map(read_integer_and_message).collect()
     }
 
-    /// Returns the due time and the encoded message of each row for `destination` that is not due yet.
+    /// Returns the due time and the encoded message of up to `limit` rows for `destination` that are not due yet, earliest first.
     pub(super) async fn delayed(&self, destination: &str, limit: u32) -> sqlx::Result<Vec<(i64, Stored)>> {
         let select = "SELECT due_at, headers, body FROM corriere_outbox WHERE due_at > ? AND destination = ? \
                       ORDER BY due_at, id LIMIT ?";
         let select =
             self.database.statement(select).bind(self.now()).bind(destination).bind(i64::from(limit));
-        self.database.fetch_all(select).await?.iter().map(number_and_message).collect()
+        self.database.fetch_all(select).await?.iter().map(read_integer_and_message).collect()
     }
 
     /// Deletes a row. Returns `false` if the row no longer exists.
@@ -231,8 +307,9 @@ impl Tables {
         Ok(self.database.execute(delete.bind(id)).await? > 0)
     }
 
-    /// Returns the expiry time of the relay lease, or `None` if no relay is publishing. The time changes with each
-    /// batch.
+    /// Returns the expiry time of the relay lease, or `None` if no relay is publishing.
+    ///
+    /// The expiry time changes with each batch. A caller that has deleted a row can therefore wait for the value to change, which means that a relay that had already read the row has released or lost its lease.
     pub(super) async fn current_lease(&self) -> sqlx::Result<Option<i64>> {
         let select =
             "SELECT expires_at FROM corriere_outbox_lease WHERE expires_at BETWEEN {now} AND {now} + ?";
@@ -240,6 +317,9 @@ impl Tables {
         self.database.fetch_optional(select).await?.map(|row| row.try_get(0)).transpose()
     }
 
+    /// Builds the statement that deletes the published `rows`. The slice must not be empty.
+    ///
+    /// The statement deletes a row if both its id and its creation time occur in `rows`. These values are integers, so it is safe to write them into the SQL text.
     fn delete_statement(&self, rows: &[RowIdentity]) -> String {
         let ids: Vec<_> = rows.iter().map(|row| row.id.to_string()).collect();
         let mut times: Vec<_> = rows.iter().map(|row| row.created_at.to_string()).collect();
@@ -252,7 +332,7 @@ impl Tables {
                 ids.join(",")
             );
         }
-        // MySQL can execute an `IN` list as a table scan, which would wait for every uncommitted outbox row.
+        // MySQL can execute an `IN` list as a table scan, which would wait for every uncommitted outbox row. The ids are therefore turned into a derived table. `STRAIGHT_JOIN` makes MySQL read that table first, and `FORCE INDEX` makes it look up each id by primary key.
         format!(
             "DELETE o FROM (SELECT {} AS id) published \
              STRAIGHT_JOIN corriere_outbox o FORCE INDEX (PRIMARY) ON o.id = published.id \
@@ -261,13 +341,16 @@ impl Tables {
         )
     }
 
+    /// Measures the backlog. Rows that wait for a retry are included, but rows that are not due yet are not.
     pub(super) async fn status(&self) -> sqlx::Result<OutboxStatus> {
+        // `NULLIF` keeps the rows without a failed attempt out of the second count. The lag of a delayed row is measured from its due time, so that an intended delay does not count as lag.
         let select = "SELECT COUNT(*), COUNT(NULLIF(attempts, 0)), \
             COALESCE({now} - MIN(CASE WHEN due_at > created_at THEN due_at ELSE created_at END), 0) \
             FROM corriere_outbox WHERE due_at <= ?";
         let (pending, failing, lag): (i64, i64, i64) = FromRow::from_row(
             &self.database.fetch_one(self.database.statement(select).bind(self.now())).await?,
         )?;
+
         Ok(OutboxStatus {
             pending: pending.unsigned_abs(),
             failing: failing.unsigned_abs(),
@@ -275,16 +358,21 @@ impl Tables {
         })
     }
 
-    /// Deletes up to about 100,000 expired inbox keys, and returns whether there were any. The limit keeps the transaction short.
+    /// Deletes up to about 100,000 inbox keys that are older than `retention`, and returns whether there were any.
+    ///
+    /// The limit keeps the transaction short.
     pub(super) async fn delete_expired_keys(&self, retention: Duration) -> sqlx::Result<bool> {
+        // `DELETE` has no portable `LIMIT`. This query finds the time of the newest key among the 100,000 oldest expired keys, or 0 if no key has expired. All keys up to that time are then deleted. Keys can share a time, which is why the limit is approximate.
         let select = "SELECT COALESCE(MAX(processed_at), 0) FROM (SELECT processed_at FROM corriere_inbox \
                       WHERE processed_at < {now} - ? ORDER BY processed_at LIMIT 100000) expired";
         let select = self.database.statement(select).bind(millis(retention));
         let newest: i64 = self.database.fetch_one(select).await?.try_get(0)?;
+
         if newest > 0 {
             let delete = self.database.statement("DELETE FROM corriere_inbox WHERE processed_at <= ?");
             self.database.execute(delete.bind(newest)).await?;
         }
+
         Ok(newest > 0)
     }
 
@@ -294,6 +382,8 @@ impl Tables {
         if self.database.dialect() == Dialect::Sqlite {
             return self.run("DELETE FROM corriere_outbox WHERE 1 = 0").await;
         }
+
+        // The database checks the privileges for each statement, although `WHERE 1 = 0` matches no row.
         for statement in [
             "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, headers, body) \
              SELECT created_at, message_key, destination, message_group, headers, body FROM corriere_outbox WHERE 1 = 0",
@@ -311,18 +401,21 @@ impl Tables {
         ] {
             self.run(statement).await?;
         }
+
         Ok(())
     }
 }
 
-/// Adds the only row of `corriere_outbox_lease` if it is missing, as in a new database or a copy without rows.
+/// Inserts the single row of `corriere_outbox_lease` if it is missing.
+///
+/// The row is missing in a new database, and in a database that was copied without its data. Without the row, no relay can take the lease.
 pub(super) async fn add_lease_row(database: &Database) -> sqlx::Result<()> {
     let row = "INTO corriere_outbox_lease (id, holder, expires_at, broker, broker_renewed_at) VALUES (1, '', 0, '', 0)";
     database.execute(database.statement(&insert_if_new(database.dialect(), row))).await.map(drop)
 }
 
-/// Returns a row of a batch with the size of its message.
-fn read_row(row: &AnyRow) -> sqlx::Result<(OutboxRow, usize)> {
+/// Decodes a row that [`Tables::claim`] has selected. Also returns the size of its message in bytes.
+fn read_batch_row(row: &AnyRow) -> sqlx::Result<(OutboxRow, usize)> {
     // Key columns are binary in MySQL and text in the other databases.
     let group = row.try_get(1).map(String::into_bytes).or_else(|_| row.try_get(1))?;
     let message = stored(row, 4)?;
@@ -332,19 +425,22 @@ fn read_row(row: &AnyRow) -> sqlx::Result<(OutboxRow, usize)> {
     Ok((OutboxRow { identity, group, age: duration(row.try_get(2)?), was_delayed, message }, size))
 }
 
-fn number_and_message(row: &AnyRow) -> sqlx::Result<(i64, Stored)> {
+/// Decodes a row whose columns are an integer (an id or a due time), `headers` and `body`.
+fn read_integer_and_message(row: &AnyRow) -> sqlx::Result<(i64, Stored)> {
     Ok((row.try_get(0)?, stored(row, 1)?))
 }
 
-/// Returns the SQL `LIMIT` for selecting a batch, given the average message size in bytes. A fixed limit
-/// would make the relay repeatedly fetch large rows, only to discard those that do not fit in the batch.
+/// Returns the SQL `LIMIT` for selecting a batch, given the average message size in bytes.
+///
+/// With a fixed limit, the relay would repeatedly fetch large rows, only to discard the rows that do not fit in the batch.
 fn row_limit(average_size: usize) -> usize {
     // Rounding keeps the number of distinct prepared statements small.
     (MAX_BATCH_BYTES / average_size.max(1)).next_power_of_two().min(MAX_BATCH_ROWS)
 }
 
-/// Returns the longest time that a valid relay lease can have left. A lease with more was taken before the database's
-/// clock was set back. The margin allows for a slow statement, and for a holder with a longer `lease`.
+/// Returns the longest time that a valid relay lease can have left, in milliseconds.
+///
+/// A lease with more time left was taken before the database's clock was set back, and counts as expired. The margin of one minute allows for a slow statement, and for a holder that is configured with a longer `lease`.
 fn max_lease_millis(lease: Duration) -> i64 {
     millis(lease.saturating_add(Duration::from_secs(60)))
 }

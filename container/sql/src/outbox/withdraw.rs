@@ -44,8 +44,9 @@ impl RunningOutbox for Relay {
 }
 
 impl Relay {
-    /// Returns the session of the calling handler if its transaction holds SQLite's write lock, so that only that
-    /// transaction can delete a row. A row that may be on its way to a scheduler cannot be left to the commit.
+    /// Returns the session of the calling handler, if the handler's transaction holds SQLite's write lock.
+    ///
+    /// In that case, only the handler's transaction can delete a row, so the deletion is deferred to its commit. Returns `None` if the broker has a scheduler. The row may then already be on its way to the broker, so the deletion cannot wait for the commit.
     fn session_with_write_lock(&self) -> Option<Session> {
         let session = Session::current()?;
         let is_writer = self.database.dialect() == Dialect::Sqlite
@@ -63,8 +64,9 @@ impl Relay {
     ) -> Result<bool, Box<dyn StdError + Send + Sync>> {
         let key = columns::bounded(id.to_owned());
         let name = columns::bounded(destination.to_string());
+
         let mut is_deleted = false;
-        // Usually the row is gone. Reading first then takes no lock, which the caller's own transaction might hold.
+        // Usually the row is already gone. Reading before deleting avoids taking a lock in that case, which matters because the caller's own transaction might hold the lock.
         for (row, message) in self.tables.find(&key, &name).await? {
             if message.decode().is_some_and(|it| matches!(Schedule::of(&it), Ok(Some(_)))) {
                 if let Some(session) = self.session_with_write_lock() {
@@ -78,12 +80,14 @@ impl Relay {
                 is_deleted |= self.tables.delete(row).await?;
             }
         }
+
         // A relay in any process may have read the row already. It holds the lease until it has published the row.
         if is_deleted && let Some(lease) = self.tables.current_lease().await? {
             while self.tables.current_lease().await? == Some(lease) {
                 tokio::time::sleep(LEASE_POLL_INTERVAL).await;
             }
         }
+
         Ok(is_deleted)
     }
 }

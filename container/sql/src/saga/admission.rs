@@ -52,7 +52,7 @@ impl SagaRoute {
     }
 }
 
-/// What to do with a message. A text continues the sentence "The instance …".
+/// What to do with a message. The text in a variant completes the sentence "The instance …".
 pub(super) enum Admission {
     Call(SagaRole),
     /// The message is a copy that has arrived out of turn.
@@ -60,7 +60,7 @@ pub(super) enum Admission {
     DropCancelledTimeout,
     Ignore(&'static str),
     Reject(&'static str),
-    /// The oldest early message has the time at which it returns to be rejected.
+    /// The message must wait for its instance to start. For the oldest waiting message, the value is the time at which the message is delivered again in order to be rejected.
     WaitForStart(Option<Timestamp>),
     WaitForTurn,
 }
@@ -70,6 +70,7 @@ pub(super) fn admit(instance: &SagaInstance, route: &SagaRoute, message: &Messag
     if is_timeout && !instance.awaits_timeout(route.name, message) {
         return Admission::DropCancelledTimeout;
     }
+
     match instance.place_of(message) {
         Place::Premature => Admission::Skip,
         Place::Last if instance.is_retrying() && !is_timeout && has_waiting_caller(message) => {
@@ -97,18 +98,20 @@ fn admit_to_unstarted(instance: &SagaInstance, route: &SagaRoute, message: &Mess
     if has_waiting_caller(message) {
         return Admission::Reject("has not started");
     }
+
     let queued = instance.queued(message);
     let since = queued.map_or(instance.now(), |queued| Timestamp(queued.since));
     let deadline = since.saturating_add(EARLY_MESSAGE_LIMIT);
     if deadline <= instance.now() {
         return Admission::Reject("did not start within an hour of this message");
     }
+
     let is_oldest = queued.map(|it| &it.name) == instance.record.queued.first().map(|it| &it.name);
     let due_at = expiration(instance, message).map_or(deadline, |time| time.min(deadline));
     Admission::WaitForStart(is_oldest.then_some(due_at))
 }
 
-/// Returns when `message` expires. For the copy of a stored message, that is when its original does.
+/// Returns when `message` expires. A copy of a stored message expires at the same time as the original.
 fn expiration(instance: &SagaInstance, message: &Message) -> Option<Timestamp> {
     match instance.queued(message) {
         Some(queued) => queued.expires_at.map(Timestamp),
@@ -119,6 +122,7 @@ fn expiration(instance: &SagaInstance, message: &Message) -> Option<Timestamp> {
 fn admit_to_ended(ending: Status, route: &SagaRoute) -> Admission {
     let is_completed = ending == Status::Completed;
     let reason = if is_completed { "has completed" } else { "was aborted" };
+
     if is_completed && route.has(SagaRole::Restart) {
         Admission::Call(SagaRole::Restart)
     } else if is_completed && route.has(SagaRole::Completed) {

@@ -48,7 +48,7 @@ pub struct SagaCall {
 }
 
 impl SagaCall {
-    /// The beans that each call needs. Like an `Inbox` argument, it lists the outbox second.
+    /// The beans that each call needs. The outbox comes second, as it does for an `Inbox` argument.
     pub const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<SagaStore>(), BeanRequest::of::<Outbox>()];
 
     /// Returns the method and the instance key if the message is a timeout.
@@ -86,8 +86,9 @@ impl SagaCall {
         argument
     }
 
-    /// Locks the instance `key`, and selects a method of `route`. Continues with the state, unless that method starts
-    /// the instance or has none. Breaks with the message's outcome if no method must be called.
+    /// Locks the instance `key`, and selects a method of `route`.
+    ///
+    /// Returns `Continue` if the method must be called. The result includes the instance's state, unless the method starts the instance or takes no state. Returns `Break` with the message's outcome if there is no method to call.
     pub async fn begin<S: SagaState>(
         invocation: &mut Invocation,
         route: &'static SagaRoute,
@@ -108,6 +109,7 @@ impl SagaCall {
         let mut call = Self::lock(invocation, S::NAME, route, &canonical_key::<S>(&key)?).await?;
         // A long key has been replaced by its hash, which `Saga::key` must be able to return.
         canonical_key::<S>(call.step.instance.key())?;
+
         let instance = &mut call.step.instance;
         if let Some(queued) = instance.queued(invocation.message()) {
             // The broker sees each retry as a new message.
@@ -160,6 +162,7 @@ impl SagaCall {
                 call.commit(invocation, EventKind::Queued, "");
             }
         }
+
         invocation.set_bypass(if is_dropped { Bypass::Ignored } else { Bypass::Stored });
         Ok(None)
     }
@@ -175,6 +178,7 @@ impl SagaCall {
         UnitOfWork::check(invocation, &outbox)?;
         let (step, inbox) = store.begin(saga, route.name, key, invocation).await.map_err(begin_error)?;
         UnitOfWork::new(invocation, outbox).with_inbox(inbox).join(invocation);
+
         let context = context(invocation)?;
         let key = step.instance.key();
         context.target = Some(SagaTarget {
@@ -184,6 +188,7 @@ impl SagaCall {
             can_be_first: route.can_be_first(),
             is_rejected: false,
         });
+
         if step.instance.record.is_damaged {
             return Err(ListenerError::dead_letter(format!(
                 "instance {key:?} of saga `{saga}` had a corrupt `record` column; check its state, and retry or abort it"
@@ -192,7 +197,7 @@ impl SagaCall {
         Ok(Self { saga, route, method: route.name, is_start: false, step, span: Span::none() })
     }
 
-    /// Creates what the method for `role` is called with.
+    /// Selects the method for `role`, and creates the `Saga` argument and the state for the call.
     fn prepare<S: SagaState>(
         mut self,
         invocation: &mut Invocation,
@@ -205,6 +210,7 @@ impl SagaCall {
             // A `#[missing]` method has no instance that could be failing.
             target.is_rejected = role == SagaRole::Missing;
         }
+
         let instance = &mut self.step.instance;
         instance.consume(self.route.name, invocation.message());
         if role == SagaRole::Restart {
@@ -213,6 +219,7 @@ impl SagaCall {
         }
         let state =
             if self.is_start || role == SagaRole::Missing { None } else { Some(read_state(instance)?) };
+
         self.span = start_span(S::NAME, self.method, instance, invocation.message());
         let saga = Saga {
             key: instance.key().to_owned(),
@@ -238,6 +245,7 @@ impl SagaCall {
             let reason = "cannot take this message yet, and a forwarded message can wait only if its method has a single queue";
             return Err(self.reject(invocation, reason));
         };
+
         match self.step.instance.enqueue(self.route.name, message, &queue, due_at) {
             Ok(queued) => queued.can_be_first = self.route.can_be_first(),
             Err(error) => return Err(self.reject(invocation, &format!("cannot store this message: {error}"))),
@@ -281,6 +289,7 @@ impl SagaCall {
         if matches!(outcome, Outcome::Failed(_)) {
             return outcome;
         }
+
         let span = self.span.clone();
         match self.apply(invocation, saga, state).instrument(span).await {
             Ok(()) => outcome,
@@ -298,6 +307,7 @@ impl SagaCall {
         if let Some(state) = state {
             write_state(&mut self.step.instance, &state)?;
         }
+
         let connection = invocation.session().connection();
         for PendingSend { destination, message, settings } in saga.sends {
             let destination = destination.resolve(&*listener.resolver).map_err(ListenerError::dead_letter)?;
@@ -307,6 +317,7 @@ impl SagaCall {
             settings
                 .apply_to(&mut message, connection.factory(), &*listener.resolver)
                 .map_err(ListenerError::dead_letter)?;
+
             let span = listener.send_chain.run(&destination, &mut message)?;
             // The session collects the message for the outbox.
             let observation = SendObservation::start(span, &destination, &message);
@@ -314,9 +325,11 @@ impl SagaCall {
             observation.finish(&sent);
             sent?;
         }
+
         for (method, change) in saga.timeouts {
             self.change_timeout(invocation, method, change)?;
         }
+
         let mut kind = if self.is_start { EventKind::Started } else { EventKind::Handled };
         if saga.is_completed && self.step.instance.record.ending.is_none() {
             self.step.instance.end(Status::Completed);
@@ -338,6 +351,7 @@ impl SagaCall {
             instance.cancel_timeout(method);
             return Ok(());
         };
+
         let refuse = |reason: &str| {
             ListenerError::dead_letter(format!("cannot set timeout `{method}` of saga `{saga}`: {reason}"))
         };
@@ -347,12 +361,14 @@ impl SagaCall {
         let json = json.map_err(|error| {
             refuse(&format!("its payload cannot be stored as JSON and read back: {error}"))
         })?;
+
         let listener = listener(invocation)?;
         let queue = listener.timeout_queue(method).ok_or_else(|| refuse("its queue has an invalid name"))?;
         let mut message = timeout_message(json, invocation.message());
         let _span = listener.send_chain.run(&queue, &mut message)?;
         check_timeout(invocation, &queue, message.clone(), due_at)
             .map_err(|error| refuse(&error.to_string()))?;
+
         Ok(instance.set_timeout(method, &queue, due_at, message)?)
     }
 
@@ -367,7 +383,9 @@ impl SagaCall {
     }
 }
 
-/// Returns the key as its type displays it, so that the headers `07` and `7` reach one instance if the key is a number.
+/// Normalises a key by parsing it as the saga's key type and formatting it again.
+///
+/// For example, if the key is a number, the headers `07` and `7` reach the same instance.
 fn canonical_key<S: SagaState>(key: &str) -> Result<String, ListenerError> {
     let problem = match key.parse::<S::Key>() {
         _ if key.is_empty() => "an empty key".to_owned(),
@@ -394,7 +412,7 @@ fn target(invocation: &mut Invocation) -> Option<&mut SagaTarget> {
     invocation.participant::<SagaContext>()?.target.as_mut()
 }
 
-/// A step that is counted when it commits. Middleware can still roll it back, and call the method again.
+/// A step that updates the metrics only when it commits. Until then, middleware can still roll the step back and call the method again.
 #[derive(Debug)]
 struct CountedStep {
     step: Box<SagaStep>,
@@ -431,8 +449,9 @@ fn listener(invocation: &mut Invocation) -> Result<Arc<SagaListener>, ListenerEr
     Ok(Arc::clone(&context(invocation)?.listener))
 }
 
-/// Creates the span of a method. It belongs to the trace of the instance's start, also if the message came from another
-/// trace, to which it then has a link.
+/// Creates the tracing span for a call of a saga's method.
+///
+/// The span always belongs to the trace in which the instance started. If the message came from another trace, the span has a link to that trace.
 #[cfg_attr(not(feature = "opentelemetry"), expect(unused_variables, reason = "this build exports no traces"))]
 fn start_span(saga: &str, method: &str, instance: &mut SagaInstance, message: &Message) -> Span {
     let span = info_span!(
@@ -442,6 +461,7 @@ fn start_span(saga: &str, method: &str, instance: &mut SagaInstance, message: &M
         saga.name = saga,
         saga.key = instance.key(),
     );
+
     #[cfg(feature = "opentelemetry")]
     match &instance.record.traceparent {
         _ if span.is_disabled() => {}
@@ -454,6 +474,7 @@ fn start_span(saga: &str, method: &str, instance: &mut SagaInstance, message: &M
             }
         }
     }
+
     span
 }
 

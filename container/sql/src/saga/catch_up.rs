@@ -1,4 +1,4 @@
-//! Tracks whether a listener has processed the messages that waited for it while it could not receive.
+//! Tracks whether a listener has processed the backlog that built up while it could not receive messages.
 
 use std::time::Duration;
 
@@ -7,11 +7,12 @@ use parking_lot::Mutex;
 
 /// How often [`CatchUp::sample`] is called.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
-/// The consecutive idle samples after which the destination is taken to be empty. They last 2 s, because a listener
-/// also looks idle during a redelivery delay, which is 1 s by default.
+/// The number of consecutive idle samples after which the destination is assumed to be empty.
+///
+/// The samples span 2 s, because a listener also looks idle during a redelivery delay, which is 1 s by default.
 const IDLE_SAMPLES: u32 = 40;
 
-/// Holds `None` once the listener has caught up.
+/// A listener's progress through its backlog. The value is `None` once the listener has caught up.
 #[derive(Debug)]
 pub(super) struct CatchUp(Mutex<Option<Behind>>);
 

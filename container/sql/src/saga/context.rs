@@ -1,4 +1,4 @@
-//! What an invocation of a saga's listener knows in addition to that of another listener.
+//! The additional state that a handler call has if its listener belongs to a saga.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use corriere_templates::send_middleware::SendChain;
 use super::input::SagaInput;
 use super::store::SagaStore;
 
-/// The participant of every call of a saga's listener.
+/// The saga's state for one handler call. It joins every call of a saga's listener as a `Participant`.
 #[derive(Debug)]
 pub(super) struct SagaContext {
     pub(super) listener: Arc<SagaListener>,

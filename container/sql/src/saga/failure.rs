@@ -15,7 +15,7 @@ use super::context::{SagaContext, SagaListener, SagaTarget};
 use super::store::{Envelope, EventKind, Place, SagaInstance, SagaStore};
 use crate::inbox::{InboxError, InboxTransaction};
 
-/// A task that the method has spawned may still hold the step's transaction, and with it the lock.
+/// The timeout for recording a failure. A task that the saga's method has spawned may still hold the step's transaction, and therefore the lock on the instance.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[async_trait]
@@ -26,11 +26,12 @@ impl Participant for SagaContext {
         if custody != Custody::Broker || !step.is_postponed() {
             return custody;
         }
+
         // Messages wait in the broker while the database is down, as they do in any other outage.
         if let Some(store) = self.listener.store(invocation.beans()) {
             store.catch_up(invocation.listener()).fall_behind(self.listener.clock.steady());
         }
-        // The instance does not know about the message, so only the broker can keep the later ones behind it.
+        // The instance does not know about this message, so only the broker can keep later messages from overtaking it.
         Custody::BackPressure
     }
 }
@@ -50,6 +51,7 @@ impl FailedStep<'_> {
         let saga = self.listener.saga;
         let store = self.listener.store(self.invocation.beans());
         let (Some(store), Some(target)) = (store, self.target()) else { return Custody::Broker };
+
         let error = match tokio::time::timeout(LOCK_TIMEOUT, self.commit(&store, saga, &target)).await {
             Ok(Ok(custody)) => return custody,
             // A duplicate has succeeded since the rollback, or only the answer to the commit was lost.
@@ -57,6 +59,7 @@ impl FailedStep<'_> {
             Ok(Err(error)) => error_chain(&error),
             Err(elapsed) => elapsed.to_string(),
         };
+
         tracing::warn!(saga, key = target.key, error, "cannot record a failure in the saga's instance");
         Custody::Broker
     }
@@ -78,7 +81,8 @@ impl FailedStep<'_> {
         if self.is_postponed() {
             return None;
         }
-        // The instance waits for its own message, also if middleware or the converter has refused it.
+
+        // An instance waits for a message that it has sent to itself. The instance must therefore learn of the failure, even if middleware or the converter has refused the message.
         let Envelope { key, method, .. } = Envelope::of(self.invocation.message())?;
         let key = key.to_owned();
         let route = method.to_owned();
@@ -95,14 +99,17 @@ impl FailedStep<'_> {
         let message = self.invocation.message();
         let (mut step, inbox) = store.begin(saga, &target.route, &target.key, self.invocation).await?;
         drop(inbox);
+
         let instance = &mut step.instance;
         if instance.place_of(message) == Place::Premature {
             return Ok(Custody::Duplicate);
         }
+
         let custody = match self.listener.return_queue(message) {
             Some(queue) => self.apply(instance, target, &queue)?,
             None => Custody::Broker,
         };
+
         let kind = if target.is_rejected { EventKind::Rejected } else { EventKind::Failed };
         instance.log(&target.method, kind, self.failure.text);
         step.can_return = !custody.has_message() || instance.queued(message).is_some();
@@ -127,6 +134,7 @@ impl FailedStep<'_> {
             Disposition::Redeliver { delay } => (self.failure.kind, delay),
             _ => return self.give_up(instance, target, queue),
         };
+
         let mut attempts = Attempts::new(instance.queued(message).map_or(0, |queued| queued.failures));
         let attempt = attempts.delivery_count();
         let outcome = attempts.record_failure(kind, delay, &self.listener.policy, instance.now().0);
@@ -134,6 +142,7 @@ impl FailedStep<'_> {
             self.give_up(instance, target, queue)?;
             return Ok(Custody::Exhausted);
         };
+
         let due_at = instance.now().saturating_add(delay);
         let queued = instance.enqueue(&target.route, message, queue, Some(due_at))?;
         queued.failures = attempts.failures();
@@ -141,7 +150,9 @@ impl FailedStep<'_> {
         Ok(Custody::Stored { attempt, cause: kind, delay })
     }
 
-    /// Lets the later messages continue. Keeps a copy for an operator's retry if a method should have taken the message.
+    /// Stops retrying the message, so that the instance's later messages can continue.
+    ///
+    /// If a method should have processed the message, a copy is kept for an operator to retry.
     fn give_up(
         &self,
         instance: &mut SagaInstance,

@@ -2,7 +2,7 @@
 
 use corriere_container::listener::ListenerDef;
 
-/// What the destination of a listener is to its saga.
+/// The role that a listener's destination plays in its saga.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SagaInput {
     /// The saga's only queue, which also carries its timeouts.

@@ -50,11 +50,13 @@ impl Middleware for SagaLayer {
         if matches!(outcome, Outcome::Failed(_)) {
             return outcome;
         }
+
         if let Some(store) = listener.store(invocation.beans()) {
             let sent_at = listener.clock.moment().to_steady(invocation.message().headers().timestamp);
             store.catch_up(invocation.listener()).reach(sent_at);
         }
-        // Middleware can succeed without a step. The instance would wait for its own message forever.
+
+        // Middleware can return success without running a step. If the instance has sent this message to itself, the drop must be recorded, or the instance would wait for the message forever.
         let has_step = UnitOfWork::of(invocation).is_some_and(|work| work.has_transaction());
         if !has_step && Envelope::of(invocation.message()).is_some() {
             UnitOfWork::discard(invocation);
@@ -64,6 +66,7 @@ impl Middleware for SagaLayer {
             let failure = FailedDelivery { kind, disposition, text: "middleware dropped the message" };
             FailedStep { listener, target, invocation, failure }.record().await;
         }
+
         outcome
     }
 }

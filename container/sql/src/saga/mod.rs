@@ -1,7 +1,8 @@
 //! Sagas: listeners that share the stored state of one business process.
 //!
-//! This folder may touch the calls of a saga's listeners. It reaches the saga tables only through `store`, and sends
-//! through the outbox.
+//! An *instance* is one run of the process, and is identified by a key. A *step* is the transaction in which an instance processes one message.
+//!
+//! This module takes part in the calls of a saga's listeners. It accesses the saga tables only through `store`, and sends messages through the outbox.
 //!
 //! `#[corriere::saga]` generates one listener per destination. Each call is a [`SagaCall`], which is an inbox transaction
 //! that also locks the instance.
@@ -55,10 +56,11 @@ pub use self::store::{
 };
 pub use self::timeout::{Deadline, SagaTimeout, TimeoutArgument};
 
-/// The actions of a saga's method. They take effect together with the new state when the method
-/// succeeds, and not at all if it fails.
+/// Lets a saga's method send messages, set timeouts and complete the saga's instance.
 ///
-/// A method receives it as the argument `saga: &mut Saga<Self>`. `#[corriere::saga]` has an example.
+/// These actions do not take effect immediately. If the method succeeds, they are committed together with the new state. If the method fails, they are discarded.
+///
+/// A method receives this type as the argument `saga: &mut Saga<Self>`. See `#[corriere::saga]` for an example.
 pub struct Saga<S> {
     key: String,
     converter: Arc<dyn MessageConverter>,
@@ -82,8 +84,9 @@ enum TimeoutChange {
 }
 
 impl<S: SagaState> Saga<S> {
-    /// Returns the key of this instance, which is a `String` unless the saga has a `key_type`. A key of more than 255
-    /// bytes is replaced by its hash.
+    /// Returns the key that identifies this instance of the saga.
+    ///
+    /// The key is a `String` unless the saga sets `key_type`. A key of more than 255 bytes is replaced by its hash.
     #[must_use]
     pub fn key(&self) -> S::Key {
         self.key.parse().unwrap_or_else(|_| unreachable!("the key was parsed before the method was called"))
@@ -91,34 +94,38 @@ impl<S: SagaState> Saga<S> {
 }
 
 impl<S> Saga<S> {
-    /// Returns the time of the application's clock at the start of this step.
+    /// Returns the time at which the saga began to process the current message, according to the application's clock.
     #[must_use]
     pub fn now(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_millis(self.now.0)
     }
 
-    /// Sends `value` with the listener's converter. If the value cannot be converted or the destination is unknown,
-    /// the method's message is dead-lettered.
+    /// Sends `value` to `destination` if the saga's method succeeds.
+    ///
+    /// The listener's converter turns the value into a message. If the value cannot be converted or the destination is unknown, the message that the method is handling is dead-lettered.
     pub fn send<T: Serialize + ?Sized>(&mut self, destination: impl Carries<T>, value: &T) {
         self.to(destination).send(value);
     }
 
-    /// Starts a [send](Self::send) with the options that a template has, as in
-    /// `saga.to(REMINDERS).delay(secs(60)).send(&reminder)`.
+    /// Returns a builder for a [send](Self::send) with options.
+    ///
+    /// The builder has the same options as a template, for example `saga.to(REMINDERS).delay(secs(60)).send(&reminder)`.
     pub fn to<D: Into<DestinationRef>>(&mut self, destination: D) -> SagaSend<'_, S, D> {
         SagaSend { saga: self, destination, settings: SendSettings::default() }
     }
 
-    /// Calls a `#[timeout]` method once, after a `Duration` or at a `SystemTime`. Setting a pending timeout again
-    /// replaces it. The timeout has the properties, the correlation id and the reply destination of the current message.
+    /// Schedules one call of a `#[timeout]` method, after a `Duration` or at a `SystemTime`.
     ///
-    /// If the instance had already completed, the current message is dead-lettered.
+    /// If the same timeout is already pending, the new timeout replaces it. The timeout's message inherits the properties, the correlation id and the reply destination of the current message.
+    ///
+    /// If the instance had already completed before the current message, setting a timeout dead-letters the current message.
     pub fn timeout(&mut self, timeout: SagaTimeout<S>, when: impl Into<Deadline>) {
         self.timeout_with(timeout, when, &());
     }
 
-    /// Sets a [timeout](Self::timeout) whose method takes `payload`. The payload is stored as JSON. If it could not be
-    /// read back, the current message is dead-lettered.
+    /// Sets a [timeout](Self::timeout) whose method receives `payload`.
+    ///
+    /// The payload is stored as JSON. If that JSON cannot be deserialized again, the current message is dead-lettered.
     pub fn timeout_with<P: Serialize + DeserializeOwned>(
         &mut self,
         timeout: SagaTimeout<S, P>,
@@ -138,8 +145,12 @@ impl<S> Saga<S> {
         self.timeouts.push((timeout.method, TimeoutChange::Cancel));
     }
 
-    /// Ends this instance and cancels its timeouts. Its later messages are dead-lettered, unless their method has
-    /// `after_completion`, `restart_completed` or `ignore_late`, or there is a `#[missing]` method.
+    /// Ends this instance and cancels its timeouts.
+    ///
+    /// A later message for the instance is dead-lettered, except in these cases:
+    ///
+    /// - The method for that message has the option `after_completion`, `restart_completed` or `ignore_late`.
+    /// - There is a `#[missing]` method for that message.
     pub fn complete(&mut self) {
         self.is_completed = true;
     }
@@ -163,7 +174,9 @@ pub struct SagaSend<'a, S, D> {
 impl<S, D> SagaSend<'_, S, D> {
     send_option_methods!('static);
 
-    /// Sends `value` as [`Saga::send`] does. If an option is invalid, the method's message is dead-lettered.
+    /// Sends `value` in the same way as [`Saga::send`].
+    ///
+    /// If an option is invalid, the message that the saga's method is handling is dead-lettered.
     pub fn send<T: Serialize + ?Sized>(self, value: &T)
     where
         D: Carries<T>,

@@ -26,11 +26,11 @@ pub struct Sagas<S> {
     state: PhantomData<fn() -> S>,
 }
 
-/// An instance of a saga after its last committed step.
+/// A snapshot of a saga's instance, as of its last committed change.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct SagaSnapshot<S> {
-    /// The state. An instance that has ended keeps its last one.
+    /// The state of the instance. An instance that has ended keeps its final state.
     pub state: S,
     /// Whether a method has completed the instance.
     pub is_completed: bool,
@@ -42,13 +42,13 @@ pub struct SagaSnapshot<S> {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SagaError {
-    /// The application has none of the listeners of the saga with this name.
+    /// None of the saga's listeners is registered with the application. The value is the name of the saga.
     #[error("saga `{0}` was not started; pass its `DEFS` to `.listeners(…)`")]
     NotStarted(&'static str),
     /// The database is unavailable.
     #[error("cannot read the saga's instance")]
     Database(#[from] sqlx::Error),
-    /// The stored state is not a value of the saga's type or of one of its former types.
+    /// The stored state cannot be deserialized as the saga's type or as one of its former types.
     #[error("{0}")]
     State(String),
 }
@@ -70,8 +70,9 @@ impl<S: SagaState> Sagas<S> {
         Ok(Self { store, state: PhantomData })
     }
 
-    /// Reads the instance `key` without locking it. Returns `None` if it has not started, or has been deleted after
-    /// `inbox_retention`. Cancel safe.
+    /// Reads the instance with the given `key`, without locking it.
+    ///
+    /// Returns `None` if the instance has not started, or if it has been deleted after the data source's `inbox_retention`. This method is cancel safe.
     ///
     /// # Errors
     /// Fails if the database is unavailable, or if this program cannot read the state.
@@ -81,6 +82,7 @@ impl<S: SagaState> Sagas<S> {
             Some(instance) if instance.version > 0 => instance,
             _ => return Ok(None),
         };
+
         Ok(Some(SagaSnapshot {
             state: read_state(&instance).map_err(|error| SagaError::State(error.chain()))?,
             is_completed: instance.record.ending == Some(Status::Completed),

@@ -1,4 +1,6 @@
-//! Decides when the timeouts of a saga may fire. They must not overtake messages that have waited out an outage.
+//! Decides when the timeouts of a saga may fire.
+//!
+//! After an outage, a timeout must not overtake the messages that have been waiting in the broker.
 
 use corriere_container::application::ListenerRegistry;
 use corriere_container::beans::Bean;
@@ -10,7 +12,7 @@ use super::catch_up::SAMPLE_INTERVAL;
 use super::input::SagaInput;
 use super::store::SagaStore;
 
-/// Keeps the selection of `store` up to date, until the future is dropped.
+/// Keeps telling `store` which sagas may fire their timeouts, until the future is dropped.
 pub(crate) async fn watch_inputs(store: Bean<SagaStore>, registry: ListenerRegistry) {
     loop {
         sample_inputs(&store, &registry.all());
@@ -21,6 +23,7 @@ pub(crate) async fn watch_inputs(store: Bean<SagaStore>, registry: ListenerRegis
 
 fn sample_inputs(store: &SagaStore, containers: &[ListenerContainer]) {
     store.retain_inputs(|id| containers.iter().any(|container| container.listener().id == id));
+
     for input in containers.iter().filter(|container| can_be_overtaken(container)) {
         let status = input.status();
         let catch_up = store.catch_up(input.listener().id);
@@ -31,10 +34,11 @@ fn sample_inputs(store: &SagaStore, containers: &[ListenerContainer]) {
             .is_some_and(|hold| hold.reason == HoldReason::RateLimitReached && hold.until.is_some());
         let is_connected = (status.subscribed > 0 || is_limited) && status.connection_error.is_none();
         let is_held = status.hold.is_some_and(|hold| match hold.reason {
-            // Repeated rate limits stay a fault beyond their end, and only the saga's retries can then clear it.
+            // After repeated rate limits, the hold is still marked as a fault when the wait has ended. Only the saga's retries can clear that fault, so it must not hold them back.
             HoldReason::RateLimited => hold.until.is_some(),
             _ => hold.is_fault,
         });
+
         if status.state == ContainerState::Running && !is_held && is_connected {
             catch_up.sample(status.busy == 0 && input.is_unpaused());
         } else if status.busy == 0 {
@@ -44,7 +48,9 @@ fn sample_inputs(store: &SagaStore, containers: &[ListenerContainer]) {
     }
 }
 
-/// Lets the due timeouts fire at once. The listeners must be idle, which [`watch_inputs`] would conclude only after waiting.
+/// Lets the due timeouts fire immediately.
+///
+/// The caller must make sure that the listeners are idle. [`watch_inputs`] would wait for a while before it concludes that they are idle.
 pub(crate) fn assume_caught_up(store: &SagaStore, registry: &ListenerRegistry) {
     for input in registry.all().iter().filter(|container| can_be_overtaken(container)) {
         let catch_up = store.catch_up(input.listener().id);

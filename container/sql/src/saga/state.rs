@@ -10,9 +10,11 @@ use serde::{Deserializer, Serialize};
 
 use corriere_container::listener::{IntoListenerError, ListenerError, returned};
 
-/// The state of a saga. `#[corriere::saga]` implements this trait for a type that has `Serialize` and `Deserialize`.
+/// The stored state of a saga.
+///
+/// `#[corriere::saga]` implements this trait for you. The type must implement `Serialize` and `Deserialize`.
 pub trait SagaState: JsonState + Send + 'static {
-    /// The type of the key, from `key_type`. Default: `String`.
+    /// The type of the key that identifies an instance. It is set with `key_type`, and defaults to `String`.
     type Key: Display + FromStr;
 
     /// The name under which the instances are stored.
@@ -26,8 +28,9 @@ pub trait SagaState: JsonState + Send + 'static {
     fn read(version: u32, json: &[u8]) -> Result<Self, ListenerError>;
 }
 
-/// A type that implements `Serialize` and `Deserialize`. They are not supertraits, because the compiler would then
-/// report each missing one separately.
+/// A type that implements `Serialize` and `Deserialize`.
+///
+/// These two traits are not supertraits, because the compiler would then report a separate error for each missing trait.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be stored as the state of a saga",
     label = "add `#[derive(Serialize, Deserialize)]` to this type"
@@ -129,13 +132,15 @@ pub(super) fn write_state<S: SagaState>(instance: &mut SagaInstance, state: &S) 
     let json = state.state_to_json().map_err(|error| {
         ListenerError::dead_letter(format!("cannot store the state of saga `{}`: {error}", S::NAME))
     })?;
-    // JSON has `null` for a NaN, for example. Storing that would make every later message of the instance fail.
+
+    // Check that the JSON can be read back. A NaN, for example, is written as `null`. Storing an unreadable state would make every later message of the instance fail.
     S::read(S::VERSION, &json).map_err(|error| {
         ListenerError::dead_letter(format!(
             "cannot store the state of saga `{}`, because its JSON cannot be read back: {error}",
             S::NAME
         ))
     })?;
+
     instance.set_state(S::VERSION, variant_name::<S>(&json), json);
     Ok(())
 }

@@ -6,8 +6,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use corriere_core::Timestamp;
 
-/// The name of a `#[timeout]` method of the saga `S`, whose payload is `P`. The method `overdue` has the constant
-/// `Self::OVERDUE`.
+/// Identifies a `#[timeout]` method of the saga `S`. `P` is the type of the method's payload.
+///
+/// Each timeout method gets a constant of this type. For example, the constant for the method `overdue` is `Self::OVERDUE`.
 pub struct SagaTimeout<S, P = ()> {
     pub(super) method: &'static str,
     types: PhantomData<fn(P) -> S>,
@@ -50,13 +51,15 @@ impl<T> TimeoutArgument<false> for T {
     type Payload = ();
 }
 
-/// The time at which a timeout is due, to the millisecond. Pass a `Duration` or a `SystemTime` for it.
+/// The time at which a timeout is due, with millisecond precision.
+///
+/// You can pass a `Duration` or a `SystemTime` to the methods that take a deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Deadline {
-    /// This long after the current step.
+    /// The timeout is due this long after the saga began to process the current message.
     After(Duration),
-    /// At this time of the application's clock, or at once if it has passed.
+    /// The timeout is due at this time on the application's clock. If the time has already passed, the timeout is due immediately.
     At(SystemTime),
 }
 

@@ -1,16 +1,15 @@
-//! The leases that this process holds in a data source. [`corriere_database::lease`] has the rules.
+//! The leases that this process holds in a data source. [`corriere_database::lease`] explains how leases work.
 //!
-//! This folder may touch the lease rows of `corriere_service`, and tell `failover` that connections are dead. It knows
-//! nothing of the work that a lease guards.
+//! This module may access the lease rows of `corriere_service`, and may tell `failover` that connections are dead. It knows nothing about the work that a lease protects.
 //!
 //! A lease is a row of `corriere_service`:
 //!
 //! | Column | Content |
 //! | --- | --- |
-//! | `name` | The resource, or else the lease's id |
-//! | `content` | The lease's length in milliseconds, and its id |
-//! | `version` | The database's time of the latest renewal |
-//! | `expires_at` | Never, unless the lease has been missed |
+//! | `name` | The name of the leased resource, or the lease's id if the lease has no resource |
+//! | `content` | The lease's length in milliseconds, followed by its id |
+//! | `version` | The time of the latest renewal, according to the database's clock |
+//! | `expires_at` | A time that is never reached, unless the lease has been marked as having missed its renewal |
 
 mod renewer;
 
@@ -60,8 +59,7 @@ pub(super) struct State {
     pub(super) released: Vec<RowKey>,
     /// Whether the renewer runs even without a lease.
     is_pinned: bool,
-    /// The time until which the renewer runs even without a lease, in order to end another holder's lease that this process
-    /// waits for.
+    /// The time until which the renewer runs even if this process holds no lease. It is set when this process waits for another holder's lease, which the renewer may have to end.
     watches_until: Option<Instant>,
     has_renewer: bool,
 }
@@ -71,7 +69,7 @@ impl HeldLeases {
         self.0.lock().has_renewer
     }
 
-    /// Returns whether the renewer must keep running. If it need not, the next call of `with_renewer` starts a new renewer.
+    /// Returns whether the renewer must keep running. After a result of `false`, the next call of `with_renewer` starts a new renewer.
     pub(super) fn keeps_renewer(&self) -> bool {
         let mut state = self.0.lock();
         state.has_renewer = state.is_pinned || state.needs_rows();
@@ -80,7 +78,7 @@ impl HeldLeases {
 }
 
 impl State {
-    /// Returns whether this process has a lease, or waits for the end of one.
+    /// Returns whether this process has a lease, or is waiting for a lease to end.
     pub(super) fn needs_rows(&self) -> bool {
         !self.held.is_empty()
             || !self.released.is_empty()
@@ -108,6 +106,7 @@ impl Database {
             return;
         }
         drop(state);
+
         let this = self.clone();
         self.spawn(async move {
             if let Err(error) = run_on_own_thread(keep_renewing(this.clone())).await {
@@ -117,8 +116,9 @@ impl Database {
         });
     }
 
-    /// Begins a lease of `length`. If a `resource` is given, the lease is exclusive, and the result is `None` while the
-    /// resource has another lease.
+    /// Begins a lease that has the given `length`.
+    ///
+    /// If a `resource` is given, the lease is exclusive. The result is then `None` if the resource is already leased.
     pub(crate) async fn begin_lease(
         &self,
         resource: Option<&str>,
@@ -134,6 +134,7 @@ impl Database {
         // The guard exists before the insert, so that dropping it deletes the row if the database's answer is lost.
         let guard = Guard { database: self.clone(), id, held };
         self.watch_leases();
+
         let rows = "INTO corriere_service (kind, name, content, version, expires_at) VALUES ('lease', ?, ?, {now}, ?)";
         let insert = || {
             let RowKey { name, content } = &guard.held.key;
@@ -144,6 +145,7 @@ impl Database {
         if self.failover().repeating(insert).await? == 0 {
             return Ok(None);
         }
+
         self.with_renewer(|state| state.held.push(Arc::clone(&guard.held)));
         Ok(Some(Arc::new(guard)))
     }
@@ -201,7 +203,7 @@ impl Guard {
         *self.held.renewal.lock()
     }
 
-    /// Stops renewing the lease, and adds its row to those that the next deletion of released leases removes.
+    /// Stops renewing the lease, and schedules its row for deletion with the other released leases.
     fn give_up(&self) {
         self.held.lost.cancel();
         self.database.with_renewer(|state| {

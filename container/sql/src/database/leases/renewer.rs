@@ -1,8 +1,6 @@
 //! Renews this process's leases on a dedicated thread and connection, and ends the leases of dead instances.
 //!
-//! The renewer's rounds also show when connections have died without being closed. A time limit cannot detect that: a
-//! statement may be slow, a handler may run for hours, and a full pooler answers nobody. The data source's connections
-//! count as dead if
+//! The renewer works in periodic *rounds*, which also reveal when connections have died without being closed. A timeout alone cannot detect dead connections: a statement may be slow, a handler may run for hours, and a connection pooler that is full does not answer at all. The data source's connections count as dead if
 //!
 //! - the renewer's connection stays silent although a new one works, and a connection of the pool is dead too, or
 //! - the renewer's connection has ended, and a new one leads to another server.
@@ -49,6 +47,7 @@ pub(super) async fn keep_renewing(database: Database) {
         monitor: Mutex::new(LeaseMonitor::new(length, Instant::now())),
         next_read: Mutex::new(Instant::now()),
     };
+
     let mut session = renewer.connect().await;
     loop {
         let next_round = renewer.monitor.lock().own().sent_at + renewal_interval(length);
@@ -66,7 +65,7 @@ impl Renewer {
     async fn renew(&self, mut session: RenewerSession) -> RenewerSession {
         let asked_at = Instant::now();
         let replacement = {
-            // A late round is not abandoned, which would cost it its place in a pooler's queue.
+            // A late round keeps running, because abandoning it would lose its place in a connection pooler's queue.
             let round = pin!(self.round(&mut session.connection));
             tokio::select! {
                 biased;
@@ -74,6 +73,7 @@ impl Renewer {
                 new = self.connect_replacement(), if self.database.dialect() != Dialect::Sqlite => Ok(Some(new)),
             }
         };
+
         let former_server = std::mem::take(&mut session.server);
         let (new, was_silent) = match replacement {
             Ok(None) => return RenewerSession { server: former_server, ..session },
@@ -87,6 +87,7 @@ impl Renewer {
                 (self.connect().await, was_silent)
             }
         };
+
         let has_moved = new.server != former_server;
         if has_moved || was_silent {
             self.database.spawn(replace_connections(self.database.clone(), asked_at, has_moved));
@@ -94,8 +95,9 @@ impl Renewer {
         new
     }
 
-    /// Opens a new connection while a round is late, and returns it some time after its own first round. The late round
-    /// gets that time to finish, because the whole server may only have stalled.
+    /// Opens a replacement connection while a round is late.
+    ///
+    /// After the new connection has completed its first round, this method waits a while longer before it returns. The whole server may only have stalled, so the late round gets this time to finish.
     async fn connect_replacement(&self) -> RenewerSession {
         let patience = patience(self.database.lease_length());
         sleep(patience).await;
@@ -139,6 +141,7 @@ impl Renewer {
             Dialect::MySql => "SELECT CONCAT(@@hostname, ':', @@port)",
             Dialect::Sqlite => "SELECT 'file'",
         };
+
         let connect = async {
             let mut connection = self.database.connect().await?;
             let server = text(&connection.fetch_one(identify).await?, 0)?;
@@ -174,6 +177,7 @@ impl Renewer {
             self.monitor.lock().on_renewed(sent_at, Instant::now(), Vec::new());
             return Ok(());
         }
+
         let held = database.0.leases.0.lock().held.clone();
         let own: Vec<_> = held.iter().map(|held| held.key.clone()).collect();
         // A process that may end the leases of others must prove that it can write, even if it has nothing to renew.
@@ -183,11 +187,13 @@ impl Renewer {
             );
             database.for_leases(&renew, &own).execute(&mut *connection).await?;
         }
+
         let select = format!("SELECT name, content, version, expires_at, {{now}} {LEASE_ROWS}");
         let rows = database.statement(&select).fetch_all(&mut *connection).await?;
         // Until the read has ended, a new connection must read too. If it only pinged, a locked
         // table would look like a dead connection.
         *self.next_read.lock() = sent_at + IDLE_READ_INTERVAL;
+
         let mut others = rows.iter().map(read_row).collect::<sqlx::Result<Vec<_>>>()?;
         for lease in &held {
             if others.iter().any(|(row, _)| row.id == lease.key) {
@@ -198,6 +204,7 @@ impl Renewer {
                 database.0.leases.0.lock().held.retain(|held| held.key != lease.key);
             }
         }
+
         others.retain(|(row, _)| !own.contains(&row.id));
         let (rows, newly_missed): (Vec<_>, Vec<_>) = others.into_iter().unzip();
         self.monitor.lock().on_renewed(sent_at, Instant::now(), rows.clone());
@@ -209,10 +216,11 @@ impl Renewer {
             );
             self.change_unrenewed(connection, &mark, row).await?;
         }
+
         self.delete_ended(connection).await
     }
 
-    /// Deletes the leases that this process has released, and those of others that have lapsed.
+    /// Deletes the leases that this process has released, and the lapsed leases of other instances.
     async fn delete_ended(&self, connection: &mut AnyConnection) -> sqlx::Result<()> {
         let delete = format!("DELETE {LEASE_ROWS}");
         let state = &self.database.0.leases.0;
@@ -221,6 +229,7 @@ impl Renewer {
             self.database.for_leases(&delete, &released).execute(&mut *connection).await?;
             state.lock().released.retain(|key| !released.contains(key));
         }
+
         let lapsed = self.monitor.lock().lapsed(Instant::now());
         for row in lapsed {
             if self.change_unrenewed(connection, &delete, &row).await? {
@@ -245,8 +254,9 @@ impl Renewer {
     }
 }
 
-/// Returns the lease in `row`, and whether it is newly missed: a whole length has passed since its renewal, and no instance
-/// has marked it yet.
+/// Decodes the lease in `row`, and returns whether it is newly missed.
+///
+/// A lease is newly missed if it has not been renewed for its whole length, and no instance has marked it as missed yet.
 fn read_row(row: &AnyRow) -> sqlx::Result<(LeaseRow<RowKey>, bool)> {
     let id = RowKey { name: text(row, 0)?, content: text(row, 1)? };
     let length = duration(id.content.split(' ').next().and_then(|text| text.parse().ok()).unwrap_or(0));

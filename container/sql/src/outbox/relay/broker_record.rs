@@ -1,8 +1,8 @@
-//! Records in the database which broker its outbox feeds.
+//! Records in the database which broker its outbox publishes to.
 //!
-//! Any relay can publish any row, so two applications with different brokers would each get some of the other's messages.
-//! The name of a remote broker stays until the configuration replaces it. An embedded broker ends with its process, so its
-//! name counts only while that process renews it.
+//! Any relay can publish any row. If two applications with different brokers shared an outbox, each broker would get some of the other application's messages.
+//!
+//! The name of a remote broker stays recorded until the configuration replaces it. An embedded broker ends with its process, so its name is valid only while that process keeps renewing it.
 
 use std::error::Error as StdError;
 use std::time::Duration;
@@ -31,7 +31,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct BrokerName {
     /// The broker's addresses, separated by commas. Two names that have an address in common mean the same broker.
     pub(crate) name: String,
-    /// The recorded name that this one may replace.
+    /// The name of a previous broker, which `name` is allowed to replace in the database.
     pub(crate) previous: Option<String>,
     /// The name of the data source, for error messages.
     pub(crate) data_source: String,
@@ -41,7 +41,7 @@ pub(crate) struct BrokerName {
 pub(crate) struct BrokerRecord {
     own: BrokerName,
     database: Database,
-    /// The name that the database had at the last look.
+    /// The broker name that the database contained when it was last checked.
     recorded: Mutex<String>,
 }
 
@@ -73,6 +73,7 @@ impl BrokerRecord {
     ) -> Result<Self, Box<dyn StdError + Send + Sync>> {
         let own = BrokerName { name: columns::bounded(own.name), ..own };
         let record = Self { recorded: Mutex::new(own.name.clone()), own, database };
+
         let start = Instant::now();
         let mut first_renewal = None;
         loop {
@@ -81,6 +82,7 @@ impl BrokerRecord {
             // The recorded time is in the future if the database's clock has been set back.
             let is_gone = entry.is_vacant() || (!has_renewed && start.elapsed() > MAX_SILENCE);
             let is_free = is_gone || record.is_own(&entry.name);
+
             if is_free || record.own.previous.as_ref() == Some(&entry.name) {
                 if !is_free {
                     record.check_connection(factory, &entry.name).await?;
@@ -91,11 +93,14 @@ impl BrokerRecord {
             } else if has_renewed || !entry.is_embedded() {
                 return Err(record.conflict(&entry).into());
             }
+
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Fails unless the new broker accepts a connection, because a move stops the relays that publish to the `recorded` broker.
+    /// Checks that the new broker accepts a connection before the data source moves to it.
+    ///
+    /// The check is needed because the move stops the relays that publish to the `recorded` broker.
     async fn check_connection(&self, factory: &ConnectionFactory, recorded: &str) -> Result<(), String> {
         let factory = factory.clone().without_client_id();
         let reason = match timeout(CONNECT_TIMEOUT, factory.create_connection()).await {
@@ -106,6 +111,7 @@ impl BrokerRecord {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("timed out after {CONNECT_TIMEOUT:?}"),
         };
+
         Err(format!(
             "database `{}` stays with the broker `{recorded}`, because the new broker `{}` accepts no connection: {reason}",
             self.database.source(),
@@ -123,12 +129,12 @@ impl BrokerRecord {
         if self.is_own(&recorded) { recorded.clone() } else { self.own.name.clone() }
     }
 
-    /// Returns the broker that has replaced this application's since it started.
+    /// Returns the name of the broker that has replaced this application's broker since startup, if any.
     pub(crate) fn successor(&self) -> Option<String> {
         Some(self.recorded.lock().clone()).filter(|recorded| !self.is_own(recorded))
     }
 
-    /// Renews the name of an embedded broker, and looks whether another broker has taken over.
+    /// Renews the name of an embedded broker, and checks whether another broker has taken over.
     pub(crate) async fn refresh(&self) -> sqlx::Result<()> {
         let mut name = self.own.name.clone();
         if !(self.is_embedded() && self.replace(&name).await?) {
@@ -137,6 +143,7 @@ impl BrokerRecord {
                 name = entry.name;
             }
         }
+
         if !self.is_own(&name) && self.successor().is_none() {
             tracing::warn!(database = %self.database.source(), broker = name, "the database now feeds another broker; this relay stops publishing");
         }
@@ -144,7 +151,7 @@ impl BrokerRecord {
         Ok(())
     }
 
-    /// Lets another embedded broker follow this one at once.
+    /// Gives up the name of an embedded broker, so that another embedded broker can take over immediately.
     pub(crate) async fn release(&self) {
         if self.is_embedded() {
             let update = "UPDATE corriere_outbox_lease SET broker_renewed_at = 0 WHERE broker = ?";
@@ -169,7 +176,7 @@ impl BrokerRecord {
         Ok(Entry { name: columns::text(&row, 0)?, renewed_at: row.try_get(1)?, silence })
     }
 
-    /// Writes this application's name, unless the recorded one is no longer `recorded`.
+    /// Records the name of this application's broker, provided that the database still contains the name `recorded`. Returns whether the name was written.
     async fn replace(&self, recorded: &str) -> sqlx::Result<bool> {
         let update =
             "UPDATE corriere_outbox_lease SET broker = ?, broker_renewed_at = {now} WHERE broker = ?";
@@ -191,6 +198,7 @@ impl BrokerRecord {
             Some(_) => format!("give a separate service its own `{table}.schema`"),
             None => "give a separate service its own database".to_owned(),
         };
+
         format!(
             "database `{database}` sends its messages to the broker `{recorded}`, but this application uses `{name}`; \
              {separate}, or connect both to one broker; {replace}; if both names mean the same broker, give \

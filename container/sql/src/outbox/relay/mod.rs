@@ -1,7 +1,7 @@
 //! The outbox's background tasks, which publish pending messages, measure the publishing lag, delete old inbox keys
 //! and watch the database.
 //!
-//! This folder may touch the data source's own connections and the broker, but never an application's transaction.
+//! This module may access the data source's own connections and the broker, but never an application's transaction.
 
 pub(crate) mod broker_record;
 mod publish;
@@ -94,12 +94,14 @@ impl Relay {
     async fn publish_until_stopped(&self) {
         let mut state = PublisherState::default();
         let mut is_failing = false;
+
         self.stop.run_until_cancelled(self.route.opened.cancelled()).await;
         if !self.route.is_direct() && self.broker.as_ref().is_some_and(|broker| !broker.is_embedded()) {
             state.must_learn_capabilities = self.send_target.is_some();
             // A provider may learn its broker's size limit by connecting, and sends are checked against that limit.
             _ = self.stop.run_until_cancelled(timeout(RESPONSE_TIMEOUT, self.session(&mut state))).await;
         }
+
         let mut worked_at = Instant::now();
         while !self.stop.is_cancelled() {
             let limit = self.database.lease_length().saturating_add(RESPONSE_TIMEOUT);
@@ -112,6 +114,7 @@ impl Relay {
                 (Ok(_), true) => tracing::info!(database = %self.database.source(), "outbox relay recovered"),
                 _ => {}
             }
+
             let pause = async {
                 match result {
                     Ok(true) => worked_at = Instant::now(),
@@ -121,6 +124,7 @@ impl Relay {
             };
             self.stop.run_until_cancelled(pause).await;
         }
+
         if let Some((connection, _)) = state.broker {
             _ = connection.close().await;
         }
@@ -147,6 +151,7 @@ impl Relay {
             return Ok(false);
         };
         let Some(session) = session? else { return Ok(false) };
+
         state.suspended.retain(|(_, since)| since.elapsed() < self.database.lease_length());
         let skipped: Vec<_> = state.suspended.iter().map(|(destination, _)| destination.clone()).collect();
         let broker = self.broker.as_ref().map(BrokerRecord::expected);
@@ -154,6 +159,7 @@ impl Relay {
         let Some(rows) = self.database.failover().repeating(claim).await? else {
             return Ok(false);
         };
+
         let has_rows = !rows.is_empty();
         let result =
             publish(&session, rows, &self.route.holds, self.database.lease_length(), self.tables.clock.now())
@@ -164,6 +170,7 @@ impl Relay {
             // Closing the connection discards any sends that are still waiting in it.
             state.broker = None;
         }
+
         self.database.failover().repeating(|| self.tables.complete(&result)).await?;
         let rejecting = result.rejections.into_iter().filter(|(_, count)| *count >= REJECTIONS_TO_SUSPEND);
         state.suspended.extend(rejecting.map(|(destination, _)| (destination, Instant::now())));
@@ -188,6 +195,7 @@ impl Relay {
         {
             return Ok(session.clone());
         }
+
         // A client id is exclusive, so the relay must not compete with the application for it.
         let connection = self.route.factory.clone().without_client_id().create_connection().await?;
         let session = connection.create_session(AcknowledgeMode::Auto).await?;
@@ -195,6 +203,7 @@ impl Relay {
             target.update(&self.tables, connection.capabilities()).await?;
             state.must_learn_capabilities = false;
         }
+
         state.broker = Some((connection, session.clone()));
         Ok(session)
     }
@@ -210,6 +219,7 @@ impl Relay {
                 broker.refresh().await
             };
             let result = self.database.failover().repeating(round).await;
+
             match (&result, std::mem::replace(&mut is_failing, result.is_err())) {
                 (Err(error), false) => {
                     tracing::warn!(database = %self.database.source(), %error, "cannot write to the database");

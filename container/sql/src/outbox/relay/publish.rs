@@ -38,6 +38,7 @@ pub(crate) async fn publish(
             _ => groups.push(vec![row]),
         }
     }
+
     let batch = Batch {
         session,
         holds,
@@ -86,6 +87,7 @@ impl Batch<'_> {
     async fn publish_row(&self, row: OutboxRow) -> Result<Handled, String> {
         let mut message = row.message.decode().ok_or("the `headers` column is corrupt")?;
         take_marks(&mut message, self.session.connection().capabilities());
+
         let mut age = row.age;
         if row.was_delayed {
             age = delay::release(&mut message, age);
@@ -94,6 +96,7 @@ impl Batch<'_> {
         {
             return Ok(Handled::DelayedUntil(due));
         }
+
         let headers = message.headers();
         let destination = headers.destination.as_ref().ok_or("the row has no destination")?;
         if let Some(listener) = self.holds.listener_for(destination) {
@@ -102,6 +105,7 @@ impl Batch<'_> {
                 "listener `{listener}` cannot subscribe, and would miss this message to {destination}"
             ));
         }
+
         // An expired message is still sent, so that the broker applies its expiry policy.
         let remaining = |lifetime: Duration| lifetime.saturating_sub(age).max(Duration::from_millis(1));
         // The message already carries its delivery time, so it needs no delay.
@@ -113,6 +117,7 @@ impl Batch<'_> {
             )
             .with_timeout(self.lease / 10)
             .with_synchronous(true);
+
         let producer = Arc::clone(self.producers.lock().entry(destination.clone()).or_default());
         let send = async {
             let producer =
@@ -120,6 +125,7 @@ impl Batch<'_> {
             // Each send names its own destination, because only some of the rows for one destination may be replies to a request.
             producer.send_with(Some(destination), &message, &options).await
         };
+
         let limit = self.lease / 2;
         let error = match timeout(limit, send).await {
             Ok(Ok(_)) => return Ok(Handled::Published),
@@ -135,6 +141,7 @@ impl Batch<'_> {
                 format!("the broker did not confirm the send within {limit:?} (half of `lease`)")
             }
         };
+
         self.count_rejection(destination);
         Err(error)
     }

@@ -1,4 +1,4 @@
-//! Tells PostgreSQL's function `send` where its messages go, and what that broker cannot do.
+//! Tells the PostgreSQL function `send` which broker its messages go to, and which features that broker lacks.
 
 use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::{Capabilities, Capability, Provider};
@@ -29,8 +29,9 @@ impl SendTarget {
         if tables.database.namespace().dialect() != Dialect::Postgres {
             return Ok(None);
         }
+
         let provider = factory.provider().ok();
-        // A row for the same broker is kept, because it may hold what a connection has found out, which is more exact.
+        // An existing row for the same broker is kept. It may contain capabilities that were learned from a connection, which are more accurate.
         let upsert = format!(
             "INSERT INTO {} AS known (id, broker, queue_schema, refused_arguments, refused_characters) \
              VALUES (1, ?, NULLIF(?, ''), string_to_array(?, ','), ?) ON CONFLICT (id) DO UPDATE \
@@ -47,6 +48,7 @@ impl SendTarget {
             .bind(factory.profile().capabilities.map(refused_arguments).unwrap_or_default())
             .bind(provider.as_deref().map(refused_characters).unwrap_or_default());
         tables.database.execute(upsert).await?;
+
         if queue_schema.is_none() {
             warn_about_queued_messages(tables, broker).await?;
         }

@@ -1,6 +1,6 @@
 //! Sends messages in the caller's transaction.
 //!
-//! This folder may touch only that transaction, in which it inserts rows. It never contacts the broker.
+//! This module only inserts rows in the caller's transaction. It never contacts the broker.
 
 mod recipient;
 pub(super) mod statement;
@@ -16,15 +16,11 @@ use crate::database::{Driver, SqlConnection};
 
 /// Sends messages as part of a database transaction.
 ///
-/// The methods insert a row and do not contact the broker. If the queues are in the same PostgreSQL database, the row is the
-/// message. Otherwise the [`Outbox`](crate::Outbox) of that database publishes it after the commit, through its own
-/// connection factory. The returned id need not be the message's `JMSMessageID`. It becomes the
-/// message's [key](crate::MESSAGE_KEY), unless the sender has set one.
-/// After the commit, [`cancel_scheduled`](corriere_templates::JmsTemplate::cancel_scheduled) accepts this id for a
-/// scheduled message.
+/// A message is sent only if the transaction commits. The methods insert a row and do not contact the broker. If the queues are in the same PostgreSQL database, the row goes directly into the queue. Otherwise, the database's [`Outbox`](crate::Outbox) publishes the message after the commit, through the outbox's own connection factory.
 ///
-/// `transaction` can also be a connection. Unless that has an open transaction, the send commits at once. For many
-/// messages or another driver, use a [`SendStatement`].
+/// Each method returns an id, which may differ from the `JMSMessageID` of the delivered message. The returned id becomes the message's [deduplication key](crate::MESSAGE_KEY), unless you have set a key yourself. To cancel a scheduled message after the commit, pass the returned id to [`cancel_scheduled`](corriere_templates::JmsTemplate::cancel_scheduled).
+///
+/// You can also pass a connection as `transaction`. If the connection has no open transaction, the send commits immediately. To send many messages at once, or to use another database driver, use a [`SendStatement`].
 ///
 /// If a call fails or is cancelled, roll the transaction back.
 ///
@@ -117,6 +113,7 @@ async fn store<DB: Driver>(
 ) -> Result<MessageId, TemplateError> {
     let (id, mut message) = staged?;
     let recipient = Recipient::of(template, DB::dialect(connection));
+
     if let Some(route) = &recipient.route {
         recipient.admit(&mut message)?;
         route.insert::<DB>(connection, &message, None).await.map_err(outbox_error)?;
@@ -125,5 +122,6 @@ async fn store<DB: Driver>(
         statement.push(message)?;
         statement.run::<DB>(connection).await?;
     }
+
     Ok(id)
 }

@@ -1,4 +1,6 @@
-//! Finds the tables for a template's send. A transaction does not say which data source it belongs to.
+//! Finds the tables into which a template's message must be inserted.
+//!
+//! This lookup is needed because a transaction does not reveal which data source it belongs to.
 
 use std::sync::Arc;
 
@@ -29,6 +31,7 @@ impl Recipient {
             Route::running(dialect).into_iter().partition(|route| route.serves(factory));
         let candidates = if own.is_empty() { &others } else { &own };
         let Some(first) = candidates.first() else { return Self::without_data_source(factory, dialect) };
+
         // The data source selects the broker, so the broker is known only if all candidates have the same one.
         let has_one_broker = candidates.iter().all(|route| route.factory.is_same(&first.factory));
         let factory = has_one_broker.then(|| first.factory.clone());
@@ -42,6 +45,7 @@ impl Recipient {
                 has_only_queues: false,
             };
         }
+
         Self {
             namespace: first.namespace.clone(),
             route: own.first().cloned(),

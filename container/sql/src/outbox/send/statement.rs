@@ -32,14 +32,13 @@ const MYSQL_ROWS: &str = "SELECT {now}, id, destination, COALESCE(outbox_group, 
     headers_size INT PATH '$.headers_size', body_size INT PATH '$.body_size')) entry, \
     (SELECT CAST(? AS BINARY) AS bytes) batch";
 
-/// One SQL statement that sends messages, in order, if the transaction in which it runs commits.
+/// A single SQL statement that sends any number of messages.
 ///
-/// Use it to send many messages in one round trip, or with a driver other than `sqlx` 0.9: run [`sql`](Self::sql) with
-/// the two parameters [`text`](Self::text) and [`bytes`](Self::bytes). The content of all three is private. Run a
-/// statement again only after a rollback.
+/// The messages are sent, in order, if the transaction that runs the statement commits. Use this type to send many messages in one round trip, or to send with a database driver other than `sqlx` 0.9.
 ///
-/// The messages take the same way as those of [`SendInTransaction`](crate::SendInTransaction). The statement returns
-/// nothing, so the metrics do not count a message that PostgreSQL drops at once, such as a duplicate.
+/// With another driver, run [`sql`](Self::sql), and bind [`text`](Self::text) and [`bytes`](Self::bytes) as its two parameters. The contents of these three values are an implementation detail. With any driver, run the same statement again only after a rollback.
+///
+/// The messages are delivered in the same way as with [`SendInTransaction`](crate::SendInTransaction). However, the statement returns no result. If PostgreSQL drops a message immediately, for example as a duplicate, the metrics therefore do not count that message.
 ///
 /// ```
 /// // Needs Corriere's `postgres`, `mysql` or `sqlite` feature.
@@ -68,7 +67,9 @@ pub struct SendStatement {
 }
 
 impl SendStatement {
-    /// Starts an empty statement for the data source of `template`, which is a database of the kind `dialect`.
+    /// Creates an empty statement for the data source of `template`.
+    ///
+    /// `dialect` is the kind of database that the data source uses.
     pub fn new(template: &JmsTemplate, dialect: Dialect) -> Self {
         Self::for_recipient(Recipient::of(template, dialect))
     }
@@ -83,7 +84,9 @@ impl SendStatement {
         }
     }
 
-    /// Converts `value`, applies the options of `send` and the template's middleware, and adds the message. Returns its id.
+    /// Converts `value` to a message, adds the message to the statement, and returns the message's id.
+    ///
+    /// The options of `send` and the template's middleware are applied to the message.
     ///
     /// # Errors
     /// Fails if the value cannot be converted, if the broker would never accept the message, or if the statement would
@@ -110,28 +113,30 @@ impl SendStatement {
         self.push(message).map(|()| id)
     }
 
-    /// Returns the SQL, which has two parameters.
+    /// Returns the SQL text of the statement, which takes two parameters.
     #[must_use]
     pub fn sql(&self) -> &str {
         self.sql.as_str()
     }
 
-    /// Returns the value of the first parameter.
+    /// Returns the text to bind as the statement's first parameter.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// Returns the value of the second parameter.
+    /// Returns the bytes to bind as the statement's second parameter.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Runs the statement with `sqlx`. If this fails or is cancelled, roll the transaction back.
+    /// Runs the statement on a `sqlx` transaction or connection.
+    ///
+    /// If the call fails or is cancelled, roll the transaction back.
     ///
     /// # Errors
-    /// Fails if the database rejects the statement. MySQL and MariaDB limit it to their `max_allowed_packet`.
+    /// Fails if the database rejects the statement. MySQL and MariaDB limit the size of the statement to their `max_allowed_packet` setting.
     pub async fn execute<C: SqlConnection>(&self, connection: &mut C) -> Result<(), TemplateError> {
         self.run::<C::Driver>(connection.as_connection()).await
     }
@@ -144,6 +149,7 @@ impl SendStatement {
                 "the statement is for {expected:?}, but the connection is to {found:?}"
             )));
         }
+
         DB::execute(connection, self.sql.clone(), &[&self.text], Some(&self.bytes))
             .await
             .map(drop)
@@ -160,6 +166,7 @@ impl SendStatement {
                 "the statement would exceed {MAX_STATEMENT_BYTES} bytes; use several"
             )));
         }
+
         let mut entry = Entry {
             destination,
             id: key,
@@ -174,6 +181,7 @@ impl SendStatement {
             DatabaseQueues::describe(&message, &mut entry).map_err(corriere_core::JmsError::from)?;
             self.destinations.extend(message.headers().destination.clone());
         }
+
         let entry = serde_json::to_string(&entry).map_err(outbox_error)?;
         let separator = if self.bytes.is_empty() { "" } else { "," };
         self.text.pop();

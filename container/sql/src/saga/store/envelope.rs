@@ -9,9 +9,9 @@ use crate::outbox::keys;
 
 const INSTANCE_KEY: &str = "corriereSagaKey";
 const METHOD: &str = "corriereSagaMethod";
-/// The id of one setting of a timeout.
+/// The property that identifies a timeout. A timeout gets a new id each time it is set.
 pub(super) const TIMEOUT_ID: &str = "corriereSagaTimeout";
-/// The destination of the original of a copy.
+/// The property in which a copy records the destination of the original message.
 const SOURCE: &str = "corriereSagaSource";
 
 /// The recipient of a message that an instance has sent to itself.
@@ -40,6 +40,7 @@ pub(super) fn address(message: &mut Message, key: &str, method: &str) {
     let reply_id = reply_correlation_id(message);
     message.headers_mut().correlation_id = reply_id.map(Into::into);
     dead_letter::remove_send_instructions(message);
+
     let properties = message.properties_mut_unchecked();
     // The copy is not the scheduled message that these ids name.
     for property in [JOB_ID, ORIGINAL_JOB_ID] {
@@ -52,7 +53,7 @@ pub(super) fn address(message: &mut Message, key: &str, method: &str) {
     }
 }
 
-/// Removes the envelope from a message that a method forwards, which another saga would mistake for its own.
+/// Removes the envelope from a message that a method forwards. Another saga would otherwise mistake the message for one that it has sent to itself.
 pub(super) fn strip(message: &mut Message) {
     for property in [INSTANCE_KEY, METHOD, TIMEOUT_ID, SOURCE] {
         message.properties_mut_unchecked().remove(property);
@@ -69,6 +70,7 @@ pub(crate) fn timeout_message(json: String, cause: &Message) -> Message {
             message.properties_mut_unchecked().set_unchecked(name, value.clone());
         }
     }
+
     let headers = message.headers_mut();
     headers.correlation_id = reply_correlation_id(cause).map(Into::into);
     headers.reply_to.clone_from(&cause.headers().reply_to);
@@ -92,7 +94,7 @@ pub(super) fn deduplication_key(message: &Message) -> Option<String> {
     identity::at(message, &source(message))
 }
 
-/// Returns the destination from which `message` first reached its method. A copy can return through another.
+/// Returns the destination from which `message` first reached its method. A copy of the message can arrive through a different destination.
 fn source(message: &Message) -> String {
     match message.properties().get(SOURCE).and_then(Value::as_str) {
         Some(source) => source.to_owned(),

@@ -16,9 +16,9 @@ use crate::database::{Driver, columns};
 use crate::outbox::keys::{self};
 use crate::outbox::{Route, row};
 
-/// The number of messages that one instance can queue. Each step reads and writes their list.
+/// The maximum number of messages that one instance can queue. The number is limited because each step reads and writes the list of queued messages.
 pub const MAX_QUEUED_MESSAGES: usize = 10_000;
-/// The number of failed messages that an instance keeps for a retry. The others are only in the dead-letter queue.
+/// The maximum number of failed messages that an instance keeps for a retry. Further failed messages are only in the dead-letter queue.
 const MAX_FAILED_MESSAGES: usize = 100;
 const MAX_DETAIL_CHARS: usize = 500;
 const NEVER: Timestamp = Timestamp(u64::MAX);
@@ -99,6 +99,7 @@ impl SagaInstance {
         );
         let select = sqlx::query(namespace.sql(&select)).bind(saga).bind(&key);
         let Some(row) = select.fetch_optional(&mut *connection).await? else { return Ok(None) };
+
         let mut instance = Self {
             saga: saga.to_owned(),
             key,
@@ -110,6 +111,7 @@ impl SagaInstance {
             record: SagaRecord::default(),
             changes: Vec::new(),
         };
+
         let record = serde_json::from_slice::<SagaRecord>(&blob(&row, 4)?);
         match record {
             Ok(record) => instance.record = record,
@@ -118,11 +120,13 @@ impl SagaInstance {
                 Box::pin(instance.rebuild_record(connection, namespace)).await?;
             }
         }
+
         Ok(Some(instance))
     }
 
-    /// Rebuilds an unreadable record from the status and the held messages. The history is lost, and so is the ending of
-    /// an instance that was failing, so an operator decides whether the instance continues.
+    /// Rebuilds an unreadable record from the status and the held messages.
+    ///
+    /// The history is lost. If the instance was failing, it is also no longer known whether the instance had ended. An operator must therefore decide whether the instance continues.
     async fn rebuild_record(
         &mut self,
         connection: &mut AnyConnection,
@@ -132,6 +136,7 @@ impl SagaInstance {
                       WHERE saga = ? AND instance_key = ? ORDER BY name";
         let select = sqlx::query(namespace.sql(select)).bind(&self.saga).bind(&self.key);
         let rows = select.fetch_all(connection).await?;
+
         for row in rows {
             let name = text(&row, 0)?;
             let due_at = row.try_get::<i64, _>(1)?.unsigned_abs();
@@ -145,6 +150,7 @@ impl SagaInstance {
                 self.record.failed.push(name);
             }
         }
+
         self.record.ending = [Status::Completed, Status::Aborted]
             .into_iter()
             .find(|ending| ending.name() == self.stored_status);
@@ -152,8 +158,9 @@ impl SagaInstance {
         Ok(())
     }
 
-    /// Locks an instance. Inserts its row if there is none, so that a start and an early message also wait for each
-    /// other.
+    /// Locks an instance, and inserts its row if the row does not exist yet.
+    ///
+    /// The new row makes the start message and a message that arrives before the start wait for each other too.
     pub(super) async fn lock(
         connection: &mut AnyConnection,
         namespace: &Namespace,
@@ -164,6 +171,7 @@ impl SagaInstance {
         if let Some(instance) = Self::read(connection, namespace, saga, key, now, true).await? {
             return Ok(instance);
         }
+
         let on_conflict = match namespace.dialect() {
             // `INSERT IGNORE` takes a shared lock, and two transactions that upgrade it deadlock.
             Dialect::MySql => "ON DUPLICATE KEY UPDATE version = version",
@@ -179,6 +187,7 @@ impl SagaInstance {
         let insert = sqlx::query(namespace.sql(&insert));
         let insert = insert.bind(saga).bind(columns::bounded(key.to_owned()));
         insert.bind(b"null".to_vec()).bind(b"{}".to_vec()).execute(&mut *connection).await?;
+
         Self::read(connection, namespace, saga, key, now, true).await?.ok_or(sqlx::Error::RowNotFound)
     }
 
@@ -187,8 +196,9 @@ impl SagaInstance {
         self.send_next();
         let has_sent = self.changes.iter().any(|change| matches!(change, Change::Send(_)));
         let saved = Saved { has_sent, first_due: self.changes.iter().filter_map(Change::due_at).min() };
-        // The row was inserted only to be locked, or nothing waits for the start any longer.
+        // The instance's row is not needed if it was inserted only to be locked, or if no message waits for the start any longer.
         let is_vacant = self.status() == Status::Waiting && self.record.queued.is_empty() && !has_sent;
+
         let namespace = &route.namespace;
         let status = self.status().name();
         let saga = self.saga.as_str();
@@ -213,11 +223,13 @@ impl SagaInstance {
                 }
             }
         }
+
         if is_vacant {
             let delete = "DELETE FROM corriere_saga WHERE saga = ? AND instance_key = ?";
             Any::execute(connection, namespace.sql(delete), &[saga, key], None).await?;
             return Ok(saved);
         }
+
         // Assigning an indexed column costs an index update even if the value stays the same.
         let new_status = if status == self.stored_status {
             String::new()
@@ -232,6 +244,7 @@ impl SagaInstance {
         let update = sqlx::query(namespace.sql(&update)).bind(i64::from(self.version)).bind(self.state);
         let update = update.bind(columns::bounded(self.state_name)).bind(record).bind(saga).bind(key);
         update.execute(connection).await?;
+
         Ok(saved)
     }
 
@@ -300,7 +313,7 @@ impl SagaInstance {
         self.changes.extend(timeouts.chain(self.record.failed.drain(..)).map(Change::Delete));
     }
 
-    /// Makes `queue` receive `message` as the timeout of `method` at `due_at`, instead of any earlier one.
+    /// Sets the timeout of `method`, so that `message` is sent to `queue` at `due_at`. Replaces any earlier timeout of that method.
     ///
     /// # Errors
     /// Fails if the message cannot be encoded.
@@ -332,7 +345,7 @@ impl SagaInstance {
         self.record.timeouts.get(method).is_some_and(|(_, id)| timeout_id(message) == Some(id))
     }
 
-    /// Returns the queued message that is applied next. Before the start, early messages let the start pass.
+    /// Returns the queued message that is processed next. Until the instance has started, messages that must wait for the start are skipped.
     fn next_queued(&self) -> Option<&Queued> {
         let is_unstarted = self.version == 0 && self.record.ending.is_none();
         self.record.queued.iter().find(|queued| !is_unstarted || queued.can_be_first)
@@ -376,6 +389,7 @@ impl SagaInstance {
             Some(position) => position,
             None => self.append(method, message, queue)?,
         };
+
         let queued = &mut self.record.queued[position];
         if let Some(due_at) = due_at {
             self.changes.push(Change::Reschedule(queued.name.clone(), due_at));
@@ -391,11 +405,13 @@ impl SagaInstance {
             let reason = format!("{MAX_QUEUED_MESSAGES} messages are already waiting");
             return Err(sqlx::Error::InvalidArgument(reason));
         }
+
         let last = self.record.queued.last().and_then(|last| last.name.split(' ').nth(1)?.parse().ok());
         let number = last.map_or(0, |last: u64| last.saturating_add(1));
         // The inbox records the original's key with this transaction, so the copies need a new one.
         let name = format!("{QUEUED_PREFIX}{number:012} {}", ConnectionId::unique());
         self.hold(name.clone(), NEVER, method, queue, message.clone(), &name)?;
+
         // The copy itself must not expire, because the instance would wait for it forever.
         let expires_at = message.headers().expiration.map(|time| time.0);
         self.record.queued.push(Queued { name, since: self.now.0, expires_at, ..Queued::default() });
@@ -417,8 +433,9 @@ impl SagaInstance {
         }
     }
 
-    /// Sends a copy of the next queued message, unless that has been arranged. Every change ends with this call, so a
-    /// queue never stands still. Before the start, the oldest early message returns to be given its deadline.
+    /// Sends a copy of the next queued message, unless a copy has already been sent or scheduled.
+    ///
+    /// Every change to an instance ends with this call, so the instance's queue never stalls. Before the instance has started, the oldest early message is delivered again so that it gets its deadline.
     fn send_next(&mut self) {
         let Some(next) = self.next_queued().or(self.record.queued.first()) else {
             self.record.scheduled = None;
@@ -438,8 +455,9 @@ impl SagaInstance {
         self.record.scheduled = None;
     }
 
-    /// Keeps a copy of a dead letter, which an operator can send to `queue`, and lets the later messages continue. The
-    /// copy has the key of the dead letter, so only one of them is ever processed.
+    /// Keeps a copy of a dead letter, and lets the instance's later messages continue.
+    ///
+    /// An operator can send the copy to `queue`. The copy has the same deduplication key as the dead letter, so only one of the two is ever processed.
     ///
     /// # Errors
     /// Fails if the message's headers are too large for the outbox.
@@ -455,7 +473,7 @@ impl SagaInstance {
         Ok(())
     }
 
-    /// Sending a timeout again once it has arrived would bypass the redelivery policy.
+    /// Stops resending a timeout whose message has arrived. Further copies would bypass the redelivery policy.
     fn stop_resending_timeout(&mut self, method: &str, message: &Message) {
         if self.awaits_timeout(method, message) {
             self.changes.push(Change::Reschedule(timeout_row(method), NEVER));
@@ -471,7 +489,7 @@ impl SagaInstance {
         self.changes.extend(self.record.failed.extract_if(.., |failed| *failed == name).map(Change::Delete));
     }
 
-    /// Sends the messages that the instance could not process again.
+    /// Resends the messages that the instance could not process.
     pub(super) fn retry(&mut self) {
         self.record.is_damaged = false;
         self.stop_waiting();
@@ -493,6 +511,7 @@ impl SagaInstance {
         let id = MessageId::new(ConnectionId::unique().as_str().into(), 1);
         let options = SendOptions::default().with_priority(message.headers().priority);
         set_send_headers(&mut message, queue, &id, &options, self.now);
+
         let group = keys::group_key(&message, Some(&self.sender()));
         row::set_key(&mut message, message_key)?;
         let message = Stored::of(&message);

@@ -1,14 +1,17 @@
 //! Stores the instances of sagas.
 //!
-//! This folder may touch the saga tables, lock inbox keys and write to the outbox. It never calls a saga's method.
+//! This module may access the saga tables, lock inbox keys and write to the outbox. It never calls a saga's method.
 //!
 //! `corriere_saga` has one row per instance. Whoever changes an instance locks that row first, so concurrent messages
 //! wait for each other instead of failing.
 //!
-//! `corriere_saga_held` has the messages that an instance will receive later: its timeouts, its queue of early and
-//! failed messages and those behind them, and copies of its dead letters. A copy of such a message is sent, so it
-//! reaches its listener through the broker like any other message. Only the next message of the queue is ever sent.
-//! Timeouts and queued messages keep their rows until a step has processed them.
+//! `corriere_saga_held` contains the *held* messages, which an instance will receive later:
+//!
+//! - The instance's timeouts.
+//! - The instance's queue, which consists of messages that arrived before the start, failed messages, and the messages that wait behind them.
+//! - Copies of the instance's dead letters.
+//!
+//! To deliver a held message, the store sends a copy, which reaches its listener through the broker like any other message. From the instance's queue, only the next message is ever sent. Timeouts and queued messages keep their rows until a step has processed them.
 
 mod envelope;
 mod instance;
@@ -43,9 +46,9 @@ use super::catch_up::CatchUp;
 use crate::outbox::{Outbox, OutboxOptions};
 
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
-/// Keeps the polling from spinning while a manual clock stands just before a due time.
+/// The minimum pause between polls. It prevents a busy loop while a manual clock is stopped just before a due time.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
-/// How soon due messages are tried again if another transaction had their rows.
+/// How soon due messages are tried again if another transaction had locked their rows.
 const LOCKED_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The saga instances in one database. Any number of processes can share the database.
@@ -93,6 +96,7 @@ impl SagaStore {
     ) -> Result<Self, SqlError> {
         let database = outbox.database().clone();
         database.migrate(&SCHEMA).await?;
+
         let tables = Tables { pool, namespace: database.namespace().clone(), database };
         let failing = Mutex::new(sagas.iter().map(|&saga| (saga, 0)).collect());
         let poll_interval = options.resting_poll_interval;
@@ -108,6 +112,7 @@ impl SagaStore {
             turns: Mutex::default(),
             counts: tokio::sync::Mutex::default(),
         });
+
         let background = Arc::clone(&shared);
         let task = tokio::spawn(async move {
             tokio::join!(background.poll(), background.maintain(options.inbox_retention));
@@ -126,7 +131,7 @@ impl SagaStore {
         self.shared.failing.lock().clone()
     }
 
-    /// Returns the progress of the input `listener`. An unknown one has not caught up.
+    /// Returns how far `listener` has caught up with its backlog. An unknown listener counts as not having caught up.
     pub(super) fn catch_up(&self, listener: &'static str) -> Arc<CatchUp> {
         let new = || Arc::new(CatchUp::new(self.shared.clock.steady()));
         Arc::clone(self.shared.inputs.lock().entry(listener).or_insert_with(new))
@@ -137,8 +142,9 @@ impl SagaStore {
         self.shared.inputs.lock().retain(|listener, _| is_registered(listener));
     }
 
-    /// Selects the sagas whose due messages are sent. At first there are none, because a timeout must not overtake the
-    /// messages that have waited in the broker. `select` runs under a lock, so an older selection never replaces a newer one.
+    /// Selects the sagas whose due messages are sent.
+    ///
+    /// Initially no saga is selected, because a timeout must not overtake the messages that have waited in the broker. `select` runs under a lock, so an older selection never replaces a newer selection.
     pub fn set_ready(&self, select: impl FnOnce() -> Vec<&'static str>) {
         let mut ready = self.shared.ready.lock();
         let selected = select();
@@ -189,6 +195,7 @@ impl SagaStoreInner {
                 tracing::warn!(database = %self.tables.database.source(), %error, "cannot fire saga timeouts; retrying");
             }
             is_failing = result.is_err();
+
             let pause = match result {
                 Ok(Due::Released(1..)) => continue,
                 Ok(Due::Released(0)) => LOCKED_INTERVAL,
@@ -214,12 +221,14 @@ impl SagaStoreInner {
         let mut sagas = self.failing.lock().clone();
         let names: Vec<_> = sagas.iter().map(|(saga, _)| *saga).collect();
         let all_statistics = self.tables.statistics(&names, retention).await?;
+
         for ((saga, failing), statistics) in sagas.iter_mut().zip(all_statistics) {
             *failing = statistics.failing;
             for status in statistics.expired {
                 self.tables.purge(saga, status, retention).await?;
             }
         }
+
         *self.failing.lock() = sagas;
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! What an operator can see of the instances, and do to them.
+//! Lets an operator inspect, retry and abort the instances of a saga.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,8 +11,9 @@ use super::{EventKind, SagaInstance, SagaStore, Status};
 use crate::database::columns::{millis, text};
 
 const MAX_LISTED_INSTANCES: usize = 500;
-/// Counting by state reads each row, which takes seconds for a million. An index on the state would slow every step
-/// down, so the counts of a status with this many instances are reused instead.
+/// The counts for a status are cached if the status has at least this many instances.
+///
+/// Counting by state reads every row, which takes seconds for a million rows. An index on the state would avoid that cost, but would slow down every step.
 const MIN_CACHED_INSTANCES: u64 = 10_000;
 const COUNT_LIFETIME: Duration = Duration::from_secs(60);
 
@@ -28,7 +29,7 @@ pub struct InstanceCount {
     pub state: String,
     /// The number of instances.
     pub instances: u64,
-    /// The longest time for which one of them has had the status.
+    /// The longest time for which any of these instances has had the status.
     pub oldest: Duration,
 }
 
@@ -52,6 +53,7 @@ impl SagaStore {
         let mut cache = self.shared.counts.lock().await;
         let now = self.shared.clock.steady();
         cache.retain(|_, (expires_at, _)| expires_at.0 > now.0);
+
         let mut all = Vec::new();
         for status in [Status::Aborted, Status::Completed, Status::Failing, Status::Running, Status::Waiting]
         {
@@ -60,12 +62,14 @@ impl SagaStore {
                 all.extend_from_slice(counts);
                 continue;
             }
+
             let counts = self.count_by_state(saga, status).await?;
             if counts.iter().map(|count| count.instances).sum::<u64>() >= MIN_CACHED_INSTANCES {
                 cache.insert(id, (self.shared.clock.steady().saturating_add(COUNT_LIFETIME), counts.clone()));
             }
             all.extend(counts);
         }
+
         Ok(all)
     }
 
@@ -75,6 +79,7 @@ impl SagaStore {
                       WHERE status = ? AND saga = ? GROUP BY status, state_name ORDER BY state_name";
         let select = sqlx::query(tables.namespace.sql(select)).bind(status.name()).bind(saga);
         let rows = select.fetch_all(&tables.pool).await?;
+
         let count = |row: &AnyRow| {
             let instances = row.try_get::<i64, _>(2)?.unsigned_abs();
             Ok(InstanceCount { status: text(row, 0)?, state: text(row, 1)?, instances, oldest: age(row, 3)? })
@@ -82,7 +87,7 @@ impl SagaStore {
         rows.iter().map(count).collect()
     }
 
-    /// Lists the 500 instances of `saga` that have had `status` for the longest time, and at least for `min_age`.
+    /// Lists up to 500 instances of `saga` that have had `status` for at least `min_age`. The instances that have had the status longest come first.
     ///
     /// # Errors
     /// Fails if the database is unavailable.
@@ -105,6 +110,7 @@ impl SagaStore {
         if let Some(state) = state {
             select = select.bind(state);
         }
+
         let summary = |row: &AnyRow| {
             Ok(InstanceSummary { key: text(row, 0)?, state: text(row, 1)?, age: age(row, 2)? })
         };
@@ -180,6 +186,7 @@ impl SagaStore {
         if !change(&mut instance) {
             return Ok(false);
         }
+
         let saved = instance.save(&mut transaction, self.shared.outbox.route()).await?;
         transaction.commit().await?;
         self.shared.announce(saved);

@@ -1,5 +1,6 @@
-//! What the store keeps about an instance besides the application's state. It is one JSON column, so that a step
-//! writes one row.
+//! The data that the store keeps about an instance in addition to the application's state.
+//!
+//! The data is stored in a single JSON column, so that a step writes only one row.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,7 +13,7 @@ const MAX_HISTORY_EVENTS: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Status {
-    /// Messages have arrived for the instance, but not its start.
+    /// Messages have arrived for the instance, but the message that starts it has not.
     Waiting,
     /// The instance has started and has not ended.
     Running,
@@ -131,7 +132,7 @@ pub struct SagaRecord {
     pub timeouts: BTreeMap<String, (u64, String)>,
     /// The messages that wait for the start, for another attempt or for an earlier message, oldest first.
     pub queued: Vec<Queued>,
-    /// The name of the queued message that has been sent to the broker, or that has a time at which it will be.
+    /// The name of the queued message that has been sent to the broker, or that is scheduled to be sent.
     pub scheduled: Option<String>,
     /// The row names of the held copies of failed messages.
     pub failed: Vec<String>,

@@ -30,7 +30,7 @@ pub struct SagaStep {
     lock: KeyLock,
     /// The locked instance.
     pub(crate) instance: SagaInstance,
-    /// Whether the message can return with the same key, and must not be skipped as a duplicate then.
+    /// Whether the message can be delivered again with the same key. If so, the inbox must not skip it as a duplicate.
     pub(crate) can_return: bool,
 }
 
@@ -56,12 +56,14 @@ impl SagaStore {
             vec![columns::bounded(message_key)],
             invocation.deliveries(),
         )?;
+
         let turn = BlockedTime::exclude(self.wait_for_turn(saga, key)).await;
         let mut transaction = lock.begin(outbox, &tables.pool, BEGIN, invocation).await?;
         let locking =
             SagaInstance::lock(&mut transaction, &tables.namespace, saga, key, self.shared.clock.now());
         let mut instance = BlockedTime::exclude(in_time(locking)).await?;
         instance.forget_failed(method, message);
+
         let transaction = Arc::new(Mutex::new(transaction));
         let inbox = Inbox(Arc::clone(&transaction).lock_owned().await);
         let step = SagaStep {
@@ -75,8 +77,9 @@ impl SagaStore {
         Ok((step, inbox))
     }
 
-    /// Waits until no other step of this process uses the instance. Waiting for the row's lock instead would take a
-    /// connection per message, so one busy instance could leave none for the others.
+    /// Waits until no other step of this process uses the instance.
+    ///
+    /// Waiting for the row's lock instead would occupy one connection per message. A single busy instance could then leave no connection for the other instances.
     async fn wait_for_turn(&self, saga: &str, key: &str) -> OwnedMutexGuard<()> {
         let id = (saga.to_owned(), columns::bounded(key.to_owned()));
         let turn = {
@@ -108,14 +111,17 @@ impl InboxTransaction for SagaStep {
             if can_return {
                 lock.forget::<Any>(&mut transaction).await?;
             }
+
             let route = store.outbox.route();
             for message in sends {
                 let mut message = Arc::unwrap_or_clone(message);
                 envelope::strip(&mut message);
                 route.send::<Any>(&mut transaction, message, Some(&instance.sender())).await?;
             }
+
             let saved = in_time(instance.save(&mut transaction, route)).await?;
             lock.commit(transaction).await?;
+
             drop(turn);
             store.announce(saved);
             Ok(())

@@ -42,12 +42,12 @@ const MAX_PURGED_ROWS: usize = 100_000;
 /// The statuses whose instances are deleted after the retention time.
 const PURGED_STATUSES: [Status; 3] = [Status::Waiting, Status::Completed, Status::Aborted];
 
-/// The result of a look at the held messages.
+/// The result of checking the held messages for due messages.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Due {
-    /// This many were sent. Another transaction may have the rows of other due messages.
+    /// The number of messages that were sent. Other due messages may have been skipped, because another transaction had locked their rows.
     Released(usize),
-    /// None is due before this time.
+    /// No message is due before this time.
     NotBefore(Timestamp),
 }
 
@@ -93,6 +93,7 @@ impl Tables {
         if sagas.is_empty() {
             return Ok(Due::NotBefore(look_ahead_until));
         }
+
         // With a plain `IN`, the database could choose the primary key, and read every timeout that is not due.
         let select = format!(
             "SELECT saga, instance_key, name, due_at FROM corriere_saga_held \
@@ -104,6 +105,7 @@ impl Tables {
         for &saga in sagas {
             select = select.bind(saga);
         }
+
         let mut due = Vec::new();
         let mut next = look_ahead_until;
         for row in self.database.fetch_all(select).await? {
@@ -117,6 +119,7 @@ impl Tables {
         if due.is_empty() {
             return Ok(Due::NotBefore(next));
         }
+
         // This transaction never waits for a row, so it cannot deadlock with a step or with another process.
         let lock = if self.namespace.dialect() == Dialect::Sqlite { "" } else { "FOR UPDATE SKIP LOCKED" };
         let lock = format!("SELECT due_at FROM {HELD_ROW} {lock}");
@@ -132,13 +135,15 @@ impl Tables {
             if due_at.is_none_or(|due_at| due_at > column(now)) {
                 continue;
             }
+
             let held = [saga.as_str(), key.as_str(), name.as_str()];
-            // The step that processes the message deletes the row. All copies have one key, so it is processed once.
+            // The step that processes the message deletes the row. All copies have the same deduplication key, so the message is processed only once.
             send_copy(&mut transaction, route, held).await?;
             let interval = resend_interval(&mut transaction, &self.namespace, held, now).await?;
             reschedule(&mut transaction, &self.namespace, held, now.saturating_add(interval)).await?;
             released += 1;
         }
+
         transaction.commit().await?;
         Ok(Due::Released(released))
     }
@@ -156,6 +161,7 @@ impl Tables {
         for status in PURGED_STATUSES {
             columns.push(format!("(SELECT COALESCE({{now}} - MIN(status_since), 0) {})", rows(status)));
         }
+
         let select = format!("SELECT {}", vec![columns.join(", "); sagas.len()].join(", "));
         let mut select = sqlx::query(self.namespace.sql(&select));
         for &saga in sagas {
@@ -164,6 +170,7 @@ impl Tables {
             }
         }
         let row = self.database.fetch_one(select).await?;
+
         let mut all_statistics = Vec::new();
         for first in (0..row.len()).step_by(columns.len()) {
             let mut expired = Vec::new();
@@ -175,6 +182,7 @@ impl Tables {
             all_statistics
                 .push(SagaStatistics { failing: row.try_get::<i64, _>(first)?.unsigned_abs(), expired });
         }
+
         Ok(all_statistics)
     }
 
@@ -190,6 +198,7 @@ impl Tables {
         if newest == 0 {
             return Ok(());
         }
+
         // A waiting instance must outlive its held messages, which its start has to release.
         let delete = "DELETE FROM corriere_saga WHERE status = ? AND saga = ? AND status_since <= ? AND NOT EXISTS \
             (SELECT 1 FROM corriere_saga_held h WHERE h.saga = corriere_saga.saga \
@@ -201,8 +210,9 @@ impl Tables {
     }
 }
 
-/// Returns the time until a held message is sent again, which is as long as it has been overdue. At a fixed
-/// interval, its copies would flood the outbox while the broker is down, or the queue while the listener is stopped.
+/// Returns how long to wait before a held message is sent again.
+///
+/// The backoff equals the time for which the message has been overdue, within fixed bounds. With a constant interval, copies would flood the outbox while the broker is down, or flood the queue while the listener is stopped.
 async fn resend_interval(
     connection: &mut AnyConnection,
     namespace: &Namespace,
@@ -215,6 +225,7 @@ async fn resend_interval(
     // A corrupt record must not hold up the timeouts of other instances.
     let json = row.and_then(|row| blob(&row, 0).ok()).unwrap_or_default();
     let record = serde_json::from_slice::<SagaRecord>(&json).unwrap_or_default();
+
     let due_at = match name.strip_prefix(TIMEOUT_PREFIX) {
         Some(method) => record.timeouts.get(method).map(|(due_at, _)| *due_at),
         None => record.queued.iter().find(|queued| queued.name == name).map(|queued| queued.since),
@@ -241,6 +252,7 @@ pub(super) async fn send_copy(
             return queues.send::<Any>(connection, &message).await;
         }
     }
+
     let copy = format!(
         "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, headers, body) \
          SELECT {{now}}, name, destination, message_group, headers, body FROM {HELD_ROW}"
