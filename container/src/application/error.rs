@@ -18,8 +18,9 @@ use crate::listener_container::ContainerError;
 use crate::middleware::{HandlerPanic, HandlerTimeout};
 use crate::service::ServiceError;
 
-/// The top-level error type for application code. Corriere's more specific error types convert into `Error`
-/// with `?`.
+/// The top-level error type for application code.
+///
+/// Corriere's more specific error types convert into `Error` with `?`.
 ///
 /// The `Debug` output is the human-readable message, because Rust prints the `Debug` form when `main` returns
 /// an error.
@@ -35,7 +36,7 @@ pub enum Error {
     /// A listener container operation failed.
     #[error(transparent)]
     Container(#[from] ContainerError),
-    /// The service or its messages could not be shown or controlled.
+    /// An operation that inspects or controls the service or its messages failed.
     #[error(transparent)]
     Operation(#[from] ServiceError),
     /// The outbox, a saga or a schema in a data source could not be read.
@@ -62,7 +63,7 @@ pub enum Error {
     /// A listener concurrency setting cannot be parsed.
     #[error(transparent)]
     Concurrency(#[from] ConcurrencyError),
-    /// A handler has stopped early because of a shutdown. Returning this from the handler costs no attempt.
+    /// A handler stopped early because of a shutdown. If the handler returns this error, the delivery does not count towards the message's redelivery limit.
     #[error(transparent)]
     ShuttingDown(#[from] ShuttingDown),
     /// A handler has panicked.
@@ -161,6 +162,7 @@ impl fmt::Debug for Error {
             previous = text;
             cause = error.source();
         }
+
         Ok(())
     }
 }

@@ -54,6 +54,7 @@ pub(super) fn choose<'a, T>(
         last = Some(candidate);
         count += 1;
     }
+
     match last {
         None => Choice::None,
         Some(only) if count == 1 => Choice::One(only),

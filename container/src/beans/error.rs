@@ -22,7 +22,7 @@ pub enum BeanError {
         type_name: &'static str,
         /// The available beans, as `name: type`.
         known: Vec<String>,
-        /// The configuration file that the application did not find, and that may define the bean.
+        /// The path of the configuration file, if the application did not find that file. The missing file may be the reason why the bean is undefined.
         missing_file: Option<Box<Path>>,
     },
     /// Several beans have the requested type.
@@ -53,10 +53,10 @@ pub enum BeanError {
         nearest: Option<String>,
         /// The available beans, as `name: type`.
         known: Vec<String>,
-        /// The configuration file that the application did not find, and that may define the bean.
+        /// The path of the configuration file, if the application did not find that file. The missing file may be the reason why the bean is undefined.
         missing_file: Option<Box<Path>>,
     },
-    /// The bean was not created, because this process only sends and only listeners take the bean.
+    /// The bean was not created, because only listeners use it and `application.send_only` is set.
     #[error(
         "bean `{name}` was not created, because only listeners take it and `application.send_only` is set; to use it \
          here too, take it as an argument of a bean that no listener takes"
@@ -136,7 +136,7 @@ pub enum BeanBuildError {
 }
 
 impl BeanError {
-    /// Adds to an error about a missing bean that the configuration file at `path` does not exist.
+    /// If this error is about a missing bean, adds a note that the configuration file at `path` does not exist.
     pub(crate) fn with_missing_file(mut self, path: Option<&Path>) -> Self {
         if let Self::NoSuchType { missing_file, .. } | Self::NoSuchName { missing_file, .. } = &mut self {
             *missing_file = path.map(Box::from);

@@ -75,6 +75,7 @@ pub(crate) fn wire(nodes: &[Node], dependents: &[Dependent]) -> Result<Wiring, V
         .iter()
         .map(|dependent| resolver.find_all(&dependent.owner, &dependent.dependencies))
         .collect();
+
     let Resolver { missing, mut errors, .. } = resolver;
     let paths = Paths { nodes, dependents, dependencies: &dependencies, used: &used };
     errors.extend(missing.into_iter().map(|(owner, dependency)| {
@@ -94,6 +95,7 @@ pub(crate) fn wire(nodes: &[Node], dependents: &[Dependent]) -> Result<Wiring, V
             nodes.iter().flat_map(|node| &node.provided_types).map(|it| (it.type_name)()).find(wraps);
         WiringError::Missing { path, type_name, bean_types, wrapped }
     }));
+
     let mut order = Vec::with_capacity(nodes.len());
     errors.extend(sort(nodes, &dependencies, &mut order));
     let dependencies = dependencies.into_iter().map(|found| found.into_iter().flatten().collect()).collect();
@@ -145,11 +147,13 @@ impl<'a> Resolver<'a> {
         if let Some(name) = &dependency.name {
             return self.named(owner, dependency, name);
         }
+
         let candidates = self.by_type.get(&(dependency.request.type_id)()).map_or(&[][..], Vec::as_slice);
         // Duplicate names have already been reported. Do not also report them as ambiguous.
         let mut candidates: Vec<_> = candidates.iter().filter_map(|index| self.entry(*index)).collect();
         candidates.sort_by_key(|(_, index)| *index);
         candidates.dedup_by_key(|(name, _)| *name);
+
         match choose(dependency.injection_point.argument(), candidates.into_iter()) {
             Choice::One(index) => Some(index),
             Choice::None => {
@@ -184,6 +188,7 @@ impl<'a> Resolver<'a> {
             });
             return None;
         };
+
         if !node.is_type_guessed && !node.provided_types.contains(&dependency.request) {
             self.errors.push(WiringError::TypeMismatch {
                 owner: owner.clone(),
@@ -194,6 +199,7 @@ impl<'a> Resolver<'a> {
             });
             return None;
         }
+
         Some(index)
     }
 
@@ -217,6 +223,7 @@ impl Paths<'_> {
         let mut path = vec![WiringStep { owner: owner.clone(), injection_point }];
         let mut last = self.nodes.iter().position(|node| node.owner == *owner);
         let mut seen = Vec::new();
+
         while let Some(index) = last {
             seen.push(index);
             let dependent = dependents_of(
@@ -231,6 +238,7 @@ impl Paths<'_> {
                 );
                 break;
             }
+
             let dependents_of =
                 dependents_of(self.nodes.iter().map(|node| &node.dependencies), self.dependencies, index);
             let next = dependents_of.filter(|(node, _)| !seen.contains(node)).last();
@@ -239,6 +247,7 @@ impl Paths<'_> {
                 next.and_then(|(node, dependency)| Some(step(&self.nodes.get(node)?.owner, dependency))),
             );
         }
+
         path.reverse();
         path
     }
@@ -278,6 +287,7 @@ fn sort(nodes: &[Node], dependencies: &[Vec<Option<usize>>], order: &mut Vec<usi
     let mut cycles = Vec::new();
     let mut visits = vec![Visit::Unseen; nodes.len()];
     let mut stack: Vec<(usize, usize)> = Vec::new();
+
     for root in 0..nodes.len() {
         if visits.get(root) == Some(&Visit::Unseen) {
             stack.push((root, 0));
@@ -286,6 +296,7 @@ fn sort(nodes: &[Node], dependencies: &[Vec<Option<usize>>], order: &mut Vec<usi
             let node = *node;
             let target = dependencies.get(node).and_then(|dependencies| dependencies.get(*next)).copied();
             *next += 1;
+
             let state = target.flatten().and_then(|target| visits.get(target).copied());
             match (target, state) {
                 (Some(Some(target)), Some(Visit::Unseen)) => {
@@ -307,6 +318,7 @@ fn sort(nodes: &[Node], dependencies: &[Vec<Option<usize>>], order: &mut Vec<usi
             }
         }
     }
+
     cycles
 }
 

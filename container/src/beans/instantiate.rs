@@ -39,18 +39,21 @@ pub(crate) async fn instantiate(
     // Store registry indices rather than handles, so that the registry controls the drop order.
     let mut positions: Vec<Option<usize>> = vec![None; definitions.len()];
     let mut beans = Beans::new();
+
     for index in &wiring.order {
         let Some(BeanDefinition { name, location, source }) =
             definitions.get_mut(*index).and_then(Option::take)
         else {
             continue;
         };
+
         let dependency_indices = wiring.dependencies.get(*index).map_or(&[][..], Vec::as_slice);
         let dependencies: Option<Vec<_>> = dependency_indices
             .iter()
             .map(|dependencies| beans.at((*positions.get(*dependencies)?)?))
             .collect();
         let Some(dependencies) = dependencies else { continue };
+
         let bean = match source {
             Source::Instance(bean) => Ok(bean),
             Source::Constructor(constructor) => {
@@ -66,6 +69,7 @@ pub(crate) async fn instantiate(
             Err(source) => problems.push(ConfigError::bean(location, source.into())),
         }
     }
+
     match problems.into_result(()) {
         Ok(()) => Ok(beans),
         Err(error) => {

@@ -44,8 +44,9 @@ pub use wiring_error::{BeanOwner, InjectionPoint, WiringError, WiringStep};
 
 pub use settings::BeanSettings;
 
-/// A handle to a *bean*: a value that the application shares, such as a database pool or a mailer. It dereferences to
-/// the value, and clones refer to the same instance.
+/// A handle to a *bean*: a value that the application shares, such as a database pool or a mailer.
+///
+/// The handle dereferences to the value. All clones of a handle refer to the same value.
 ///
 /// A `Bean<T>` argument of a listener or bean constructor is resolved by type at startup. If several beans
 /// have that type, the bean with the same name as the argument is used. Put `#[bean("name")]` on the argument

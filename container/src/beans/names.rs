@@ -14,6 +14,7 @@ pub(crate) fn default_bean_name(type_name: &str) -> String {
 fn snake_case(name: &str) -> String {
     let letters: Vec<char> = name.chars().collect();
     let mut output = String::with_capacity(name.len() + 4);
+
     for (index, letter) in letters.iter().enumerate() {
         let before = index.checked_sub(1).and_then(|before| letters.get(before));
         let begins_word = letter.is_uppercase()
@@ -22,11 +23,13 @@ fn snake_case(name: &str) -> String {
                 let ends_capitals = before.is_uppercase() && after.is_some_and(|after| after.is_lowercase());
                 before.is_lowercase() || before.is_numeric() || ends_capitals
             });
+
         if begins_word {
             output.push('_');
         }
         output.extend(letter.to_lowercase());
     }
+
     output
 }
 

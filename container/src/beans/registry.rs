@@ -56,6 +56,7 @@ impl Beans {
                 type_name: existing.bean.type_name(),
             });
         }
+
         self.push(name, Arc::new(BeanInstance::new(bean)));
         Ok(())
     }
@@ -124,6 +125,7 @@ impl Beans {
             let Some(closer) = bean.closer() else { continue };
             let left = deadline.saturating_duration_since(Instant::now()).max(MIN_CLOSE_TIMEOUT);
             let type_name = bean.type_name();
+
             match timeout(left, closer.close()).await {
                 Ok(Ok(Ok(()))) => tracing::debug!(bean = %name, type_name, "bean closed"),
                 Ok(Ok(Err(error))) => {
@@ -203,6 +205,7 @@ pub impl Beans {
             let provides = |bean: &BeanInstance| {
                 bean.provided_types().any(|provided| provided == *request).then_some(())
             };
+
             match argument.bean {
                 Some(name) => {
                     let entry = self.existing(name)?;
@@ -211,6 +214,7 @@ pub impl Beans {
                 None => self.select(argument.name, type_name, provides)?,
             }
         }
+
         Ok(())
     }
 }

@@ -31,9 +31,9 @@ impl BeanSettings {
         }
     }
 
-    /// Deserializes the settings into `C`. A key that is not a field of its struct is rejected, unless the struct has a
-    /// `#[serde(flatten)]` field. String values, such as those from environment variables, are
-    /// converted to numbers and booleans as needed. A `Duration` is written with a unit, such as `"20s"`.
+    /// Deserializes the settings into `C`.
+    ///
+    /// A key that matches no field of the target struct is rejected, unless the struct has a `#[serde(flatten)]` field. Strings, such as the values of environment variables, are converted to numbers and booleans as needed. A `Duration` is written with a unit, such as `"20s"`.
     ///
     /// # Errors
     /// Fails if a setting is invalid, missing or unknown. The error names the key but omits the value, which
@@ -44,6 +44,7 @@ impl BeanSettings {
             Ok(parsed) => return Ok(parsed),
             Err(error) => BeanBuildError::from(error),
         };
+
         Err(match error {
             BeanBuildError::MissingSetting { path, field, reason } => {
                 let nearest = nearest(field, self.0.keys_in(&path));

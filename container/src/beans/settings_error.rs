@@ -60,6 +60,7 @@ impl fmt::Display for SettingsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path: Vec<_> = self.path.iter().rev().map(String::as_str).collect();
         let key = (!path.is_empty()).then(|| format!("`{}`", path.join(".")));
+
         match (&self.cause, key) {
             (Reason::Value { found, expected }, Some(key)) => {
                 write!(f, "{key} is {found}; expected {expected}")
@@ -90,6 +91,7 @@ impl From<SettingsError> for BeanBuildError {
     fn from(error: SettingsError) -> Self {
         let reason = error.to_string();
         let mut path: Vec<_> = error.path.into_iter().rev().collect();
+
         match error.cause {
             Reason::Unknown(field, _) => {
                 path.push(field);

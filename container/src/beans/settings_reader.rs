@@ -61,6 +61,7 @@ fn number(value: &Value, expected: &dyn Expected) -> Result<Number, SettingsErro
         }
         _ => None,
     };
+
     found.ok_or_else(|| SettingsError::invalid_type(unexpected(value), expected))
 }
 
@@ -205,6 +206,7 @@ impl<'de> Deserializer<'de> for SettingsReader {
         if let Some(key) = unread {
             return Err(SettingsError::unknown_field(key, fields));
         }
+
         // Serde reads `std::time::Duration` as this struct.
         let is_duration = name == "Duration" && fields == ["secs", "nanos"];
         if let ValueKind::Table(_) = self.0.kind {
@@ -214,6 +216,7 @@ impl<'de> Deserializer<'de> for SettingsReader {
         if !is_duration {
             return self.deserialize_any(visitor);
         }
+
         self.read(|value| {
             let Some(duration) = parse_duration(&value.to_string()) else {
                 let expected = "a duration with a unit, such as \"20s\"";
@@ -237,9 +240,9 @@ impl<'de> Deserializer<'de> for SettingsReader {
     }
 }
 
-/// Rejects the keys that configure where the queues are, if they appear among a bean's settings. Other unknown keys cannot be
-/// detected in a map, and serde reads a tagged enum or a struct with a flattened field like a map. These keys count as mistakes
-/// even there, because the service would otherwise run without the configured queues.
+/// Rejects the keys that configure where the queues are, if they appear among a bean's settings.
+///
+/// Unknown keys normally cannot be detected in a map. The same is true of a tagged enum and of a struct with a flattened field, because serde reads both like a map. However, ignoring a misplaced queue location would let the service run without the configured queues. These keys are therefore rejected even in a map.
 fn reject_queue_location_keys(table: &Map<String, Value>) -> Result<(), SettingsError> {
     let has = |value: &Value, key| as_table(value).is_some_and(|table| table.contains_key(key));
     let locates_queues = |(name, value): &(&String, &Value)| match name.as_str() {
@@ -249,6 +252,7 @@ fn reject_queue_location_keys(table: &Map<String, Value>) -> Result<(), Settings
         }
         _ => false,
     };
+
     match table.iter().find(locates_queues) {
         Some((name, _)) => Err(SettingsError::unknown_field(name, &[])),
         None => Ok(()),

@@ -111,6 +111,7 @@ impl WiringError {
             }
             Self::DuplicateName { owners, .. } => owners.iter().filter_map(BeanOwner::location).collect(),
         };
+
         locations.into_iter().map(|location| location.excerpt().to_string()).collect()
     }
 }
@@ -245,6 +246,7 @@ fn remedy(type_name: &str, bean_types: &[&str], wrapped: Option<&str>) -> String
     if let Some(wrapped) = wrapped {
         return format!("there is a bean of type `{wrapped}`, so take `Bean<{wrapped}>`");
     }
+
     let is = |request: BeanRequest| (request.type_name)() == type_name;
     if ["corriere_sql::", "corriere_database::", "sqlx_core::pool::"]
         .iter()
@@ -261,6 +263,7 @@ fn remedy(type_name: &str, bean_types: &[&str], wrapped: Option<&str>) -> String
     if is(BeanRequest::of::<dyn MessageConverter>()) {
         return "add `[message_converters.NAME]` with its `type`".to_owned();
     }
+
     if bean_types.is_empty() {
         return "register one with `.bean(value)`, or add `#[corriere::bean(type = \"…\")]` to its constructor"
             .to_owned();

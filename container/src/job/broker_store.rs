@@ -1,7 +1,6 @@
 //! Keeps a job's progress in the embedded broker.
 //!
-//! Only this process runs the job, so only `claimed` must be stored. It is the one message in the queue
-//! `corriere.progress.QUEUE`.
+//! Only this process runs the job, so only `Progress::claimed` has to be stored. The value is kept as the only message in the queue `corriere.progress.QUEUE`.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -86,19 +85,22 @@ impl BrokerStore {
         Ok(message.as_ref().and_then(time_of))
     }
 
-    /// Replaces the stored time, and sends it to `also_to` in the same transaction.
+    /// Replaces the stored time with `claimed`. If `also_to` is given, also sends the time to that queue in the same transaction.
     async fn write(&self, claimed: Timestamp, also_to: Option<&Destination>) -> Result<()> {
         let (session, state_queue) = self.open().await?;
-        // A run waits for this call, so it must not wait for room that only a run would free.
+
+        // A run of the job waits for this call. The sends must therefore not wait for space in the broker, which only a run would free.
         let message = message_for(claimed);
         let options = SendOptions::default().with_timeout(Duration::ZERO);
         if let Some(queue) = also_to {
             session.send(queue, &message, &options).await?;
         }
         session.send(&state_queue, &message, &options).await?;
-        // Receiving comes last, so that a full broker does not cost the old message a delivery attempt.
+
+        // Receive the old message last. Otherwise a send that fails on a full broker would use up one of the old message's delivery attempts.
         let consumer = session.create_consumer(&state_queue).await?;
         while consumer.receive_no_wait().await?.is_some() {}
+
         session.commit().await?;
         Ok(session.connection().close().await?)
     }
@@ -129,6 +131,7 @@ impl JobStore for BrokerStore {
         if stored.is_none() {
             self.write(now, None).await?;
         }
+
         let mut progress = self.progress.lock();
         progress.claimed = *stored.get_or_insert(now);
         Ok(Progress { is_running: self.runs.available_permits() == 0, ..*progress })

@@ -1,8 +1,10 @@
 //! Recurring jobs.
 //!
-//! A job is a listener whose messages the application sends itself. No schedule is stored. Each process computes the
-//! occurrences from its own declaration, and *claims* one by advancing the job's progress in the transaction that sends
-//! the message. The process that receives the message holds the job's *lease* while it runs the handler.
+//! A job is a listener whose messages the application sends itself. Each time at which the job is due is called an *occurrence*.
+//!
+//! The schedule is not stored. Instead, each process computes the occurrences from its own declaration of the job. A process *claims* an occurrence by advancing the job's progress and sending the message in one transaction.
+//!
+//! The process that receives the message holds the job's *lease* while it runs the handler. The lease is a lock that keeps runs from overlapping. A successful run *covers* the occurrences whose work it has done.
 
 mod broker_store;
 mod occurrence;
@@ -52,11 +54,11 @@ pub struct Job {
     status: Mutex<JobStatus>,
     /// The time of the next run that this process has most recently written to the job's store.
     announced: Mutex<Option<Timestamp>>,
-    /// The occurrences that the handler has postponed in this process, each with the steady time at which it comes back.
+    /// The occurrences that the handler has postponed in this process. Each value is the steady time at which the occurrence is redelivered.
     postponed: Mutex<BTreeMap<Timestamp, Timestamp>>,
 }
 
-/// What this process last saw of a job.
+/// The state of a job, as this process last saw it.
 #[derive(Clone, Debug, Default)]
 pub struct JobStatus {
     /// The latest occurrence that a successful run has covered.
@@ -65,7 +67,7 @@ pub struct JobStatus {
     pub next_run: Option<Timestamp>,
     /// Whether a run has failed, and no successful run has covered its occurrence since.
     pub is_failing: bool,
-    /// Whether a run in any process holds the lease. Runs that may overlap take none.
+    /// Whether a run in any process holds the job's lease. If runs may overlap, they do not take the lease.
     pub is_running: bool,
     /// The reason why occurrences cannot be claimed.
     pub problem: Option<String>,
@@ -89,13 +91,13 @@ impl Job {
         }
     }
 
-    /// Returns the status, which can be 5 s old.
+    /// Returns the job's status, which can be 5 s out of date.
     #[must_use]
     pub fn status(&self) -> JobStatus {
         self.status.lock().clone()
     }
 
-    /// Reads the progress of all processes into the status. Cancel safe.
+    /// Updates the status from the progress that all processes share. This method is cancel safe.
     ///
     /// # Errors
     /// Fails if the job's store is unavailable.
@@ -109,7 +111,7 @@ impl Job {
         self.settings.recurrence.to_string()
     }
 
-    /// Claims the occurrences while `is_active` returns `true`, until the future is dropped.
+    /// Claims occurrences as they become due, until the future is dropped. Nothing is claimed while `is_active` returns `false`.
     pub(crate) async fn schedule(self: Arc<Self>, is_active: impl Fn() -> bool) {
         loop {
             let next = if is_active() { self.tick().await } else { None };
@@ -138,7 +140,7 @@ impl Job {
         Ok(next_run)
     }
 
-    /// Claims the due occurrences. Returns the time of the next, or `None` if a due one must wait.
+    /// Claims the occurrences that are due. Returns the time of the next occurrence, or `None` if a due occurrence cannot be claimed yet.
     pub(crate) async fn tick(&self) -> Option<Timestamp> {
         match self.claim_due().await {
             Ok(next) => {
@@ -163,6 +165,7 @@ impl Job {
             self.store.reset(progress.claimed, now).await?;
             return Ok(None);
         }
+
         while let Some(occurrence) = self.next_claim(progress.claimed, now) {
             if progress.is_running && !self.settings.allow_overlap {
                 return Ok(None);
@@ -170,10 +173,11 @@ impl Job {
             self.store.claim(progress.claimed, occurrence).await?;
             progress = self.load().await?;
         }
+
         self.announce(progress).await.map(Some)
     }
 
-    /// Returns the occurrence to claim after `claimed`, if one is due. It stands for any that it passes over.
+    /// Returns the next occurrence to claim after `claimed`, if any is due. If earlier occurrences are skipped, the returned occurrence replaces them.
     fn next_claim(&self, claimed: Timestamp, now: Timestamp) -> Option<Timestamp> {
         let first = self.settings.recurrence.after(claimed)?;
         if self.settings.allow_overlap && first <= now && now.since(first) <= MAX_LATENESS {

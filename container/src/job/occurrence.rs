@@ -8,7 +8,7 @@ use crate::listener::{FromDelivery, Invocation, ListenerError};
 /// The name of the property that holds the time of an occurrence, in milliseconds since 1970.
 const TIME: &str = "corriereOccurrence";
 
-/// The argument that tells a `#[corriere::scheduled]` function which occurrence it handles.
+/// An argument that tells a `#[corriere::scheduled]` function which scheduled time it is running for.
 ///
 /// ```standalone_crate
 /// use corriere::prelude::*;
@@ -21,10 +21,11 @@ const TIME: &str = "corriereOccurrence";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Occurrence {
-    /// The time at which the run was due, which stays the same when it is retried. If someone has started the run by
-    /// sending a message, this is the time of that send.
+    /// The time at which the run was due.
     ///
-    /// Bind `time.as_millis()` in SQL, or convert the time with `SystemTime::from`.
+    /// The time stays the same when the run is retried. If someone started the run by sending a message, this field is the time at which that message was sent.
+    ///
+    /// To use the time in an SQL query, bind `time.as_millis()`. You can also convert the time with `SystemTime::from`.
     pub time: Timestamp,
 }
 

@@ -11,7 +11,7 @@ use jiff::tz::TimeZone;
 /// The times at which a job is due.
 #[derive(Clone, Debug)]
 pub(crate) enum Recurrence {
-    /// Each multiple of the period since 1970, on which all processes agree.
+    /// The job is due at every multiple of the period since the Unix epoch, so all processes compute the same times.
     Every(Duration),
     Cron(Box<Cron>, TimeZone),
 }
@@ -25,11 +25,12 @@ pub(crate) fn time_zone(name: &str) -> Result<TimeZone, jiff::Error> {
     }
 }
 
-/// Rewrites the last field, the day of the week, where the parser would read it differently from Spring.
+/// Rewrites the day-of-week field of a cron expression, so that the parser interprets this last field as Spring does.
 fn with_spring_weekdays(expression: &str) -> String {
     let Some((others, weekdays)) = expression.trim().rsplit_once(char::is_whitespace) else {
         return expression.to_owned();
     };
+
     let rewrite = |entry: &str| {
         if let Some(step) = entry.strip_prefix("*/") {
             // Spring's week starts on Monday.
@@ -40,20 +41,23 @@ fn with_spring_weekdays(expression: &str) -> String {
             entry.to_owned()
         }
     };
+
     format!("{others} {}", weekdays.split(',').map(rewrite).collect::<Vec<_>>().join(","))
 }
 
 impl Recurrence {
-    /// Parses an expression as Spring does. It must match some time after `now`.
+    /// Parses a cron expression as Spring does. Fails if the expression matches no time after `now`.
     pub(crate) fn cron(expression: &str, zone: TimeZone, now: Timestamp) -> Result<Self, String> {
         if !expression.is_ascii() {
             return Err("it is not ASCII".to_owned());
         }
+
         // Spring accepts `0/5` for `*/5`.
         let parser =
             CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).sloppy_ranges(true);
         let parser = parser.dom_and_dow(true).build();
         let cron = parser.parse(&with_spring_weekdays(expression)).map_err(|error| error.to_string())?;
+
         let recurrence = Self::Cron(Box::new(cron), zone);
         match recurrence.after(now) {
             Some(_) => Ok(recurrence),
@@ -79,7 +83,8 @@ impl Recurrence {
     /// Returns the last occurrence that is later than `since`, but not later than `now`.
     pub(super) fn latest(&self, since: Timestamp, now: Timestamp) -> Option<Timestamp> {
         let mut latest = self.after(since).filter(|first| *first <= now)?;
-        // A binary search, because an outage can span millions of occurrences. None lies between `end` and `now`.
+
+        // An outage can span millions of occurrences, so use a binary search. The invariant is that no occurrence lies between `end` and `now`.
         let mut end = now;
         while latest < end {
             let middle = Timestamp(latest.0.midpoint(end.0));
@@ -88,6 +93,7 @@ impl Recurrence {
                 _ => end = middle,
             }
         }
+
         Some(latest)
     }
 }

@@ -19,7 +19,7 @@ use crate::lease::Lease;
 use crate::listener::{Disposition, Invocation, ListenerError, Outcome, Shutdown};
 use crate::middleware::{Middleware, Next};
 
-/// How long a worker waits for the lease before it returns its message.
+/// How long a worker waits for the job's lease before it returns the message to the broker.
 const MAX_LEASE_WAIT: Duration = Duration::from_secs(5);
 const NEVER: Timestamp = Timestamp(0);
 
@@ -28,7 +28,7 @@ impl Middleware for Job {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
         match self.run(invocation, next).await {
             Ok(outcome) => outcome,
-            // The handler has not failed, so this is no attempt.
+            // The handler itself has not failed, so postpone the message instead of using up an attempt.
             Err(error) => Outcome::Failed(ListenerError::new(
                 Disposition::Postpone { delay: Duration::from_secs(1) },
                 error,
@@ -39,14 +39,16 @@ impl Middleware for Job {
 
 impl Job {
     async fn run(&self, invocation: &mut Invocation, next: Next<'_>) -> Result<Outcome> {
-        // A message from an operator has no time, so it is never covered.
+        // A message from an operator has no occurrence time, so it is never skipped as covered by another run.
         let occurrence = time_of(invocation.message()).unwrap_or(NEVER);
         let is_exclusive = !self.settings.allow_overlap;
         let is_redelivery = invocation.delivery().delivery_count() > 1 && !invocation.is_dead_letter;
+
         // Checking before taking the lease lets a backlog drain without any writes.
         if self.load().await?.covers(occurrence, is_redelivery) && is_exclusive {
             return Ok(self.skip(occurrence));
         }
+
         let run = self.begin(occurrence, invocation.shutdown()).await?;
         let mut completed = occurrence;
         if is_exclusive {
@@ -57,6 +59,7 @@ impl Job {
             }
             completed = progress.claimed;
         }
+
         let outcome = tokio::select! {
             biased;
             () = run.must_end() => {
@@ -65,8 +68,9 @@ impl Job {
             }
             outcome = next.run(invocation) => outcome,
         };
+
         if invocation.was_duplicate() {
-            // The inbox has skipped a duplicate, which does nothing for the later occurrences.
+            // The inbox has skipped the handler for a duplicate, so this run does not cover any later occurrences.
             completed = occurrence;
         }
         match &outcome {
@@ -84,11 +88,13 @@ impl Job {
             }
             Outcome::Failed(_) => run.fail(occurrence),
         }
+
         Ok(outcome)
     }
 
-    /// Returns whether `occurrence` comes back from a postponement while an older one still waits, whose success will cover it.
-    /// Postponements never run out, so each occurrence would otherwise add to the calls for as long as the handler postpones.
+    /// Returns whether `occurrence` was postponed and an older postponed occurrence is still waiting.
+    ///
+    /// In that case `occurrence` can be skipped, because a successful run of the older occurrence will cover it. There is no limit on postponements. Without this check, every new occurrence would add more handler calls for as long as the handler keeps postponing.
     fn follows_postponed(&self, occurrence: Timestamp, progress: Progress) -> bool {
         let now = self.clock.steady();
         let mut postponed = self.postponed.lock();
@@ -106,6 +112,7 @@ impl Job {
     async fn begin(&self, occurrence: Timestamp, shutdown: Shutdown) -> Result<JobRun> {
         let lease =
             if self.settings.allow_overlap { None } else { Some(self.wait_for_lease(&shutdown).await?) };
+
         let (result, ended) = oneshot::channel();
         let job = self.id;
         let store = Arc::clone(&self.store);
@@ -124,6 +131,7 @@ impl Job {
                 lease.release().await;
             }
         });
+
         Ok(JobRun { result, task, lease })
     }
 
@@ -133,6 +141,7 @@ impl Job {
             if let Some(lease) = self.store.try_lease().await? {
                 return Ok(lease);
             }
+
             ensure!(
                 start.elapsed() < MAX_LEASE_WAIT,
                 "job `{}` is waiting for its previous run to end",
@@ -146,7 +155,7 @@ impl Job {
 
 /// A run in progress. Dropping it releases the lease, and records a failure unless the listener is stopping.
 struct JobRun {
-    /// The latest completed occurrence and the failed one.
+    /// Sends the result of the run: the latest completed occurrence and the failed occurrence.
     result: oneshot::Sender<(Timestamp, Timestamp)>,
     task: JoinHandle<()>,
     /// The job's lease, or `None` if runs may overlap.

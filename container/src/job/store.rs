@@ -1,4 +1,4 @@
-//! What the processes that declare a job share.
+//! The state shared by all processes that declare the same job.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use corriere_core::{Destination, Timestamp};
 
 use crate::lease::Lease;
 
-/// How far a job has got. A time of zero means never.
+/// The progress of a job. A timestamp of zero means that the event has never happened.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Progress {
-    /// The latest occurrence that has been sent, or else the time at which the job was first declared.
+    /// The latest occurrence whose message has been sent. Before the first occurrence, this is the time at which the job was first declared.
     pub claimed: Timestamp,
     /// The latest occurrence that a successful run has covered.
     pub completed: Timestamp,
@@ -23,15 +23,16 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Returns whether another run has done the work of `occurrence`. An occurrence that may have failed counts as done only if
-    /// it `is_redelivery`, because an operator who retries a dead letter expects it to run.
+    /// Returns whether another run has done the work of `occurrence`.
+    ///
+    /// An operator who retries a dead letter expects the job to run. An occurrence that may have failed therefore counts as done only if `is_redelivery` is `true`.
     pub(super) fn covers(self, occurrence: Timestamp, is_redelivery: bool) -> bool {
         let floor = if is_redelivery { Timestamp(0) } else { self.failed };
         floor < occurrence && occurrence <= self.completed
     }
 }
 
-/// The progress and the lease of one job. Every method has a time limit.
+/// Stores the progress and the lease of one job. Every method has a timeout.
 #[async_trait]
 pub trait JobStore: Debug + Send + Sync {
     /// Reads the progress. A new job starts at `now`.
@@ -51,12 +52,12 @@ pub trait JobStore: Debug + Send + Sync {
     /// Takes the job's lease. Returns `None` if another run has it.
     async fn try_lease(&self) -> Result<Option<Arc<dyn Lease>>>;
 
-    /// Raises the job's `Progress::completed` and `Progress::failed` to these times, but not beyond `Progress::claimed`.
+    /// Records the end of a run by advancing `Progress::completed` and `Progress::failed` to the given times. Neither field advances beyond `Progress::claimed`.
     async fn finish(&self, completed: Timestamp, failed: Timestamp) -> Result<()>;
 }
 
-/// The interface of a data source's bean for the jobs that it coordinates.
+/// Provides a store for each job that a data source coordinates. The data source's bean implements this trait.
 pub trait JobStores: Send + Sync {
-    /// Returns the store of the job whose occurrences travel through `queue`.
+    /// Returns the store of the job whose messages are sent to `queue`.
     fn job_store(&self, queue: Destination) -> Arc<dyn JobStore>;
 }

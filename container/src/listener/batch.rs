@@ -10,8 +10,7 @@ use super::{FromDelivery, Invocation, ListenerError};
 
 /// The payloads of several messages, in delivery order. A batch is never empty.
 ///
-/// A handler with this argument is a batch listener. The `batch(size = …, linger = "…")` setting controls how
-/// the container collects messages. By default, it collects up to 100, and waits 50 ms for more after the first.
+/// A handler with this argument is a batch listener. The `batch(size = …, linger = "…")` setting controls how the container collects messages. By default, a batch contains up to 100 messages, and the container waits 50 ms after the first message for more to arrive.
 ///
 /// If the handler succeeds, the container acknowledges the whole batch. If the handler fails or a payload
 /// cannot be decoded, the container retries with smaller batches to isolate the failing message. Only the
@@ -26,6 +25,7 @@ use super::{FromDelivery, Invocation, ListenerError};
 /// async fn main() -> Result<(), Error> {
 ///     let import = ListenerDef::new("import", async |rows: Batch<String>| println!("{} rows", rows.len()));
 ///     let app = Application::without_config().add_listener(import.queue("rows").set("batch.size", "50")).start().await?;
+///
 ///     app.template()?.to("rows").convert_and_send_batch(&["a", "b", "c"]).await?;
 ///     Ok(())
 /// }

@@ -25,6 +25,7 @@ pub async fn call_blocking(
     let converter = invocation.converter().clone();
     let span = Span::current();
     let container = ContainerId::current();
+
     let call = move || run_blocking_handler(&session, || span.in_scope(|| function(&*converter)));
     let delivery = invocation.delivery().clone();
     let call = move || HANDLED_MESSAGE.sync_scope(delivery, call);
@@ -34,6 +35,7 @@ pub async fn call_blocking(
         Some(container) => container.sync_scope(call),
         None => call(),
     };
+
     let pending = PendingCall(Arc::new(Mutex::new(Some(call))));
     let slot = Arc::clone(&pending.0);
     let thread = invocation.thread();
@@ -41,6 +43,7 @@ pub async fn call_blocking(
         Some((call, _running)) => call(),
         None => Outcome::Failed(ListenerError::redeliver("invocation was cancelled before it started")),
     });
+
     match task.await {
         Ok(outcome) => outcome,
         Err(error) => match error.try_into_panic() {

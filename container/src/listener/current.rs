@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 tokio::task_local! {
     static CURRENT: ContainerId;
-    /// The message of the running handler, for the default log format. A span would cost far more.
+    /// The message that the current handler is processing, which the default log format reads. Recording the message in a `tracing` span would be far more expensive.
     pub(crate) static HANDLED_MESSAGE: corriere_core::Delivery;
 }
 

@@ -32,8 +32,7 @@ use crate::config::{ConfigValue, ListenerDefaults, setting_text};
 /// Settings that the definition omits are taken from the `[listener_containers.NAME]` configuration table. A
 /// `[listeners.ID]` table overrides the definition.
 ///
-/// The constant `DEFS` of a saga, or of a function with several attributes, is a group of definitions. It has this type
-/// too, so that `listeners([Checkout::DEFS, on_order::DEF])` can mix both. Iterate over a group to get its members.
+/// A `ListenerDef` can also be a *group* of definitions. The macros generate a group named `DEFS` for a saga, and for a function with several listener attributes. Groups and single definitions have the same type, so you can mix them, as in `listeners([Checkout::DEFS, on_order::DEF])`. Iterate over a group to get its members.
 #[derive(Clone, Debug)]
 pub struct ListenerDef {
     /// The listener id. Default: the function name.
@@ -69,7 +68,7 @@ pub struct ListenerDef {
     /// The name of the saga that the handler is a method of.
     #[doc(hidden)]
     pub saga: Option<&'static str>,
-    /// What a macro tells an extension about the listener. The container does not read it.
+    /// Information about the listener that a macro passes to an extension. The container does not read it.
     #[doc(hidden)]
     pub details: Option<&'static (dyn Any + Send + Sync)>,
     /// A function that returns the listener's payload and reply types. It returns no types if the handler is
@@ -152,27 +151,33 @@ impl ListenerDef {
         }
     }
 
-    /// Changes the id, so that the same handler can be registered more than once. The id of a group becomes a prefix
-    /// of its members' ids.
+    /// Changes the listener id, so that the same handler can be registered more than once.
+    ///
+    /// If this definition is a group, `id` becomes a prefix of each member's id.
     #[must_use]
     pub fn with_id(self, id: impl AsRef<str>) -> Self {
         Self { id: intern(id.as_ref()), ..self }
     }
 
-    /// Makes the listener consume from a queue. `name` is a key of `[destinations]` or a physical name.
+    /// Makes the listener consume from a queue.
+    ///
+    /// `name` is either a key of the `[destinations]` table or the queue's name at the broker.
     #[must_use]
     pub fn queue(self, name: impl Into<String>) -> Self {
         self.unset("topic").set("queue", name.into())
     }
 
-    /// Makes the listener consume from a topic. `name` is a key of `[destinations]` or a physical name.
+    /// Makes the listener consume from a topic.
+    ///
+    /// `name` is either a key of the `[destinations]` table or the topic's name at the broker.
     #[must_use]
     pub fn topic(self, name: impl Into<String>) -> Self {
         self.unset("queue").set("topic", name.into())
     }
 
-    /// Sets a listener option. `key` can be any key of the `[listeners.ID]` table, such as `selector` or
-    /// `reply.priority`. The key and the value are validated when the listener starts.
+    /// Sets a listener option.
+    ///
+    /// `key` can be any key of the `[listeners.ID]` table, such as `selector` or `reply.priority`. The key and the value are validated when the listener starts.
     ///
     /// `${…}` placeholders in `value` are expanded. If `value` contains untrusted text, escape each `${` as
     /// `$${` to prevent expansion.
@@ -217,13 +222,14 @@ impl ListenerDef {
     }
 }
 
-/// Yields the members of a group, or else the definition itself.
+/// Iterates over the members of a group. A definition that is not a group yields only itself.
 impl IntoIterator for ListenerDef {
     type Item = Self;
     type IntoIter = std::vec::IntoIter<Self>;
 
     fn into_iter(self) -> Self::IntoIter {
         let Some(members) = self.members else { return vec![self].into_iter() };
+
         let mut listeners = Vec::new();
         for mut member in members() {
             if !self.id.is_empty() {
@@ -234,6 +240,7 @@ impl IntoIterator for ListenerDef {
             }
             listeners.push(member);
         }
+
         listeners.into_iter()
     }
 }

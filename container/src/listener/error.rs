@@ -12,11 +12,10 @@ use easy_ext::ext;
 use super::ShuttingDown;
 use crate::settlement::Disposition;
 
-/// The shortest delay of a postponed message. Nothing limits how often a message is postponed, so without a delay its worker
-/// would spin.
+/// The minimum delay of a postponed message. A message can be postponed any number of times, so without a delay its worker would run in a busy loop.
 const MIN_POSTPONEMENT: Duration = Duration::from_millis(100);
 
-/// The time after which a message asks for its schema again.
+/// How long a message is postponed if its schema is unavailable.
 const SCHEMA_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 type DynError = dyn StdError + Send + Sync;
@@ -26,9 +25,9 @@ type Source = Box<dyn AsRef<DynError> + Send + Sync>;
 
 /// A handler error, with a [`Disposition`] for the failed message.
 ///
-/// The disposition says what happens to the message next. If a handler propagates an error with `?`, the message is
-/// retried as the listener's `redelivery` setting says, by default six times, and then moved to a dead-letter queue.
-/// Use a constructor or [`OrListenerError`] to choose another disposition.
+/// The disposition says what happens to the message next. If a handler propagates an error with `?`, the message is retried according to the listener's `redelivery` setting, by default six times. If the last retry also fails, the message is *dead-lettered*, which means that it moves to a dead-letter queue.
+///
+/// To choose another disposition, use one of this type's constructors or a method of [`OrListenerError`].
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -39,6 +38,7 @@ type Source = Box<dyn AsRef<DynError> + Send + Sync>;
 ///     if quantity == 0 {
 ///         return Err(ListenerError::discard("there is nothing to export"));
 ///     }
+///
 ///     // An I/O error may be temporary. A plain `?` asks for a retry.
 ///     std::fs::write("export/latest.txt", quantity.to_string())?;
 ///     Ok(())
@@ -50,7 +50,7 @@ type Source = Box<dyn AsRef<DynError> + Send + Sync>;
 ///
 /// This type does not implement [`std::error::Error`], because doing so would conflict with the blanket
 /// `From` implementation.
-// Boxed, because every successful call also moves the results that could hold this type.
+// The details are boxed to keep `Result<_, ListenerError>` small, because successful calls also move such results.
 pub struct ListenerError(Box<Details>);
 
 struct Details {
@@ -59,7 +59,7 @@ struct Details {
     condition: Option<Condition>,
 }
 
-/// What an extension knows about its error, and the container cannot tell from the error's type.
+/// A classification that an extension attaches to its error, because the container cannot infer it from the error's type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Condition {
     Outage,
@@ -74,7 +74,7 @@ impl ListenerError {
         source.into().with_disposition(disposition)
     }
 
-    /// Creates a transient error. The message is redelivered under the destination's policy.
+    /// Creates a transient error. The message is retried according to the destination's redelivery policy.
     #[must_use]
     pub fn redeliver(source: impl Into<Self>) -> Self {
         Self::new(Disposition::Redeliver { delay: None }, source)
@@ -87,11 +87,13 @@ impl ListenerError {
         Self::new(Disposition::Redeliver { delay: Some(delay) }, source)
     }
 
-    /// Asks for the message again after `delay`, or 100 ms if that is longer, without using up an attempt. Nothing limits
-    /// how often a message is postponed, so use [`retry_after`](Self::retry_after) if the wait may never end.
+    /// Creates an error that postpones the message without using up a delivery attempt.
     ///
-    /// Other messages pass it, except those of its group, unless the listener is exclusive or sets `non_blocking = false`.
-    /// A batch is postponed as a whole. If every message must wait, use [`rate_limited`](Self::rate_limited).
+    /// The message is delivered again after `delay`. A delay of less than 100 ms is raised to 100 ms. A batch is postponed as a whole.
+    ///
+    /// There is no limit on how often a message can be postponed. If the handler is waiting for something that may never happen, use [`retry_after`](Self::retry_after) instead.
+    ///
+    /// Postponing can change the order of messages. Other messages overtake the postponed message, unless the listener is exclusive or sets `non_blocking = false`. Messages in the same message group do not overtake it. If every message must wait, use [`rate_limited`](Self::rate_limited) instead.
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -109,15 +111,15 @@ impl ListenerError {
         Self::new(Disposition::Postpone { delay: delay.max(MIN_POSTPONEMENT) }, source)
     }
 
-    /// Says that *every* message must wait for `delay`, as when another service answers "429 Too Many Requests".
+    /// Creates an error that makes *every* message of the listener wait for `delay`.
     ///
-    /// This instance's listener starts no message for `delay`, but for at most five minutes.
-    /// Running handlers continue, and other instances find out by themselves. The holds of several
-    /// calls do not add up, and resuming the listener ends them. Three holds without a success
-    /// degrade its health.
+    /// Use this error to back off when another service answers "429 Too Many Requests", for example.
     ///
-    /// If the listener keeps its queue's order, a message without a group keeps its place, and runs
-    /// when the hold ends. Any other message is [postponed](Self::postpone) by `delay`.
+    /// The listener starts no new messages until `delay` has passed, or for five minutes at most. This wait is called a *hold*. Handlers that are already running continue. The hold affects only this instance of the service, so other instances discover the rate limit on their own.
+    ///
+    /// If several handler calls return this error, their holds do not add up. Resuming the listener ends the holds. After three holds with no successful call in between, the listener's health is degraded.
+    ///
+    /// The message that caused the error keeps its place if the listener preserves its queue's order and the message has no message group. The message is then handled again when the hold ends. In all other cases, the message is [postponed](Self::postpone) by `delay`.
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -138,22 +140,23 @@ impl ListenerError {
         Self::new(Disposition::RateLimited { delay: delay.max(MIN_POSTPONEMENT) }, reason)
     }
 
-    /// Creates a permanent error. The message is dead-lettered immediately.
+    /// Creates a permanent error. The message moves to the dead-letter queue immediately, without being retried.
     #[must_use]
     pub fn dead_letter(source: impl Into<Self>) -> Self {
         Self::new(Disposition::DeadLetter, source)
     }
 
-    /// Creates a permanent error whose text is meant for the sender. The message is dead-lettered immediately. If it
-    /// is a template's request, the call fails with [`TemplateError::ResponderFailed`] and this `reason`.
+    /// Creates a permanent error whose text is meant for the sender of the message.
     ///
-    /// A caller never learns the text of any other error.
+    /// The message is dead-lettered immediately. If the message is a request that was sent through a template, the sender's call fails with [`TemplateError::ResponderFailed`], which contains `reason`.
+    ///
+    /// The text of any other error is never revealed to the sender.
     #[must_use]
     pub fn reject(reason: impl Into<String>) -> Self {
         Self::dead_letter(Rejection(reason.into()))
     }
 
-    /// Returns the text that was passed to [`reject`](Self::reject), if this error or one of its causes came from there.
+    /// Returns the text that was passed to [`reject`](Self::reject), if `reject` created this error or one of its causes.
     pub(crate) fn rejection(&self) -> Option<String> {
         let first: &(dyn StdError + 'static) = self.source();
         let mut causes = std::iter::successors(Some(first), |error| (*error).source());
@@ -205,18 +208,20 @@ impl ListenerError {
     }
 }
 
-/// Marks the error as the end of a call that was interrupted from outside, for example by a shutdown. The message is
-/// redelivered at once with the redelivered flag, and uses up no attempt.
+/// The methods of [`ListenerError`] that only Corriere's own crates call.
 #[ext(ListenerErrorInternals)]
 pub impl ListenerError {
-    /// Marks the error as an outage of something that every message needs. While it postpones its message, that is back
-    /// pressure.
+    /// Marks the error as an outage of a resource that every message needs.
+    ///
+    /// The container treats the error as back pressure, provided that its disposition is to postpone the message.
     fn into_outage(mut self) -> Self {
         self.0.condition = Some(Condition::Outage);
         self
     }
 
-    /// Creates the error of a failed conversion. Another attempt would fail in the same way, unless a schema is unavailable.
+    /// Creates the error for a failed conversion.
+    ///
+    /// Another attempt would normally fail in the same way, so the message is dead-lettered. If a schema is unavailable, the message is postponed instead.
     fn of_conversion(error: ConversionError) -> Self {
         if matches!(error, ConversionError::Unavailable { .. }) {
             return Self::postpone(SCHEMA_RETRY_DELAY, error).into_outage();
@@ -224,15 +229,17 @@ pub impl ListenerError {
         Self::dead_letter(error)
     }
 
-    /// Marks the error as the end of a call that was cut short from outside, as by a shutdown. The message is redelivered at
-    /// once and flagged, and uses up no attempt.
+    /// Marks the error as the end of a call that was interrupted from outside, for example by a shutdown.
+    ///
+    /// The message is redelivered at once with the redelivered flag, and does not use up an attempt.
     fn into_interruption(mut self) -> Self {
         self.0.condition = Some(Condition::Interruption);
         self
     }
 
-    /// Marks the error as the reason to skip a message that has already been processed. A single message is then
-    /// acknowledged. A batch fails, so that the container retries smaller ones until the duplicate is alone.
+    /// Marks the error as the reason to skip a message that has already been processed.
+    ///
+    /// A single message is then acknowledged. A batch fails instead, so that the container retries smaller batches until it has isolated the duplicate.
     fn into_duplicate(mut self) -> Self {
         self.0.condition = Some(Condition::Duplicate);
         self
@@ -265,6 +272,7 @@ fn into_source<E: Into<Box<DynError>> + 'static>(error: E) -> Source {
     fn take<R: AsRef<DynError> + Send + Sync + 'static>(slot: &mut dyn Any) -> Option<Source> {
         Some(Box::new(slot.downcast_mut::<Option<R>>()?.take()?))
     }
+
     let mut slot = Some(error);
     let report = take::<anyhow::Error>(&mut slot);
     #[cfg(feature = "eyre")]
@@ -336,6 +344,7 @@ impl IntoListenerError<false> for Box<dyn StdError> {
         if ShuttingDown::is_cause_of(&*self) {
             return ShuttingDown.into();
         }
+
         let known = self.downcast::<ErrorWrapper>().map(|wrapper| wrapper.0);
         known
             .or_else(|other| other.downcast::<TemplateError>().map(|error| (*error).into()))

@@ -58,12 +58,14 @@ pub trait FromDelivery<Via = via::Context>: Sized {
     /// startup that these beans exist.
     const BEANS: &'static [BeanRequest] = &[];
 
-    /// Whether a handler can acknowledge its message through this argument. A listener with `ack = "manual"` needs such an
-    /// argument. Default: `true`, because an extractor may keep the [`Delivery`].
+    /// Whether a handler can acknowledge its message through this argument.
+    ///
+    /// A listener with `ack = "manual"` needs such an argument. The default is `true`, because an extractor may keep the [`Delivery`].
     const CAN_ACKNOWLEDGE: bool = true;
 
-    /// Returns the type id that `converter` gives this argument's payload type. A listener calls the `#[jms_handler]` method
-    /// whose payload has the type id of the message.
+    /// Returns the type id that `converter` assigns to this argument's payload type.
+    ///
+    /// A listener compares this id with the type id of a message to choose which `#[jms_handler]` method to call.
     fn payload_type_id(_converter: &dyn MessageConverter) -> Option<&str> {
         None
     }
@@ -210,6 +212,7 @@ pub(super) fn decode<T: DeserializeOwned>(
         if matches!(error, ConversionError::Type { .. } | ConversionError::TypeNotAllowed { .. }) {
             return Err(ListenerError::dead_letter(error));
         }
+
         // The converter cannot decode an empty body, but `Option<T>` and `()` can represent it.
         let unit: UnitDeserializer<UnitError> = ().into_deserializer();
         let absent = is_absent(message.body()).then(|| T::deserialize(unit).ok()).flatten();

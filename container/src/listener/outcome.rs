@@ -1,4 +1,4 @@
-//! Converts a handler's return value into an `Outcome`, which determines how the message is settled.
+//! Converts a handler's return value into an `Outcome`, which determines what happens to the message.
 
 use corriere_templates::MessageConverter;
 

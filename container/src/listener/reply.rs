@@ -8,16 +8,19 @@ use super::empty_reply::{ReplyKind, kind_of};
 use super::{ListenerError, returned};
 use crate::internal::ListenerErrorInternals;
 
-/// A reply with its own destination, quality of service, properties or headers, like Spring's `JmsResponse`.
+/// A reply with its own destination, send options, properties or headers.
 ///
-/// The destination is chosen in this order of precedence: [`Reply::to`], the request's `JMSReplyTo`, and the
-/// listener's `send_to`.
+/// This type corresponds to Spring's `JmsResponse`. The reply goes to the first of these destinations that is set:
 ///
-/// By default, the reply's correlation id is copied from the request. If the request has no correlation id,
-/// its message id is used instead. The group defaults to that of the input, unless the reply answers a request or the
-/// listener sets `inherit_group = false`.
+/// 1. The destination passed to [`Reply::to`].
+/// 2. The reply address in the incoming message's `JMSReplyTo` header.
+/// 3. The listener's `send_to` setting.
 ///
-/// The options are those of a template's send. If one is invalid, such as a priority of 10, the input is dead-lettered.
+/// By default, the reply's correlation id is copied from the incoming message. If that message has no correlation id, its message id is used instead.
+///
+/// By default, the reply also inherits the message group of the incoming message. The group is not inherited if the reply goes to the `JMSReplyTo` address of a request, or if the listener sets `inherit_group = false`.
+///
+/// A reply supports the same options as a message sent through a template. If an option is invalid, such as a priority of 10, the incoming message is dead-lettered.
 ///
 /// ```
 /// use corriere::listener::{Reply, secs};
@@ -106,6 +109,7 @@ impl<T: Serialize> IntoReply<returned::Decorated> for Reply<T> {
         let mut message = converter.encode(&self.value).map_err(ListenerError::of_conversion)?;
         let non_jms_property = self.settings.write_to(&mut message).map_err(ListenerError::dead_letter)?;
         let options = self.settings.send_options().map_err(ListenerError::dead_letter)?;
+
         Ok(Some(Box::new(OutgoingReply {
             message,
             destination: self.destination,

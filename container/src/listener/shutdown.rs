@@ -1,4 +1,4 @@
-//! Lets a handler see that its listener is stopping or its message is lost, and stop early.
+//! Lets a handler stop early when its listener is stopping or the broker has taken its message back.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -7,12 +7,13 @@ use std::sync::Arc;
 use corriere_core::client::LossWatch;
 use tokio_util::sync::CancellationToken;
 
-/// A handler argument that tells whether the listener has begun to stop, as it does during a deployment. It is also
-/// requested when the broker has taken the handler's message back, for example because the connection was lost.
+/// A handler argument that tells the handler when it should stop early.
 ///
-/// A handler that is still running after `shutdown_timeout` (default: 20 s) is aborted. A long one can instead save its
-/// progress and return [`ShuttingDown`]. Either way, the message is redelivered and the stop costs it no attempt, unless
-/// the broker counts one, as ActiveMQ does for the first return of a message.
+/// A shutdown is requested when the listener begins to stop, for example during a deployment. It is also requested when the broker has taken the handler's message back, for example because the connection was lost.
+///
+/// When a listener stops, any handler that is still running after `shutdown_timeout` (default: 20 s) is aborted. To avoid being aborted, a long-running handler can save its progress and return [`ShuttingDown`].
+///
+/// In both cases, the message is redelivered. The interruption does not use up a delivery attempt, unless the broker itself counts it. For example, ActiveMQ counts an attempt the first time that a message is returned.
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -27,8 +28,9 @@ use tokio_util::sync::CancellationToken;
 /// }
 /// ```
 ///
-/// A listener with a lower `phase` sees the request only when its turn has come. `Shutdown::default()` is never
-/// requested, which suits a test that calls the handler directly.
+/// Listeners stop in order of their `phase`, highest first. A handler sees the request only when its own listener's phase begins to stop.
+///
+/// In a test that calls the handler directly, pass `Shutdown::default()`, which never requests a shutdown.
 #[derive(Clone, Debug, Default)]
 pub struct Shutdown {
     // Every handler call clones this value, and cloning the token itself would take a lock.
@@ -37,13 +39,15 @@ pub struct Shutdown {
 }
 
 impl Shutdown {
-    /// Returns whether the listener has begun to stop, or has lost the message.
+    /// Returns whether the listener has begun to stop or the broker has taken the message back.
     #[must_use]
     pub fn is_requested(&self) -> bool {
         self.stop.is_cancelled() || self.message.as_ref().is_some_and(LossWatch::is_lost)
     }
 
-    /// Waits until the listener begins to stop, or loses the message. Cancel safe.
+    /// Waits until the listener begins to stop or the broker takes the message back.
+    ///
+    /// This method is cancel safe.
     pub async fn requested(&self) {
         match &self.message {
             Some(message) => _ = self.stop.run_until_cancelled(message.wait_until(LossWatch::is_lost)).await,
@@ -70,16 +74,17 @@ impl Shutdown {
     }
 }
 
-/// The error with which a handler stops early after a [`Shutdown`] has been requested.
+/// The error that a handler returns to stop early after a [`Shutdown`] has been requested.
 ///
-/// The handler's transaction is rolled back, and its message or batch is redelivered without using up an attempt. This
-/// also holds if another error wraps this one, whatever its disposition. The error handler is not called.
+/// The handler's transaction is rolled back, and its message or batch is redelivered without using up an attempt. The error handler is not called. The same applies if another error wraps `ShuttingDown`, regardless of the outer error's disposition.
 ///
-/// Without such a request, this is an ordinary failure.
+/// If no shutdown has been requested, this error is treated as an ordinary failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShuttingDown;
 
-/// The cause of every [`ShuttingDown`]. A transparent error variant hides the error that it wraps, but not its cause.
+/// The source of every [`ShuttingDown`] error, by which the container recognizes it.
+///
+/// An `#[error(transparent)]` variant hides the error that it wraps, but still exposes that error's source.
 #[derive(Debug, thiserror::Error)]
 #[error("the listener is stopping or has lost the message")]
 struct Marker;

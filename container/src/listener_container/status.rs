@@ -33,11 +33,15 @@ pub struct ContainerStatus {
     /// Number of workers with an open consumer. A topic listener receives messages only after a worker has
     /// subscribed.
     pub subscribed: usize,
-    /// Number of successful invocations since startup.
+    /// Number of messages that were handled successfully since startup.
+    ///
+    /// Each message of a batch counts separately.
     pub handled: u64,
-    /// Number of failed invocations since startup, including panics.
+    /// Number of failed message deliveries since startup, including panics and postponements.
+    ///
+    /// A message counts again each time it fails. A failed batch is not counted if it is retried in smaller batches. If a batch is postponed, each of its messages counts separately.
     pub failed: u64,
-    /// Number of invocations that panicked since startup.
+    /// Number of the deliveries in `failed` that failed because of a panic.
     pub panicked: u64,
     /// The error that currently prevents the container from receiving messages, if any.
     pub connection_error: Option<String>,

@@ -66,6 +66,7 @@ impl CircuitBreaker {
     fn on_failure(&self, listener: &str) -> Option<Duration> {
         let now = self.clock.steady();
         let until = now.saturating_add(self.open_for);
+
         let mut state = self.state.lock();
         match *state {
             State::Closed { failures } if failures + 1 < self.threshold => {
@@ -98,6 +99,7 @@ impl Middleware for CircuitBreaker {
             self.on_success(invocation.listener());
             return outcome;
         };
+
         // A permanent error concerns the message, not a dependency. A failed batch is split until a single
         // message fails, and only that failure counts.
         if matches!(error.disposition(), Disposition::Redeliver { .. })
@@ -107,6 +109,7 @@ impl Middleware for CircuitBreaker {
         {
             return Outcome::Failed(error.with_disposition(Disposition::Postpone { delay }));
         }
+
         Outcome::Failed(error)
     }
 

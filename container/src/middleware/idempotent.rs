@@ -44,9 +44,11 @@ impl IdempotentConsumer {
             // locking the keys again would deadlock.
             return Ok(next.run(invocation).await);
         }
+
         let listener = invocation.listener();
         let keys: Result<_, _> = invocation.deliveries().iter().map(|delivery| self.key(delivery)).collect();
         let guard = self.locks.lock(keys?).await;
+
         let mut new_keys = HashSet::new();
         let mut new_deliveries = Vec::new();
         for (key, delivery) in guard.keys.iter().zip(invocation.deliveries()) {
@@ -60,9 +62,11 @@ impl IdempotentConsumer {
             invocation.bypass = Some(Bypass::Duplicate);
             return Ok(Outcome::DONE);
         }
+
         invocation.set_deliveries(new_deliveries);
         let redelivery_requests = invocation.session().redelivery_requests();
         let outcome = next.run(invocation).await;
+
         // A handler can roll back or release its message and still return `Ok`.
         let was_released = invocation.session().redelivery_requests() != redelivery_requests;
         if !was_released && !matches!(outcome, Outcome::Failed(_)) {
@@ -76,6 +80,7 @@ impl IdempotentConsumer {
                 if session.redelivery_requests() != redelivery_requests {
                     return;
                 }
+
                 for key in new_keys {
                     if let Err(error) = store.insert(listener, &key).await {
                         tracing::warn!(listener, key, %error, "cannot store the idempotency key; a duplicate of this message may be processed again");
@@ -84,6 +89,7 @@ impl IdempotentConsumer {
                 drop(guard);
             });
         }
+
         Ok(outcome)
     }
 }

@@ -9,7 +9,9 @@ use parking_lot::Mutex;
 use crate::beans::Upcast;
 use crate::listener::ListenerError;
 
-/// Stores the keys of the messages that `idempotent` listeners have processed. Keys are scoped by listener id.
+/// Stores the keys of the messages that `idempotent` listeners have processed, for deduplication.
+///
+/// Each listener id has its own set of keys.
 #[async_trait]
 pub trait KeyStore: Send + Sync + 'static {
     /// Returns whether `listener` has processed a message with this key.

@@ -13,8 +13,7 @@ use crate::listener::{Bypass, Invocation, ListenerDef, Outcome};
 
 /// A layer around a listener's handler. All workers of a listener share one instance.
 ///
-/// Middleware runs inside the listener's transaction, before the container sends the reply and settles the
-/// message. Use [`Invocation::on_success`] for work that must wait for the reply or the commit.
+/// Middleware runs inside the listener's transaction. It runs before the container sends the reply and settles the message, for example by acknowledging it. Use [`Invocation::on_success`] for work that must wait for the reply or the commit.
 ///
 /// ```
 /// use corriere::listener::{Invocation, ListenerError, Outcome};
@@ -38,7 +37,7 @@ pub trait Middleware: Send + Sync + 'static {
     /// Processes one message or batch. Call `next.run(invocation)` to run the remaining middleware and the
     /// handler.
     ///
-    /// The container drops the returned future if the shutdown timeout expires, or to stop the work on a lost message.
+    /// The container drops the returned future if the shutdown timeout expires. It may also drop the future to stop work on a message that the broker has taken back.
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome;
 
     /// Returns a [`Pause`] to stop the workers from receiving messages temporarily, or `None` to let them
@@ -50,8 +49,9 @@ pub trait Middleware: Send + Sync + 'static {
         None
     }
 
-    /// Returns whether a call holds something that the next consumer of its message would wait for, such as a database
-    /// transaction. The container then cancels a call whose message is lost.
+    /// Returns whether a handler call holds a resource, such as a database transaction, that would block the next consumer of its message.
+    ///
+    /// If this method returns `true`, the container cancels the call when the broker takes the message back.
     #[doc(hidden)]
     fn excludes_others(&self) -> bool {
         false
@@ -73,10 +73,11 @@ pub(crate) struct ApplicationMiddleware(pub(crate) Arc<dyn Middleware>);
 pub struct Pause {
     /// The end of the pause, in the [steady time](corriere_core::Clock::steady) of the application's clock.
     pub until: Timestamp,
-    /// A description of the fault that caused the pause, or `None` for normal throttling. A fault
-    /// degrades the listener's health. A queue listener then also releases its prefetched messages, so that
-    /// other consumers can receive them. A pause without a fault releases them if it lasts over
-    /// five seconds, and if that costs no order, attempt or exclusive role.
+    /// A description of the fault that caused the pause, or `None` for normal throttling.
+    ///
+    /// A fault degrades the listener's health. A queue listener then also releases its prefetched messages, so that other consumers can receive them.
+    ///
+    /// During a pause without a fault, the listener releases its prefetched messages only if the pause lasts longer than five seconds. Even then, it keeps the messages if releasing them would change their order, use up a delivery attempt or give up its role as the exclusive consumer.
     pub fault: Option<&'static str>,
     pub(crate) reason: HoldReason,
 }
@@ -88,7 +89,7 @@ impl Pause {
         Self { until, fault: None, reason: HoldReason::Other }
     }
 
-    /// Sets [`fault`](Self::fault).
+    /// Marks the pause as caused by a fault. See [`fault`](Self::fault) for the effects.
     #[must_use]
     pub fn with_fault(self, fault: &'static str) -> Self {
         Self { fault: Some(fault), ..self }
@@ -111,12 +112,14 @@ impl<'a> Next<'a> {
         Self { layers, listener }
     }
 
-    /// Runs the remaining middleware and the handler. A panic is returned as a failure whose source is
-    /// [`HandlerPanic`]. Dropping the future cancels an async handler.
+    /// Runs the remaining middleware and the handler.
+    ///
+    /// A panic is returned as a failure whose source is [`HandlerPanic`]. Dropping the future cancels an async handler.
     pub async fn run(self, invocation: &mut Invocation) -> Outcome {
         // Middleware may call the handler again, and each call gets a new database transaction.
         invocation.roll_back_participants();
         invocation.bypass = None;
+
         let result = catch_panic(|| match self.layers.split_first() {
             Some((layer, layers)) => layer.handle(invocation, Self { layers, ..self }),
             None => self.listener.invoke(invocation),
@@ -126,12 +129,14 @@ impl<'a> Next<'a> {
             invocation.has_handler_succeeded |= self.layers.is_empty();
             return outcome;
         };
+
         invocation.roll_back_participants();
         if error.is_duplicate() && invocation.deliveries().len() == 1 {
             record_duplicate(invocation.listener(), invocation.message());
             invocation.bypass = Some(Bypass::Duplicate);
             return Outcome::DONE;
         }
+
         outcome
     }
 }

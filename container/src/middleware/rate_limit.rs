@@ -52,10 +52,11 @@ impl Middleware for RateLimit {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
         // The slot is in the future only if several workers received a message at the same time.
         let Some(wait) = self.reserve(invocation.deliveries().len()) else {
-            // A long wait here would look like a stalled handler, and would outlast a pause.
+            // Return the message instead of waiting. A long wait here would look like a stalled handler, and would outlast a pause of the listener.
             let error = ListenerError::redeliver("another call has reached the `rate_limit`");
             return Outcome::Failed(error.into_interruption());
         };
+
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }

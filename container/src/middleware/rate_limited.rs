@@ -1,4 +1,6 @@
 //! Holds back a listener whose handler has returned [`ListenerError::rate_limited`].
+//!
+//! The period in which the listener starts no new messages is called a *hold*.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -16,14 +18,14 @@ use crate::listener::{Invocation, ListenerError, Outcome};
 /// The maximum length of a hold. The delay often comes from another service, whose mistake must not stop the listener for
 /// hours.
 const MAX_HOLD: Duration = Duration::from_mins(5);
-/// The number of holds without a success between them that degrades the listener's health.
+/// The listener's health is degraded after this many holds with no successful call in between.
 const FAULT_THRESHOLD_HOLDS: u32 = 3;
 
 /// The hold that all workers of a listener share.
 #[derive(Debug)]
 pub(crate) struct RateLimited {
     clock: Clock,
-    /// Whether `latest` has a value. Each message reads this flag instead of taking the lock.
+    /// Whether `latest` has a value. Workers read this flag for each message, to avoid taking the lock.
     is_set: AtomicBool,
     latest: Mutex<Option<LatestHold>>,
 }
@@ -48,7 +50,7 @@ impl RateLimited {
         Self { clock, is_set: AtomicBool::new(false), latest: Mutex::default() }
     }
 
-    /// Returns whether there may be a hold, without taking the lock. `false` means that there is certainly none.
+    /// Returns whether a hold may be active, without taking the lock. If the result is `false`, there is definitely no hold.
     #[inline]
     pub(crate) fn is_set(&self) -> bool {
         self.is_set.load(Ordering::Relaxed)
@@ -60,25 +62,28 @@ impl RateLimited {
         let now = self.clock.steady();
         let mut latest = self.latest.lock();
         let hold = latest.get_or_insert_default();
+
         // A call that was already running when the current hold began does not count as a further hold.
         if hold.until <= now {
             hold.holds_without_success = hold.holds_without_success.saturating_add(1);
         }
+
         hold.until = hold.until.max(now.saturating_add(delay.min(MAX_HOLD)));
         reason.clone_into(&mut hold.reason);
         self.is_set.store(true, Ordering::Relaxed);
         hold.until.since(now)
     }
 
-    /// Ends the hold. Returns whether there was one, in which case the caller must wake the workers.
+    /// Ends the hold. Returns `true` if there was a hold, in which case the caller must wake the workers.
     pub(crate) fn end(&self) -> bool {
         let mut latest = self.latest.lock();
         self.is_set.store(false, Ordering::Relaxed);
         latest.take().is_some()
     }
 
-    /// Records a call that has succeeded, or has given up its message for another reason than a rate limit. A call that was
-    /// already running when the hold began does not end the hold.
+    /// Records that a handler call has succeeded, or has given up its message for a reason other than a rate limit.
+    ///
+    /// A call that was already running when the hold began does not end the hold.
     #[inline]
     pub(crate) fn on_progress(&self) {
         if !self.is_set() {
@@ -103,12 +108,14 @@ impl RateLimited {
         self.pause().is_some_and(|pause| self.clock.steady().saturating_add(duration) < pause.until)
     }
 
-    /// Describes the hold. Repeated holds stay a fault for `grace` after the latest one, so that the calls between them do
-    /// not make the health flap.
+    /// Describes the current hold, if any.
+    ///
+    /// Repeated holds are still reported as a fault for `grace` after the latest hold has ended. Otherwise, the listener's health would flap whenever the handler is called between two holds.
     pub(crate) fn hold(&self, grace: Duration) -> Option<Hold> {
         let moment = self.clock.moment();
         let latest = self.latest.lock();
         let LatestHold { until, reason, holds_without_success: holds } = latest.as_ref()?;
+
         let hold = if *holds >= FAULT_THRESHOLD_HOLDS && moment.steady < until.saturating_add(grace) {
             let description =
                 format!("the handler was rate limited {holds} times without a success: {reason}");
@@ -118,12 +125,14 @@ impl RateLimited {
         } else {
             return None;
         };
+
         Some(hold.ending_at(*until, &self.clock))
     }
 }
 
-/// As middleware, `RateLimited` releases the messages that a worker had taken before the hold began, and that have since waited
-/// for a limit or for the rest of their batch.
+/// Releases the messages that reach this middleware during a hold.
+///
+/// A worker took these messages before the hold began. They have since been waiting for a limit or for the rest of their batch.
 #[async_trait]
 impl Middleware for RateLimited {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {

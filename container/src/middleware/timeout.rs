@@ -37,6 +37,7 @@ impl Timeout {
             let start = Instant::now();
             let poll = handler.as_mut().poll(context);
             let blocked = start.elapsed();
+
             if blocked > self.limit {
                 self.blocking_warning.call_once(|| {
                     tracing::warn!(
@@ -46,6 +47,7 @@ impl Timeout {
                     );
                 });
             }
+
             poll
         })
         .await
@@ -59,15 +61,17 @@ impl Middleware for Timeout {
         let blocked = BlockedTime::current().unwrap_or_default();
         let session = invocation.session().clone();
         let waited_before = blocked.total() + session.time_waited();
+
         let mut handler = pin!(self.watch_blocking(next.run(invocation)));
         let start = Instant::now();
         let Some(mut deadline) = start.checked_add(self.limit) else { return handler.await };
+
         loop {
             if let Ok(outcome) = timeout_at(deadline, handler.as_mut()).await {
                 return outcome;
             }
-            // A message must not fail because its own send or the output of an earlier message is blocked, or because
-            // other handlers hold the connections or the lock that it needs.
+
+            // Time spent waiting does not count towards the timeout, because the message is not at fault. The handler may have waited for its own blocked send, or for the blocked output of an earlier message. It may also have waited for connections or a lock that other handlers held.
             let waited = (blocked.total() + session.time_waited()).saturating_sub(waited_before);
             let used = start.elapsed().saturating_sub(waited);
             if used >= self.limit {

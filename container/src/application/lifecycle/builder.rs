@@ -40,8 +40,7 @@ use crate::service::{Membership, RunningService};
 
 /// Builds an application from its configuration and from components registered in code.
 ///
-/// Connection factories, message converters, templates, `[beans.NAME]` tables and values passed to
-/// [`bean`](Self::bean) are all beans. Bean names must be unique.
+/// A *bean* is a named value that the application shares, such as a database pool. Connection factories, message converters, templates, `[beans.NAME]` tables and values passed to [`bean`](Self::bean) are all beans. Bean names must be unique.
 ///
 /// Beans and listeners declare their dependencies as [`Bean`] arguments. Each bean is a singleton. It is
 /// created after its dependencies and dropped before them.
@@ -54,12 +53,14 @@ use crate::service::{Membership, RunningService};
 ///     let greet = ListenerDef::new("greet", async |name: String, greeting: Bean<String>| {
 ///         println!("{}, {name}!", *greeting);
 ///     });
+///
 ///     let app = Application::without_config()
 ///         .set("listeners.greet.concurrency", "2")
 ///         .named_bean("greeting", "Hello".to_owned())
 ///         .add_listener(greet.queue("names"))
 ///         .start()
 ///         .await?;
+///
 ///     app.stop().await;
 ///     Ok(())
 /// }
@@ -68,8 +69,7 @@ use crate::service::{Membership, RunningService};
 #[must_use = "an application does nothing until `start` is called"]
 pub struct ApplicationBuilder {
     document: Document,
-    /// Whether the configuration file and the environment are still to be read. Until they are, `document` has only the keys
-    /// that were set in code.
+    /// Whether the builder still has to read the configuration file and the environment. Until it has read them, `document` contains only the keys that were set in code.
     reads_environment: bool,
     factories: Vec<(String, ConnectionFactory)>,
     beans: Vec<ProvidedBean>,
@@ -84,12 +84,14 @@ pub struct ApplicationBuilder {
     hooks: StartupHooks,
 }
 
-/// Takes the place of the application's broker and management endpoint, which then do not start.
+/// The test kit's replacement for the application's broker and management endpoint.
+///
+/// An application with a harness starts neither its own broker nor its management endpoint.
 #[derive(Debug)]
 pub struct Harness {
-    /// The URL of the test's broker, which an application without a connection factory gets.
+    /// The URL of the test's broker. An application that defines no connection factory gets a default factory with this URL.
     pub url: String,
-    /// Replaces that factory, or each configured one.
+    /// Creates the replacement for the default connection factory, or for each configured factory.
     pub stand_in: Arc<dyn StandIn>,
     /// The observer that every listener container notifies of its deliveries.
     pub observer: Arc<dyn DeliveryObserver>,
@@ -153,14 +155,16 @@ impl ApplicationBuilder {
         self.set("connection_factories.default.url", url.into())
     }
 
-    /// Runs an embedded broker that stores its messages in `directory`. This method sets
-    /// `broker.data_directory`. Startup fails if the path is not valid Unicode.
+    /// Runs an embedded broker that stores its messages in `directory`.
+    ///
+    /// This method sets `broker.data_directory`. Startup fails if the path is not valid Unicode.
     pub fn data_directory(self, directory: impl AsRef<Path>) -> Self {
         self.set("broker.data_directory", directory.as_ref())
     }
 
-    /// Makes this process one that only sends, such as a web role or a command. It runs no listener and no job, and does
-    /// not need the beans that only listeners take. This method sets `application.send_only`.
+    /// Configures this process to only send messages, as a web server or a command-line tool might.
+    ///
+    /// The process runs no listeners and no jobs, so it does not need the beans that only listeners use. This method sets `application.send_only`.
     ///
     /// ```no_run
     /// use corriere::prelude::*;
@@ -222,8 +226,9 @@ impl ApplicationBuilder {
         self.named_bean(&name, ApplicationMiddleware(Arc::new(middleware)))
     }
 
-    /// Adds middleware to every send of the application's templates, listeners and sagas. The middleware that is added
-    /// first runs first. [`SendMiddleware`] has an example.
+    /// Adds middleware that runs whenever one of the application's templates, listeners or sagas sends a message.
+    ///
+    /// The middleware that is added first runs first. See [`SendMiddleware`] for an example.
     pub fn send_middleware<M: SendMiddleware>(self, middleware: M) -> Self {
         let name = format!("{}#{}", default_bean_name(type_name::<M>()), self.beans.len());
         self.named_bean(&name, SendLayer::new(middleware))
@@ -264,16 +269,17 @@ impl ApplicationBuilder {
         self
     }
 
-    /// Adds a listener, such as one created from a closure with [`ListenerDef::new`]. The program's
-    /// `#[jms_listener]` functions are still started. To replace them instead, use
-    /// [`listeners`](Self::listeners).
+    /// Adds a listener, such as a closure wrapped with [`ListenerDef::new`].
+    ///
+    /// The program's `#[jms_listener]` functions are still started. To replace them instead, use [`listeners`](Self::listeners).
     pub fn add_listener(mut self, listener: ListenerDef) -> Self {
         self.added_listeners.extend(listener);
         self
     }
 
-    /// Runs `hook` after the beans have been created and before any listener starts, for example to migrate a
-    /// database. Hooks run in the order in which they were added. An error fails startup with [`Error::StartupHook`].
+    /// Runs `hook` after the beans have been created and before any listener starts.
+    ///
+    /// Use a hook to migrate a database, for example. Hooks run in the order in which they were added. If a hook returns an error, startup fails with [`Error::StartupHook`].
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -284,6 +290,7 @@ impl ApplicationBuilder {
     ///         beans.get::<JmsTemplate>()?.convert_and_send_to("audit", "starting").await?;
     ///         Ok(())
     ///     });
+    ///
     ///     builder.start().await?.stop().await;
     ///     Ok(())
     /// }
@@ -303,7 +310,7 @@ impl ApplicationBuilder {
         self
     }
 
-    /// Returns the URL of the test kit's broker, under the test kit.
+    /// Returns the URL of the test kit's broker, or `None` if the test kit is not in use.
     fn test_url(&self) -> Option<&str> {
         self.harness.as_ref().map(|harness| harness.url.as_str())
     }
@@ -316,10 +323,12 @@ impl ApplicationBuilder {
     pub fn check(&self) -> Result<ValidationReport, ConfigError> {
         let (document, parsed, Plan { factories, beans, listeners, notices, .. }) =
             self.plan(&self.load()?)?;
+
         let mut configuration = document.list(&self.listener_ids())?;
         for factory in &factories {
             factory.update_defaults(&mut configuration, &parsed);
         }
+
         let connection_factories: Vec<_> = factories.iter().map(NamedFactory::summary).collect();
         Ok(ValidationReport {
             configuration,
@@ -336,7 +345,7 @@ impl ApplicationBuilder {
     /// the beans created so far are closed and dropped in reverse order, and the broker stops. If the
     /// returned future is cancelled, the beans are dropped without being closed, and the broker stops.
     ///
-    /// With `broker.standby`, this method waits until the broker has become the master.
+    /// If `broker.standby` is set, this method waits until the embedded broker has become the master.
     ///
     /// If the environment sets `CORRIERE_CHECK=1`, nothing is started. This method then prints the result of
     /// [`ApplicationBuilder::check`] to standard output and returns [`Error::CheckOnly`].
@@ -348,8 +357,9 @@ impl ApplicationBuilder {
         self.launch_boxed(CancellationToken::new()).await
     }
 
-    /// The body of an `async fn` is compiled by each crate that awaits it. Boxing compiles the startup code once,
-    /// here, instead of in every application and test.
+    /// Returns the future of `launch` in a box.
+    ///
+    /// The body of an `async fn` is compiled by each crate that awaits it. With a boxed future, the startup code is compiled once in this crate, instead of in every application and test.
     fn launch_boxed(
         self,
         standby_entered: CancellationToken,
@@ -361,6 +371,7 @@ impl ApplicationBuilder {
         logging::finish_bootstrap();
         self.document = self.load()?;
         self.reads_environment = false;
+
         if self.document.is_check_requested()? {
             let report = self.check();
             check::record(&report);
@@ -368,14 +379,17 @@ impl ApplicationBuilder {
             _ = writeln!(std::io::stdout(), "{}", report?);
             return Err(Error::CheckOnly);
         }
+
         let (document, configuration, plan) = self.plan(&self.document)?;
         // Make the startup plan the only owner of the beans, so that they are dropped in reverse creation
         // order.
         self.beans.clear();
+
         log_wiring(&document, &plan.factories);
         for notice in &plan.notices {
             notice.log();
         }
+
         let monitor = Monitor::start(&configuration.management);
         let connection_factories: Vec<_> =
             plan.factories.iter().map(|named| (named.name.clone(), named.factory.clone())).collect();
@@ -389,21 +403,25 @@ impl ApplicationBuilder {
         let close_timeout = longest_shutdown_timeout(&listeners);
         let beans = Arc::new(beans.instantiate(close_timeout).await?);
         report_asynchronous_failures(&factories, &beans);
+
         let sends = Arc::<SendTable>::default();
         for template in beans.all::<JmsTemplate>() {
             sends.observe(template.send_chain(), template.connection_factory());
         }
+
         for hook in std::mem::take(self.hooks.0.get_mut()) {
             if let Err(error) = hook(Arc::clone(&beans)).await {
                 beans.close(close_timeout).await;
                 return Err(Error::StartupHook(error));
             }
         }
-        // The plan has ensured that one of several data sources is the primary one.
+
+        // If there are several data sources, planning has already checked that one is named `primary`.
         let store = beans
             .all_named::<dyn ServiceStore>()
             .max_by_key(|(name, _)| *name == PRIMARY_DATA_SOURCE)
             .map(|(_, store)| store.into_arc());
+
         let containers = ContainerSet::default();
         let launcher = Arc::new(Launcher {
             membership: Membership::new(store, &containers, configuration.application.version.clone()),
@@ -420,16 +438,18 @@ impl ApplicationBuilder {
             sends: Arc::clone(&sends),
         });
         monitor.health().add_indicator(launcher.membership.health_indicator());
+
         if let Err(error) = launcher.start_all(&mut listeners).await {
             // Stop the listeners that did start before their beans are closed.
             drop(launcher);
             beans.close(close_timeout).await;
             return Err(error);
         }
+
         let containers = launcher.containers.clone();
         let service = RunningService::start(&launcher.membership, &beans, &connection_factories);
         let mut receiver_check = None;
-        // A test reads the outputs of its listeners from queues that have no consumer.
+        // Skip the receiver check under the test kit. A test reads its listeners' output from queues that have no consumer.
         if self.harness.is_none() {
             let accepts_clients = launcher.document.contains(&["broker", "listen"]);
             receiver_check =
@@ -438,6 +458,7 @@ impl ApplicationBuilder {
             #[cfg(feature = "metrics")]
             service.publish_gauges(&monitor.health(), configuration.management.listen.is_some());
         }
+
         let app = Application {
             service,
             receiver_check,
@@ -452,6 +473,7 @@ impl ApplicationBuilder {
             monitor,
             signals: None,
         };
+
         if app.listeners.is_empty() {
             tracing::info!("no message listeners are registered");
         }
@@ -462,6 +484,7 @@ impl ApplicationBuilder {
             listeners: WeakContainerSet::new(&app.containers),
             factories: connection_factories,
         });
+
         Ok(app)
     }
 
@@ -481,6 +504,7 @@ impl ApplicationBuilder {
             health: &monitor.health(),
             standby,
         };
+
         // The test kit brings its own broker. Tests run in parallel, so they must not bind the configured ports.
         let first = if self.harness.is_some() { StartupPhase::Application } else { StartupPhase::Management };
         Extensions::start(&startup, first).await
@@ -536,6 +560,7 @@ impl ApplicationBuilder {
         for warning in document.ignored_variables(listener_ids) {
             tracing::warn!("{warning}");
         }
+
         let defines_data_source = document.contains(&["data_sources"]);
         let plannings = &extension::plannings();
         let mut draft = Draft {
@@ -551,6 +576,7 @@ impl ApplicationBuilder {
             planning.add_defaults(&mut draft);
         }
         let Draft { mut document, factories: in_code, mut notices, problems: in_defaults, .. } = draft;
+
         let (mut configuration, mut all_errors) = document.read_partial(listener_ids);
         let mut omitted_beans = Vec::new();
         if configuration.application.send_only {
@@ -561,6 +587,7 @@ impl ApplicationBuilder {
             (configuration, all_errors) = document.read_partial(listener_ids);
         }
         all_errors.add_later(in_defaults);
+
         let mut problems = ConfigErrors::default();
         let inputs = PlanInputs {
             factories: &in_code,
@@ -576,6 +603,7 @@ impl ApplicationBuilder {
             extension::add_default_provider(&mut configuration, &document, &mut all_errors);
         }
         let mut plan = Plan::new(&configuration, &inputs, &mut problems);
+
         if self.harness.is_none() && factories::uses_local_provider(&configuration, &self.factories) {
             plan.notices.extend(defaults::embedded_broker_notices(
                 &configuration,
@@ -585,6 +613,7 @@ impl ApplicationBuilder {
         }
         plan.notices.extend(notices);
         plan.omitted_beans = omitted_beans;
+
         let planned = Planned {
             configuration: &configuration,
             factories: if self.harness.is_some() { &[] } else { &plan.factories },
@@ -592,6 +621,7 @@ impl ApplicationBuilder {
             arguments: &self.extension_arguments,
         };
         extension::check(&planned, &mut problems);
+
         all_errors.add_later(problems);
         if let Some(path) = document.missing_file() {
             all_errors.add_missing_file(path);
@@ -626,6 +656,7 @@ pub impl ApplicationBuilder {
             standby_entered.cancelled().await;
             Ok::<_, Error>(signals.insert(Signals::listen()?).next().await)
         };
+
         let app = tokio::select! {
             biased;
             signal = signal => {
@@ -635,11 +666,12 @@ pub impl ApplicationBuilder {
             }
             started = self.launch_boxed(standby_entered.clone()) => started?,
         };
+
         Ok(Some(Application { signals, ..app }))
     }
 }
 
-/// Logs where the configuration came from, and where the queues are. An embedded broker logs its own store.
+/// Logs where the configuration came from and where the queues are stored. An embedded broker is left out, because it logs the location of its store itself.
 fn log_wiring(document: &Document, factories: &[NamedFactory]) {
     if let Some(path) = document.path() {
         let profiles = document.profiles().map(|names| format!(" with the profiles `{names}`"));
@@ -650,6 +682,7 @@ fn log_wiring(document: &Document, factories: &[NamedFactory]) {
             path.display()
         );
     }
+
     for named in factories.iter().filter(|named| factories::vm_name(named.factory.url()).is_none()) {
         let PlannedFactory { name, url } = named.summary();
         tracing::info!("the queues of connection factory `{name}` are at {url}, and outlast this process");
@@ -660,6 +693,7 @@ fn log_wiring(document: &Document, factories: &[NamedFactory]) {
 /// acknowledgements reach the application's error handler. Does nothing if there is no error handler.
 fn report_asynchronous_failures(factories: &[NamedFactory], beans: &Beans) {
     let Ok(handler) = beans.named::<dyn ErrorHandler>(DEFAULT_ERROR_HANDLER) else { return };
+
     // The reference is weak because the handler may own a template, and thereby the factory.
     let handler = Arc::downgrade(&handler.into_arc());
     for named in factories {

@@ -1,13 +1,15 @@
-//! Derives the key under which a listener's pause and limits are stored from what the listener consumes. The controls therefore
-//! survive a rename of the listener, and two services do not share them by accident.
+//! Derives the key under which a listener's controls (its pause and its limits) are stored.
+//!
+//! The key describes the messages that the listener consumes. The controls therefore survive when the listener is renamed, and two services do not share controls by accident.
 
 use std::fmt::Write;
 
 use crate::application::plan::PlannedListener;
 use crate::controls::service_of;
 
-/// Returns the key of the controls of `listener` in the store, such as `default queue://orders`. The key includes the
-/// listener's id only if one of `others`, which are the listeners of the same service, consumes the same messages.
+/// Returns the key under which the controls of `listener` are stored, such as `default queue://orders`.
+///
+/// `others` contains the listeners of the same service. The key includes the listener's id only if another of these listeners consumes the same messages.
 pub(super) fn key_of(listener: &PlannedListener, others: &[PlannedListener]) -> String {
     let key = consumed_by(listener);
     let id = listener.listener.id;

@@ -1,4 +1,4 @@
-//! The one deadline of a graceful shutdown.
+//! The deadline that all steps of a graceful shutdown share.
 //!
 //! ```text
 //! signal                                          `shutdown_timeout`            deadline
@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The time after `shutdown_timeout` for releasing messages, closing beans and flushing.
+/// The extra time after `shutdown_timeout` in which the application releases messages, closes beans and flushes.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
-/// The time that a step gets even if earlier ones have used up all of it. Skipping it would lose or repeat work.
+/// The minimum time for a shutdown step, even if earlier steps have used up all the time. Skipping a step would lose or repeat work.
 const MIN_STEP_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
@@ -30,12 +30,12 @@ impl Deadline {
         self.shutdown_timeout.saturating_sub(self.began.elapsed())
     }
 
-    /// Returns the time for the handlers of a phase that begins to stop now.
+    /// Returns how long the handlers may keep running if their phase begins to stop now.
     pub(super) fn left_for_phase(self) -> Duration {
         self.left_for_work().max(MIN_STEP_TIME)
     }
 
-    /// Returns the time for a step that follows the listeners.
+    /// Returns the timeout for a shutdown step that runs after the listeners have stopped.
     pub(super) fn left_for_closing(self) -> Duration {
         let total = self.shutdown_timeout.saturating_add(SETTLING_TIME);
         total.saturating_sub(self.began.elapsed()).max(MIN_STEP_TIME)

@@ -1,4 +1,4 @@
-//! The interface through which a crate above this one takes part in an application's life.
+//! The interface through which other crates take part in an application's lifecycle.
 //!
 //! The embedded broker, the management endpoint and the SQL features are extensions. An [`Extension`] registers itself with `inventory`, so
 //! linking its crate is enough. It declares its own configuration table with [`corriere_config::ExternalTable`].
@@ -43,7 +43,7 @@ pub trait Extension: Sync {
         None
     }
 
-    /// Returns whether this is the console, without which `management.console` is an error.
+    /// Returns whether this extension is the console. Enabling `management.console` is an error unless the console is linked into the program.
     fn is_console(&self) -> bool {
         false
     }
@@ -60,14 +60,16 @@ pub trait Extension: Sync {
 
 inventory::collect!(&'static dyn Extension);
 
-/// The order in which extensions start. All start before the beans, and stop after them in reverse order.
+/// The order in which extensions start.
+///
+/// All extensions start before the beans are created. They stop after the beans, in reverse order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StartupPhase {
     /// Health checks and metrics, which must answer while a provider recovers its messages.
     Management,
     /// A provider that runs inside the application.
     Provider,
-    /// Work that belongs to the application itself, such as an outbox. Only this phase also starts under the test kit.
+    /// Work that belongs to the application itself, such as an outbox. This is the only phase that the test kit starts.
     Application,
 }
 
@@ -80,7 +82,7 @@ pub trait RunningExtension: Any + Debug + Send + Sync {
     /// Called once, when a graceful shutdown begins and before the listeners stop. Release the beans here.
     fn application_stopping(&self) {}
 
-    /// Returns a future that completes if the extension fails for good, also if that happens while it stops.
+    /// Returns a future that completes if the extension fails permanently. This includes a failure while the extension is stopping.
     fn failure(&self) -> BoxFuture<'static, Error> {
         Box::pin(pending())
     }
@@ -96,32 +98,30 @@ pub struct Planned<'a> {
     pub configuration: &'a Configuration,
     /// The factories that the application will connect with. Empty under the test kit, which replaces their URLs.
     pub factories: &'a [NamedFactory],
-    /// Whether a connection factory leads to the provider that runs inside the application. The test kit does not
-    /// change this.
+    /// Whether a connection factory connects to the provider that runs inside the application. The test kit does not affect this value.
     pub uses_local_provider: bool,
-    /// What the application has passed to its builder for the extensions.
+    /// The values that were passed to the application's builder for use by extensions.
     pub arguments: &'a Arguments,
 }
 
-/// What an extension gets to start with.
+/// The settings and handles that an extension receives when it starts.
 #[derive(Debug)]
 pub struct Startup<'a> {
     /// The application's configuration.
     pub configuration: &'a Configuration,
     /// The source of `configuration`, for an extension that reloads its settings.
     pub document: &'a Document,
-    /// The ids with which to read `document`.
+    /// The listener ids to pass when reading `document`.
     pub listener_ids: &'a [&'static str],
     /// See [`Planned::uses_local_provider`].
     pub uses_local_provider: bool,
-    /// What the application has passed to its builder for the extensions.
+    /// The values that were passed to the application's builder for use by extensions.
     pub arguments: &'a Arguments,
     /// The application's clock.
     pub clock: &'a Clock,
     /// Accepts the extension's [`HealthIndicator`](crate::observability::HealthIndicator)s.
     pub health: &'a Health,
-    /// The extension cancels this token when it begins to wait for another process, as a standby does. A shutdown signal
-    /// may then end the startup.
+    /// A token that the extension cancels when it begins to wait for another process, as a standby broker does. Once the token is cancelled, a shutdown signal may abort the startup.
     pub standby: &'a CancellationToken,
 }
 
@@ -146,6 +146,7 @@ pub(crate) fn add_default_provider(
     for extension in linked() {
         extension.add_default_provider(configuration);
     }
+
     // An earlier error may be the reason why no connection factory was read.
     if configuration.local_provider.is_none() && problems.is_empty() {
         let reason = if has_postgres_variable(document) {
@@ -158,17 +159,19 @@ pub(crate) fn add_default_provider(
     }
 }
 
-/// Runs the checks of the extensions, and rejects the keys of `[management]` that none would serve.
+/// Runs each extension's checks, and rejects any `[management]` key that needs an extension that is not linked.
 pub(crate) fn check(plan: &Planned<'_>, problems: &mut ConfigErrors) {
     let extensions = linked();
     for extension in &extensions {
         extension.check(plan, problems);
     }
+
     let console = &plan.configuration.management.console;
     if console.value && !extensions.iter().any(|extension| extension.is_console()) {
         let reason = format!("this key {}", cargo_feature::required("console"));
         problems.push(ConfigError::invalid(console.location.clone(), reason));
     }
+
     let is_served = extensions.iter().any(|extension| extension.phase() == StartupPhase::Management);
     if !is_served && let Some(listen) = &plan.configuration.management.listen {
         let reason = format!("this key {}", cargo_feature::required("prometheus"));
@@ -181,7 +184,7 @@ pub(crate) fn check(plan: &Planned<'_>, problems: &mut ConfigErrors) {
 pub(crate) struct Extensions(pub(crate) Vec<Box<dyn RunningExtension>>);
 
 impl Extensions {
-    /// Starts the extensions of the phase `first` and of the later ones.
+    /// Starts the extensions whose phase is `first` or later.
     pub(crate) async fn start(startup: &Startup<'_>, first: StartupPhase) -> Result<Self, Error> {
         let mut started = Self::default();
         for extension in linked().into_iter().filter(|extension| extension.phase() >= first) {
@@ -196,7 +199,7 @@ impl Extensions {
         self.0.iter().find_map(|extension| (&**extension as &dyn Any).downcast_ref())
     }
 
-    /// Returns a future of the first failure of any extension.
+    /// Returns a future that completes with the error of the first extension that fails.
     pub(crate) fn failure(&self) -> BoxFuture<'static, Error> {
         if self.0.is_empty() {
             return Box::pin(pending());

@@ -26,18 +26,20 @@ pub(super) fn create_job(
     Ok(Arc::new(Job::new(id, job.clone(), store, listener.clock.clone())))
 }
 
-/// The task of each job, by listener id. Dropping this value aborts them.
+/// The scheduling task of each job, by listener id. Dropping this value aborts the tasks.
 #[derive(Default)]
 pub(super) struct JobTasks(Mutex<HashMap<&'static str, AbortOnDropHandle<()>>>);
 
 impl JobTasks {
-    /// Does nothing unless `container` runs a job.
+    /// Starts the scheduling task for the job of `container`. Does nothing if the container runs no job.
     pub(super) async fn start(&self, container: &ListenerContainer, containers: &ContainerSet) {
         let Some(job) = &container.settings().job else { return };
-        // The registry, unlike the container, does not keep the beans alive.
+
+        // Holding the container would keep the beans alive, so the task looks it up in a weak registry.
         let id = container.listener().id;
         let registry = WeakContainerSet::new(containers);
         let is_active = move || registry.get(id).is_ok_and(|it| it.status().state == ContainerState::Running);
+
         job.declare().await;
         let task = tokio::spawn(Arc::clone(job).schedule(is_active));
         self.0.lock().insert(id, AbortOnDropHandle::new(task));

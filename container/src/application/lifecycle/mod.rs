@@ -41,7 +41,7 @@ use crate::sends::SendTable;
 use crate::sends::unreceived::ReceiverCheck;
 use crate::service::{RunningService, Service};
 
-/// The phase of the service that [`Application::run_with`] runs. Listeners with a lower phase outlast the service.
+/// The shutdown phase of the service that [`Application::run_with`] runs. Listeners with a lower phase keep running until the service has ended.
 const SERVICE_PHASE: i32 = 0;
 
 /// A running application: its listeners, its beans and an optional embedded broker.
@@ -59,6 +59,7 @@ const SERVICE_PHASE: i32 = 0;
 ///
 ///     let answer: u64 = app.template()?.to("numbers").convert_send_and_receive(&21).await?;
 ///     assert_eq!(answer, 42);
+///
 ///     app.stop().await;
 ///     Ok(())
 /// }
@@ -123,11 +124,11 @@ impl Application {
         Self::builder().start().await
     }
 
-    /// Creates a builder that reads environment variables and the configuration file, if there is one. The file is named
-    /// by `CORRIERE_CONFIG`, and defaults to `config.toml` in the current directory.
+    /// Creates a builder that reads environment variables and the configuration file, if the file exists.
     ///
-    /// They are read by [`ApplicationBuilder::start`], which fails if the file is unreadable or is not valid TOML, or if
-    /// `CORRIERE_CONFIG` names a missing file.
+    /// The environment variable `CORRIERE_CONFIG` gives the path of the file. The default is `config.toml` in the current directory.
+    ///
+    /// The file and the variables are read later, by [`ApplicationBuilder::start`]. Startup fails if the file is unreadable or is not valid TOML. It also fails if `CORRIERE_CONFIG` names a file that does not exist.
     ///
     /// ```no_run
     /// use corriere::prelude::*;
@@ -171,9 +172,9 @@ impl Application {
         ApplicationBuilder::new(document)
     }
 
-    /// Creates a builder that reads no file and no environment variable, so that a test or an example cannot reach real
-    /// queues. Its queues are in memory, unless [`ApplicationBuilder::set`] says otherwise. A service wants
-    /// [`Application::builder`].
+    /// Creates a builder that reads neither a configuration file nor environment variables.
+    ///
+    /// Use this builder in tests and examples, so that they cannot reach real queues. The application keeps its queues in memory, unless you configure something else with [`ApplicationBuilder::set`]. In a real service, use [`Application::builder`] instead.
     pub fn without_config() -> ApplicationBuilder {
         ApplicationBuilder::new(Document::new())
     }
@@ -266,8 +267,9 @@ impl Application {
         }
     }
 
-    /// Returns the handle for operators: it shows the instances of the service, pauses its listeners, and lists, runs,
-    /// retries and deletes its messages.
+    /// Returns a handle for operating the service.
+    ///
+    /// Use the handle to show the service's instances and to pause its listeners. The handle can also list, run, retry and delete the service's messages.
     #[must_use]
     pub fn service(&self) -> Service {
         self.service.handle()
@@ -285,17 +287,18 @@ impl Application {
         self.monitor.health()
     }
 
-    /// Shuts the application down gracefully:
+    /// Shuts the application down gracefully.
     ///
-    /// 1. Listeners stop receiving messages, and their handlers see the [`Shutdown`](crate::listener::Shutdown).
-    ///    Running handlers have up to their container's `shutdown_timeout` to finish, and are then aborted, which costs
-    ///    their messages no attempt. Listeners with a higher `phase` stop first.
+    /// The shutdown has three steps:
+    ///
+    /// 1. Listeners stop receiving messages, starting with the listeners that have the highest `phase`.
+    ///    Running handlers are notified through [`Shutdown`](crate::listener::Shutdown), and have up to their container's `shutdown_timeout` to finish.
+    ///    Any handler that is still running is then aborted. The aborted call does not count towards its message's redelivery limit.
     /// 2. Beans are closed (see `#[corriere::bean(close = "…")]`) and dropped in reverse creation order. A
     ///    bean is closed even if a timed-out handler is still using it.
     /// 3. Remote clients are disconnected, and the broker flushes its store and stops.
     ///
-    /// All phases share the longest `shutdown_timeout` of any listener, and the deadline for the rest is 5 s later: 25 s
-    /// by default. A phase or a bean whose turn comes too late still gets one second.
+    /// The listeners of all phases share one time limit, which is the longest `shutdown_timeout` of any listener. The deadline for the remaining steps is 5 s later, so by default it is 25 s after the shutdown began. If time has run out before a phase stops or a bean is closed, that phase or bean still gets one second.
     ///
     /// The returned report lists the handlers that timed out and what happened to their messages. Cancelling
     /// the future stops the application immediately.
@@ -308,15 +311,19 @@ impl Application {
         let service_ended = CancellationToken::new();
         service_ended.cancel();
         let deadline = self.begin_stop(&service_ended);
+
         if self.containers.all().iter().any(ListenerContainer::is_current) {
             // Waiting inside the handler would deadlock, so finish the shutdown in a separate task.
             tokio::spawn(self.finish_stop_boxed(deadline, service_ended));
             return StopReport { deferred: true, abandoned: Vec::new() };
         }
+
         self.finish_stop_boxed(deadline, service_ended).await
     }
 
-    /// Starts the deadline, and stops whatever has nothing to wait for from taking new work.
+    /// Begins the shutdown and returns its deadline.
+    ///
+    /// The components that need not wait for another component stop accepting new work immediately.
     fn begin_stop(&mut self, service_ended: &CancellationToken) -> Deadline {
         self.drop_warning.is_due = false;
         self.monitor.set_stopping();
@@ -325,6 +332,7 @@ impl Application {
         }
         self.launcher.jobs.stop_all();
         self.containers.seal();
+
         let containers = self.containers.all();
         let longest = containers.iter().map(|container| container.settings().shutdown_timeout).max();
         let deadline =
@@ -334,6 +342,7 @@ impl Application {
         {
             self.close_phase(phase, deadline);
         }
+
         deadline
     }
 
@@ -345,7 +354,7 @@ impl Application {
         }
     }
 
-    /// Boxing compiles the shutdown code here, instead of in every crate that awaits it.
+    /// Returns the future of `finish_stop` in a box, so that the shutdown code is compiled once instead of in every crate that awaits it.
     fn finish_stop_boxed(
         self,
         deadline: Deadline,
@@ -358,16 +367,18 @@ impl Application {
     async fn stop_listeners(&self, deadline: Deadline, service_ended: &CancellationToken) -> StopReport {
         let mut containers = self.containers.all();
         containers.sort_by_key(|container| Reverse(container.phase()));
+
         for members in containers.chunk_by(|one, other| one.phase() == other.phase()) {
             let phase = members[0].phase();
             if phase < SERVICE_PHASE {
                 service_ended.cancelled().await;
             }
             self.close_phase(phase, deadline);
-            // Once the time for work is up, the remaining phases stop together.
+            // Once `shutdown_timeout` has expired, this wait ends immediately, so the remaining phases stop together.
             let stopped = join_all(members.iter().map(ListenerContainer::stop));
             _ = tokio::time::timeout(deadline.left_for_work(), stopped).await;
         }
+
         let mut report = StopReport::default();
         for container in containers {
             report.abandoned.extend(container.stop().await.abandoned);
@@ -378,19 +389,23 @@ impl Application {
     async fn finish_stop(self, deadline: Deadline, service_ended: CancellationToken) -> StopReport {
         let report = self.stop_listeners(deadline, &service_ended).await;
         service_ended.cancelled().await;
+
         if let Some(check) = self.receiver_check {
             check.stop().await;
         }
         self.service.stop(deadline.left_for_closing()).await;
         self.launcher.membership.leave(deadline.left_for_closing()).await;
+
         self.beans.close(deadline.left_for_closing()).await;
         let templates: Vec<_> = self.beans.all::<JmsTemplate>().collect();
         join_all(templates.iter().map(|template| close_template(template, deadline))).await;
         drop(templates);
+
         let Self { containers, service, launcher, listeners, beans, extensions, monitor, .. } = self;
         drop((containers, service, launcher, listeners, beans));
         extensions.stop().await;
         drop(monitor);
+
         tracing::info!("application stopped");
         report
     }

@@ -31,9 +31,11 @@ use crate::service::Membership;
 /// How long startup waits for a remote broker that neither accepts nor refuses a subscription.
 const REMOTE_SUBSCRIPTION_WAIT: Duration = Duration::from_secs(5);
 
-/// A cloneable handle that lists, starts, stops, adds and removes the listeners of this process, like Spring's
-/// `JmsListenerEndpointRegistry`. It does not keep the application running. To pause a listener, use
-/// the [`Service`](crate::service::Service).
+/// A cloneable handle that lists, starts, stops, adds and removes the listeners of this process.
+///
+/// Holding the handle does not keep the application running. To pause a listener, use [`Service`](crate::service::Service) instead.
+///
+/// This type corresponds to Spring's `JmsListenerEndpointRegistry`.
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -41,6 +43,7 @@ const REMOTE_SUBSCRIPTION_WAIT: Duration = Duration::from_secs(5);
 /// #[corriere::main]
 /// async fn main() -> Result<(), Error> {
 ///     let app = Application::without_config().start().await?;
+///
 ///     let audit = ListenerDef::new("audit", async |line: String| println!("{line}")).queue("audit");
 ///     app.listener_registry().register(audit).await?;
 ///     app.listener_registry().unregister("audit").await?;
@@ -90,9 +93,9 @@ impl ListenerRegistry {
     /// future is cancelled while waiting, the listener remains registered.
     ///
     /// # Errors
-    /// Fails without registering the listener if a setting is invalid, a bean is missing, the listener id is
-    /// in use, the embedded broker rejects the listener, or the application has stopped. The earlier members of a group
-    /// remain registered.
+    /// Fails without registering the listener if a setting is invalid, a bean is missing, the listener id is in use, the embedded broker rejects the listener, or the application has stopped.
+    ///
+    /// If `listener` is a group of definitions, its members are registered one at a time. When a member fails, the members before it remain registered.
     pub async fn register(&self, listener: ListenerDef) -> Result<(), Error> {
         for member in listener {
             self.register_one(member).await?;
@@ -103,8 +106,10 @@ impl ListenerRegistry {
     async fn register_one(&self, listener: ListenerDef) -> Result<(), Error> {
         let launcher = self.launcher(listener.id)?;
         let Some(mut planned) = launcher.plan(listener)? else { return Ok(()) };
+
         let key = key_with_id(&planned);
         let container = launcher.start(&mut planned, key)?;
+
         let subscribed = launcher.wait_until_subscribed(&container).await;
         if subscribed.is_err() {
             launcher.containers.remove(&container).await;
@@ -114,9 +119,9 @@ impl ListenerRegistry {
         subscribed
     }
 
-    /// Stops a listener as [`ListenerContainer::stop`] does, and removes it so that its id can be reused. The
-    /// listener's durable subscription, if any, is not deleted. If the future is cancelled, the listener
-    /// stops but remains registered.
+    /// Stops a listener and removes it, so that its id can be reused.
+    ///
+    /// The listener stops as described in [`ListenerContainer::stop`]. Its durable subscription, if any, is not deleted. If the future is cancelled, the listener stops but remains registered.
     ///
     /// # Errors
     /// Fails if the id is unknown or the application has stopped.
@@ -144,7 +149,7 @@ pub(super) struct Launcher {
     pub(super) observer: Option<Arc<dyn DeliveryObserver>>,
     /// The name of the provider that runs inside the application, if it has one.
     pub(super) local_name: Option<String>,
-    /// Cancelled when the first listeners have subscribed. No handler runs earlier.
+    /// A token that is cancelled once the application's initial listeners have subscribed. No handler runs before then.
     pub(super) started: CancellationToken,
     pub(super) jobs: JobTasks,
     pub(super) sends: Arc<SendTable>,
@@ -155,16 +160,19 @@ impl Launcher {
     /// Starts the given listeners, and lets their handlers run once they have subscribed.
     pub(super) async fn start_all(&self, listeners: &mut [PlannedListener]) -> Result<(), Error> {
         self.membership.load().await?;
+
         let keys = Vec::from_iter(listeners.iter().map(|planned| key_of(planned, listeners)));
         for (planned, key) in listeners.iter_mut().zip(keys) {
             self.start(planned, key)?;
         }
         self.membership.report_unmatched_pauses();
+
         let containers = self.containers.all();
         try_join_all(containers.iter().map(|container| self.wait_until_subscribed(container))).await?;
         for container in &containers {
             self.jobs.start(container, &self.containers).await;
         }
+
         self.started.cancel();
         Ok(())
     }
@@ -174,6 +182,7 @@ impl Launcher {
     fn plan(&self, listener: ListenerDef) -> Result<Option<PlannedListener>, ConfigError> {
         let listeners = &[listener];
         let configuration = self.document.with_listeners(listeners).read(&self.listener_ids)?;
+
         let beans: Vec<_> =
             self.beans.instances().map(|(name, bean)| ProvidedBean::named(name, Arc::clone(bean))).collect();
         let inputs = PlanInputs {
@@ -198,20 +207,23 @@ impl Launcher {
         if let Some(name) = &planned.message_converter {
             settings.converter = self.beans.named::<dyn MessageConverter>(name)?.into_arc();
         }
+
         self.sends.observe(&settings.send_chain, &settings.factory);
         self.membership.apply_controls(key, settings);
         if let Some(job) = &planned.job {
             settings.job = Some(create_job(planned.listener.id, job, settings)?);
         }
+
         Ok(self.containers.start(planned.listener.clone(), settings.clone())?)
     }
 
-    /// Waits until the listener has subscribed to the embedded broker, or has tried a remote one.
+    /// Waits until the listener has subscribed to the embedded broker, or has tried to subscribe to a remote broker.
     async fn wait_until_subscribed(&self, container: &ListenerContainer) -> Result<(), Error> {
         let broker = vm_name(container.settings().factory.url());
         if broker.is_none() || broker != self.local_name.as_deref() {
             return wait_for_remote_subscription(container).await;
         }
+
         tokio::select! {
             () = container.ready() => Ok(()),
             reason = container.wait_for_failure() => {
@@ -221,19 +233,22 @@ impl Launcher {
     }
 }
 
-/// Waits until a listener has subscribed at its remote broker, if the listener could otherwise miss messages or its stored
-/// retries depend on the kind of broker. The wait is short, because the broker could be down for a long time.
+/// Waits briefly for a listener to subscribe to its remote broker.
+///
+/// This function waits only if the listener could otherwise miss messages, or if its stored retries depend on the kind of broker. The wait is short, because the broker could be down for a long time.
 async fn wait_for_remote_subscription(container: &ListenerContainer) -> Result<(), Error> {
     let listener = container.listener();
     let settings = container.settings();
     if !settings.is_subscriber() && !container.needs_stored_retry_check() {
         return Ok(());
     }
+
     tokio::select! {
         () = container.ready() => return Ok(container.check_stored_retries()?),
         () = tokio::time::sleep(REMOTE_SUBSCRIPTION_WAIT) => return Ok(()),
         _ = container.wait_for_failure() => {}
     }
+
     if listener.saga.is_some()
         && settings.subscription.is_shared()
         && container.broker_lacks(Capability::SharedSubscriptions)
@@ -242,6 +257,7 @@ async fn wait_for_remote_subscription(container: &ListenerContainer) -> Result<(
         let destination = settings.destination.clone();
         return Err(ContainerError::SagaNeedsVirtualTopic { listener, destination }.into());
     }
+
     Ok(())
 }
 

@@ -28,9 +28,9 @@ impl Future for ShutdownSignal {
 
 /// Installs handlers for Ctrl-C and SIGTERM, and returns a future that yields the name of the first signal.
 ///
-/// Use it in a program that stops the application itself, such as a batch job that prints a report first. A service
-/// calls [`Application::run_until_shutdown`] instead. The handlers stay installed after the future is dropped, so these
-/// signals no longer end the process.
+/// Use this function in a program that stops the application itself, such as a batch job that prints a report before it stops. In a service, call [`Application::run_until_shutdown`] instead.
+///
+/// The signal handlers stay installed after the future is dropped, so Ctrl-C and SIGTERM no longer end the process.
 ///
 /// ```no_run
 /// use corriere::application::termination_signal;
@@ -54,9 +54,9 @@ pub fn termination_signal() -> Result<impl Future<Output = &'static str>, Error>
 }
 
 impl Application {
-    /// Runs until the process receives Ctrl-C or SIGTERM, or until the embedded broker fails. Then calls
-    /// [`Application::stop`]. If the program also serves requests, use [`Application::run_with`] instead.
-    /// On Windows, Ctrl-Break takes the place of SIGTERM.
+    /// Runs the application until it is told to shut down, and then calls [`Application::stop`].
+    ///
+    /// The shutdown begins when the process receives Ctrl-C or SIGTERM, or when the embedded broker fails. On Windows, Ctrl-Break takes the place of SIGTERM. If the program also serves requests, use [`Application::run_with`] instead.
     ///
     /// A second signal aborts the graceful shutdown. However, a repeat of the same signal within 500 ms is
     /// ignored, because some supervisors signal both the process and its process group. Cancelling the
@@ -74,13 +74,11 @@ impl Application {
         .await
     }
 
-    /// Like [`Application::run_until_shutdown`], but also runs a service that uses the application, such as
-    /// an HTTP server. The service stops before the beans and the broker, so its in-flight requests can still send and
-    /// receive messages.
+    /// Runs the application together with a service that uses it, such as an HTTP server.
     ///
-    /// When shutdown begins, the readiness check starts to fail, the [`ShutdownSignal`] completes, and the listeners
-    /// stop taking messages. Give a listener that answers the service's requests a negative `phase`, which keeps it
-    /// running until the service has returned.
+    /// This method otherwise behaves like [`Application::run_until_shutdown`]. The service stops before the beans and the broker, so its in-flight requests can still send and receive messages.
+    ///
+    /// When shutdown begins, the readiness check starts to fail, the [`ShutdownSignal`] completes, and the listeners stop taking messages. If the service needs replies from one of the listeners, give that listener a negative `phase`. The listener then keeps running until the service has returned.
     ///
     /// The service and the listeners share the deadline of [`Application::stop`]. The service is cancelled after the
     /// longest `shutdown_timeout` of any listener (default: 20 s).
@@ -113,6 +111,7 @@ impl Application {
         let mut signals = self.signals.take().map_or_else(Signals::listen, Ok)?;
         // Scripts can wait for this log line: until the handlers are installed, a signal kills the process.
         tracing::info!("application is running until it receives Ctrl-C or SIGTERM");
+
         let mut failure = pin!(maybe_done(self.extensions.failure()));
         let (running, shutdown) = oneshot::channel();
         let mut service = Box::pin(service(ShutdownSignal(shutdown)).into_future());
@@ -122,9 +121,11 @@ impl Application {
             () = &mut failure => tracing::error!("the broker failed; shutting down"),
             returned = &mut service => result = Some(returned),
         }
+
         let service_ended = CancellationToken::new();
         let deadline = self.begin_stop(&service_ended);
         drop(running);
+
         let service = async {
             let result = match result {
                 Some(result) => result,
@@ -139,6 +140,7 @@ impl Application {
             service_ended.cancel();
             result
         };
+
         let stop = async {
             let (result, _) = join(service, self.finish_stop_boxed(deadline, service_ended.clone())).await;
             // An extension can also fail while it stops.
@@ -148,6 +150,7 @@ impl Application {
             }
             result.map_err(|error| Error::Service(error.into()))
         };
+
         tokio::select! {
             result = stop => result,
             _ = signals.next() => Err(Error::Interrupted),

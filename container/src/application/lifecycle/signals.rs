@@ -57,7 +57,7 @@ impl Signals {
     }
 }
 
-/// Listens for Ctrl-C and for Ctrl-Break, which is what a parent process can send to one child.
+/// Listens for Ctrl-C and Ctrl-Break. Ctrl-Break is the event that a parent process can send to a single child process.
 #[cfg(windows)]
 #[derive(Debug)]
 pub struct Signals {
@@ -71,7 +71,7 @@ impl Signals {
     const INTERRUPT: &str = "Ctrl-C";
     const TERMINATE: &str = "Ctrl-Break";
 
-    /// Installs handlers for both events, so that they no longer kill the process.
+    /// Installs handlers for Ctrl-C and Ctrl-Break, so that these events no longer kill the process.
     pub fn listen() -> Result<Self, Error> {
         Ok(Self {
             interrupt: tokio::signal::windows::ctrl_c().map_err(Error::Signals)?,

@@ -163,6 +163,7 @@ impl BeanPlan {
             });
             Source::Constructor(constructor)
         });
+
         let owner = BeanOwner::Configuration(location);
         self.add(name, owner, vec![BeanRequest::of::<JmsTemplate>()], dependencies, source);
     }
@@ -304,11 +305,13 @@ impl BeanPlan {
             Ok(found) => found,
             Err(guessed) => return self.add_unknown(name, location, guessed),
         };
+
         let constructor = prepare(|| (found.prepare)(settings.clone()));
         let constructor = constructor.map_err(|source| {
             let location = settings.location_of(&source).unwrap_or(location).clone();
             problems.push(ConfigError::bean(location, source.into()));
         });
+
         let dependencies = Dependency::from_arguments(found.arguments);
         let owner = BeanOwner::Configuration(location.clone());
         self.add(
@@ -349,6 +352,7 @@ impl BeanPlan {
             };
             Box::pin(std::future::ready(build()))
         });
+
         let owner = BeanOwner::Configuration(location.clone());
         let provided = vec![BeanRequest::of::<dyn MessageConverter>()];
         self.add(name, owner, provided, dependencies, Some(Source::Constructor(constructor)));
@@ -378,6 +382,7 @@ impl BeanPlan {
             BeanOwner::Configuration(location) => location.clone(),
             _ => Location::in_code(format!("beans.{name}")),
         };
+
         let name = BeanName::from(name);
         self.nodes.push(Node {
             name: Arc::clone(&name),
@@ -402,12 +407,14 @@ fn bean_type(
 ) -> Result<&'static BeanType, Vec<BeanRequest>> {
     let registered = types.iter().map(|found| (found.name, (found.bean.type_name)()));
     let checked = check_type_name(kind, named, registered);
+
     let intended = match &checked {
         Ok(()) => Some(named.value.clone()),
         Err(_) if types.iter().any(|found| found.name == named.value) => Some(named.value.clone()),
         Err(_) => nearest(&named.value, types.iter().map(|found| found.name)).map(str::to_owned),
     };
     let mut found = types.into_iter().filter(|found| intended.as_deref() == Some(found.name));
+
     match (checked, found.next()) {
         (Ok(()), Some(only)) => Ok(only),
         (checked, first) => {

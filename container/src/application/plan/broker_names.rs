@@ -15,7 +15,7 @@ use crate::listener_container::ContainerSettings;
 const EXPECTED_START: &str = "\"earliest\", \"latest\" or a time such as \"2026-01-31T08:00:00Z\"";
 
 impl Planner<'_> {
-    /// Sets the cursor and the dead-letter queue of `settings` from its options, and reports those that are invalid.
+    /// Sets the cursor (the consumer group and start position) and the dead-letter queue in `settings`. Reports any of these options that are invalid.
     pub(super) fn resolve_broker_names(
         &mut self,
         listener: &ListenerDef,
@@ -28,6 +28,7 @@ impl Planner<'_> {
         } else {
             settings.dead_letter_queue = common_dead_letter_queue(settings);
         }
+
         if let Some(Setting { value: true, location }) = &options.use_dead_letter_exchange
             && (settings.destination.is_topic() || !settings.factory.profile().has_dead_letter_exchanges)
         {
@@ -37,12 +38,13 @@ impl Planner<'_> {
             );
             self.problems.push(ConfigError::invalid(location.clone(), reason));
         }
-        // A container can serve several kinds of listener, and a subscriber without a name has no group. It would return
-        // to an inherited start with each new connection.
+
+        // A container can serve several kinds of listener, so a topic listener without a subscription name does not inherit these two options. Such a listener has no consumer group, and it would go back to an inherited start position on every new connection.
         let is_private = settings.destination.is_topic() && settings.subscription.name().is_none();
         let applies = |key: &str| !is_private || table.explicit.get(key).is_some();
         let group = if applies("consumer_group") { options.consumer_group.as_ref() } else { None };
         let start = if applies("start_position") { options.start_position.as_ref() } else { None };
+
         if let Some(group) = group {
             settings.cursor.group = Some(expand(&group.value, listener, &settings.destination).into());
         }
@@ -52,6 +54,7 @@ impl Planner<'_> {
                 self.reject(start, EXPECTED_START);
             }
         }
+
         let ContainerSettings { factory, destination, subscription, cursor, .. } = &*settings;
         if let Err(reason) = factory.check_cursor(destination, subscription, cursor) {
             let location = match group.or(start) {
@@ -63,13 +66,14 @@ impl Planner<'_> {
         }
     }
 
-    /// Checks that the listeners with the same group and destination are meant to share their messages.
+    /// Checks that listeners with the same consumer group and destination are meant to share their messages.
     pub(super) fn check_consumer_groups(&mut self, listeners: &[PlannedListener]) {
         let mut first_of_group = HashMap::new();
         for PlannedListener { listener, settings, .. } in listeners {
             let Some(group) = &settings.cursor.group else { continue };
             let key = (settings.factory.url(), settings.destination.name(), group);
             let (first, other) = *first_of_group.entry(key).or_insert((listener.id, settings));
+
             let expected = if settings.subscription != other.subscription {
                 "a `consumer_group` for each subscription, because the members of a group divide its messages"
             } else if settings.cursor.start != other.cursor.start {
@@ -77,6 +81,7 @@ impl Planner<'_> {
             } else {
                 continue;
             };
+
             self.problems.push(ConfigError::value(
                 in_definition(listener, "consumer_group"),
                 format!("in conflict with listener `{first}`, which also has the consumer group `{group}`"),
@@ -99,6 +104,7 @@ impl Planner<'_> {
                 queues.entry(destination.name().to_owned()).or_default().push(listener.id);
             }
         }
+
         for ((_, group), queues) in groups {
             if queues.len() > 1 {
                 let destinations = queues.keys().cloned().collect();
@@ -121,10 +127,12 @@ impl Planner<'_> {
         let source = &settings.destination;
         let found = self.configuration.destinations.queue(&expand(&name.value, listener, source));
         let queue = self.check_destination(&name.location, found)?;
+
         let mut checked = dead_letter::check_queue(&queue);
         if let Ok(provider) = settings.factory.provider() {
             checked = checked.and_then(|()| provider.check_destination(&queue, None));
         }
+
         // On Kafka and NATS, a topic and a queue with the same name are one log.
         let as_topic = Destination::topic(queue.name()).ok()?;
         let reason = match checked {
@@ -134,24 +142,28 @@ impl Planner<'_> {
             }
             Ok(()) => return Some(queue),
         };
+
         let reason = format!("listener `{}` cannot use this `dead_letter_queue`: {reason}", listener.id);
         self.problems.push(ConfigError::invalid(name.location.clone(), reason));
         None
     }
 }
 
-/// Returns a common dead-letter queue for all topics that the listener's wildcard matches, if the broker could not read
-/// separate dead-letter queues through a wildcard.
+/// Returns a single dead-letter queue for all topics that the listener's wildcard matches.
+///
+/// The common queue is used only if the broker cannot read the topics' separate dead-letter queues through a wildcard.
 fn common_dead_letter_queue(settings: &ContainerSettings) -> Option<Destination> {
     let ContainerSettings { factory, destination, .. } = settings;
     if !destination.is_topic() || !destination.is_wildcard() {
         return None;
     }
+
     let provider = factory.provider().ok()?;
     let pattern = destination.default_dead_letter_queue().ok()?;
     if pattern.is_wildcard() && provider.check_destination(&pattern, None).is_ok() {
         return None;
     }
+
     let queue = Destination::queue(&pattern.name().replace('*', "ANY").replace('>', "ALL")).ok()?;
     (queue.is_physical() && provider.check_destination(&queue, None).is_ok()).then_some(queue)
 }

@@ -43,14 +43,17 @@ impl fmt::Display for ValidationReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { configuration, listeners, connection_factories, beans, notices } = self;
         writeln!(f, "# Effective configuration, with the source of each value.\n{configuration}")?;
+
         writeln!(f, "# Listeners and their effective settings.\n")?;
         if listeners.is_empty() {
             writeln!(f, "# None.")?;
         }
         listeners.iter().try_for_each(|listener| writeln!(f, "# {listener}"))?;
         notices.iter().try_for_each(|notice| writeln!(f, "# {notice}"))?;
+
         writeln!(f, "\n# Connection factories and their broker URLs.\n")?;
         connection_factories.iter().try_for_each(|factory| writeln!(f, "# {factory}"))?;
+
         writeln!(f, "\n# Beans, in creation order.\n")?;
         beans.iter().try_for_each(|bean| writeln!(f, "# {bean}"))
     }

@@ -16,12 +16,12 @@ use crate::config::{ConfigError, MessageConverterConfig, Setting};
 /// key.
 pub(super) const COMPOSITE: &str = "composite";
 
-/// A type of converter that another crate supplies, and that needs a table. Register it with `inventory::submit!`.
+/// A converter type that another crate supplies, and that must be configured in a `[message_converters.NAME]` table. Register it with `inventory::submit!`.
 #[derive(Debug)]
 pub struct ExternalConverter {
-    /// The value of the key `type`.
+    /// The value of the table's `type` key that selects this converter.
     pub name: &'static str,
-    /// Reads the other keys, and returns the constructor of a bean that is a `dyn MessageConverter`.
+    /// Reads the table's keys other than `type`, and returns the constructor of a `dyn MessageConverter` bean.
     pub prepare: fn(settings: BeanSettings, is_test: bool) -> Result<BeanConstructor, BeanBuildError>,
 }
 
@@ -59,6 +59,7 @@ impl ConverterSettings {
             let location = settings.location_of(&source).unwrap_or(&table.location).clone();
             ConfigError::bean(location, source.into())
         })?;
+
         let location =
             |key: &str| table.settings.value_location(&[key.to_owned()]).unwrap_or(&table.location).clone();
         let invalid = |key: &str, found: &str, expected: &str| {
@@ -84,6 +85,7 @@ impl ConverterSettings {
                 "`*` only at the end of an id, as in \"com.acme.*\"",
             );
         }
+
         let has_type_ids = table.settings.keys().any(|key| key != "converters");
         let type_ids = has_type_ids.then(|| {
             let mut ids = TypeIds::default();
@@ -93,6 +95,7 @@ impl ConverterSettings {
             ids.allowed = keys.allowed_type_ids;
             ids
         });
+
         let names = keys.converters.into_iter().flatten();
         let delegates = names.map(|value| Setting { value, location: location("converters") }).collect();
         Ok(Self { delegates, type_ids })
@@ -115,6 +118,7 @@ pub(super) fn missing_feature(named: &Setting<String>) -> Option<ConfigError> {
         "schema_registry" if ExternalConverter::named(&named.value).is_none() => "schema-registry",
         _ => return None,
     };
+
     Some(ConfigError::value(
         named.location.clone(),
         format!("\"{}\"", named.value),

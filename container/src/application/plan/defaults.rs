@@ -19,7 +19,9 @@ pub(in crate::application) fn needs_provider(configuration: &Configuration, inpu
         && inputs.url.is_none()
 }
 
-/// Returns the warnings about an embedded broker that the user may not want. Setting `broker.persistent` shows that they do.
+/// Returns warnings if the application may be using the embedded broker by accident.
+///
+/// An explicit `broker.persistent` setting shows that the choice is deliberate, and suppresses the warnings.
 pub(in crate::application) fn embedded_broker_notices(
     configuration: &Configuration,
     document: &Document,
@@ -30,7 +32,8 @@ pub(in crate::application) fn embedded_broker_notices(
     if document.contains(&["broker", "persistent"]) {
         return notices;
     }
-    // A data source that the user has defined may be what the variable is for.
+
+    // If the user has defined a data source, `DATABASE_URL` may be meant for that data source.
     if !defines_data_source
         && let Some(reason) = why_database_url_is_ignored(document, provider.is_persistent)
     {
@@ -39,10 +42,11 @@ pub(in crate::application) fn embedded_broker_notices(
     if !provider.is_persistent {
         notices.push(ConfigNotice::InMemoryBroker);
     }
+
     notices
 }
 
-/// Returns why an embedded broker has the queues although `DATABASE_URL` is set, unless the variable may be in use for them.
+/// Explains why the queues are in the embedded broker although `DATABASE_URL` is set. Returns `None` if the variable may already be in use for the queues.
 fn why_database_url_is_ignored(document: &Document, is_persistent: bool) -> Option<String> {
     if document.variable("DATABASE_URL")?.is_empty()
         || document.contains(&["broker", "store", "url"])
@@ -50,8 +54,9 @@ fn why_database_url_is_ignored(document: &Document, is_persistent: bool) -> Opti
     {
         return None;
     }
+
     if !has_postgres_variable(document) {
-        // Beside a store, the URL of another kind of database is most likely meant for the rest of the program.
+        // If the broker is persistent, a URL for another kind of database is most likely meant for another part of the program.
         return (!is_persistent).then(|| "its value does not begin with `postgres://`".to_owned());
     }
     if document.contains(&["broker"]) {
@@ -60,7 +65,8 @@ fn why_database_url_is_ignored(document: &Document, is_persistent: bool) -> Opti
                 .to_owned(),
         );
     }
-    // With the feature, the variable would have defined a data source, and the queues would be there.
+
+    // The `postgres` feature must be disabled. Otherwise `DATABASE_URL` would have defined a data source, and the queues would be in that database.
     Some(format!("keeping them there {}", cargo_feature::required("postgres")))
 }
 
@@ -77,6 +83,7 @@ impl Planner<'_> {
         if self.beans.has_name_or_type(DEFAULT_TEMPLATE, BeanRequest::of::<JmsTemplate>()) {
             return;
         }
+
         let template = PlannedTemplate {
             builder: self.template_builder(only.factory.clone()),
             converter: PlannedConverter::Instance(Arc::new(JsonConverter::new())),

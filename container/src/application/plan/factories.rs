@@ -31,7 +31,7 @@ pub struct NamedFactory {
     pub location: Option<Location>,
 }
 
-/// Leads an application's connection factories to the broker of a test.
+/// Redirects an application's connection factories to a test's broker.
 pub trait StandIn: fmt::Debug + Send + Sync {
     /// Returns the factory that takes the place of `configured`.
     ///
@@ -58,6 +58,7 @@ impl NamedFactory {
         if self.location.is_none() {
             return;
         }
+
         let (address, options) = split_options(&table.url.value);
         let preset = preset_of(address, configuration);
         let prefetch = |scheme: &str| {
@@ -76,6 +77,7 @@ impl NamedFactory {
             (&["prefetch", "bounded_extension"], "jms.prefetchPolicy.boundedExtension", bounded),
             (&["optimize_acknowledge"], "jms.optimizeAcknowledge", optimizes),
         ];
+
         for (key, option, value) in keys {
             let preset = preset.filter(|preset| preset.prefetch().iter().any(|(name, _)| *name == option));
             let origin = match (effective_option(options, option), preset) {
@@ -102,6 +104,7 @@ pub(crate) fn factories(
             problems.push(error);
         }
     }
+
     let provided = inputs.factories.iter().cloned();
     let mut factories: Vec<_> =
         provided.map(|(name, factory)| NamedFactory { name, factory, location: None }).collect();
@@ -120,6 +123,7 @@ pub(crate) fn factories(
             problems.push(error);
             continue;
         }
+
         let url = &table.url_with_options();
         let result = match inputs.stand_in {
             Some(stand_in) => ConnectionFactory::from_url(url).and_then(|it| stand_in.replace(&it)),
@@ -147,6 +151,7 @@ pub(crate) fn factories(
             Err(source) => report_url_errors(table, url, source, problems),
         }
     }
+
     if inputs.factories.is_empty() && configuration.connection_factories.names().next().is_none() {
         // If no factory is defined, add a default one that connects to the embedded broker.
         let broker = configuration.local_provider.as_ref().map(|broker| format!("vm://{}", broker.name));
@@ -170,8 +175,8 @@ pub(crate) fn factories(
             None => {}
         }
     }
-    // A check of the configuration needs no runtime. A fault test ends the runtime to simulate a crash, and the test's
-    // templates must keep working after that.
+
+    // Bind the factories to the current runtime, with two exceptions. A configuration check may run without a runtime. A fault test shuts the runtime down to simulate a crash, and the test's templates must keep working afterwards.
     if inputs.stand_in.is_none()
         && let Ok(runtime) = tokio::runtime::Handle::try_current()
     {
@@ -179,11 +184,11 @@ pub(crate) fn factories(
             named.factory = named.factory.clone().with_runtime(runtime.clone());
         }
     }
+
     factories
 }
 
-/// Returns whether a factory leads to the embedded broker. Reads the URLs as they are configured, before the test kit
-/// replaces them.
+/// Returns whether any connection factory connects to the embedded broker. This function looks at the configured URLs, before the test kit replaces them.
 pub(crate) fn uses_local_provider(
     configuration: &Configuration,
     in_code: &[(String, ConnectionFactory)],
@@ -218,6 +223,7 @@ fn report_url_errors(
                 ConfigError::connection_factory(location, Box::new(source.clone()))
             }),
         );
+
         // If the address itself is invalid, the options cannot be checked.
         let Some(shorter) = name.and_then(|name| without_option(&rest, &name)) else { return };
         rest = shorter;
@@ -242,6 +248,7 @@ fn without_option(url: &str, name: &str) -> Option<String> {
 pub fn check_address(url: &str, location: &Location) -> Result<(), ConfigError> {
     let Some((scheme, target)) = url.split_once(':') else { return Ok(()) };
     check_linked(url, location)?;
+
     let scheme = scheme.to_lowercase();
     let mut schemes: Vec<_> =
         inventory::iter::<ProviderScheme>().map(|provider| provider.scheme.to_owned()).collect();
@@ -250,6 +257,7 @@ pub fn check_address(url: &str, location: &Location) -> Result<(), ConfigError> 
         let named = Setting { location: location.narrow_to(&scheme), value: scheme };
         return Err(unknown_name("URL scheme", &named, schemes));
     }
+
     if scheme == "vm" {
         return Ok(());
     }
@@ -260,10 +268,10 @@ pub fn check_address(url: &str, location: &Location) -> Result<(), ConfigError> 
     })
 }
 
-/// Names the Cargo feature that `url` needs, if the program was built without it.
+/// Fails if `url` needs a Cargo feature that the program was built without. The error names the feature.
 fn check_linked(url: &str, location: &Location) -> Result<(), ConfigError> {
     let scheme = url.split(':').next().unwrap_or_default().to_lowercase();
-    // A peer finds the others by discovery.
+    // A `peer:` URL uses discovery to find the other peers.
     match missing_feature(if scheme == "peer" { "discovery" } else { &scheme }) {
         Some(reason) => Err(ConfigError::invalid(location.narrow_to(&scheme), reason)),
         None => Ok(()),

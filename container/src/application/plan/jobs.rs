@@ -9,8 +9,9 @@ use crate::config::{ConfigError, ListenerConfig};
 use crate::job::{JobSettings, Recurrence, time_zone};
 use crate::listener::{AckMode, Handler, ListenerDef};
 
-/// Returns the queue of a job that names none. The crate's name keeps two services on one broker from taking each
-/// other's `cleanup`.
+/// Returns the queue for a job that does not specify a queue.
+///
+/// Two services on one broker may both have a job called `cleanup`. Including the crate's name keeps them from consuming each other's messages.
 pub(super) fn default_queue(listener: &ListenerDef) -> String {
     match listener.handler {
         Handler::Function(_) => {
@@ -22,6 +23,8 @@ pub(super) fn default_queue(listener: &ListenerDef) -> String {
 }
 
 impl Planner<'_> {
+    /// Resolves the listener's job settings.
+    ///
     /// Returns `Some(None)` if the listener is not a job. If a setting is invalid, reports it and returns `None`.
     pub(super) fn job(
         &mut self,
@@ -42,6 +45,7 @@ impl Planner<'_> {
             self.reject_option(&table.location, found, expected);
             return None;
         }
+
         let recurrence = self.recurrence(table);
         let data_source = self.job_data_source(listener, table, factory);
         let allow_overlap = table.allow_overlap.unwrap_or(false);
@@ -50,6 +54,7 @@ impl Planner<'_> {
 
     fn recurrence(&mut self, table: &ListenerConfig) -> Option<Recurrence> {
         let Some(cron) = &table.cron else { return table.every.map(Recurrence::Every) };
+
         let zone = match &table.zone {
             Some(name) => time_zone(&name.value)
                 .inspect_err(|error| {
@@ -58,6 +63,7 @@ impl Planner<'_> {
                 .ok()?,
             None => jiff::tz::TimeZone::UTC,
         };
+
         Recurrence::cron(&cron.value, zone, self.inputs.clock.now())
             .inspect_err(|error| {
                 self.reject(cron, &format!("a cron expression such as \"0 3 * * *\" ({error})"));
@@ -65,7 +71,7 @@ impl Planner<'_> {
             .ok()
     }
 
-    /// Returns `Some(None)` if the embedded broker stores the job's progress.
+    /// Returns the name of the data source that stores the job's progress, or `Some(None)` if the embedded broker stores the progress.
     fn job_data_source(
         &mut self,
         listener: &ListenerDef,
@@ -78,6 +84,7 @@ impl Planner<'_> {
                 usable.push(name.to_owned());
             }
         }
+
         let expected = match (&table.data_source, usable.as_slice()) {
             (Some(named), _) if usable.contains(&named.value) => return Some(Some(named.value.clone())),
             (Some(named), _) => {
@@ -93,6 +100,7 @@ impl Planner<'_> {
             ),
             (None, _) => format!("the data source that coordinates the job: `{}`", usable.join("` or `")),
         };
+
         self.problems.push(ConfigError::missing(in_definition(listener, "data_source"), expected));
         None
     }

@@ -19,6 +19,7 @@ impl Planner<'_> {
         settings: &ContainerSettings,
     ) -> Vec<Dependency> {
         let options = &settings.options;
+
         // A container can serve several kinds of listener, so these two checks skip inherited options.
         if !listener.batch
             && let Some(location) = table.explicit.get("batch")
@@ -31,6 +32,7 @@ impl Planner<'_> {
         {
             self.reject_option(location, "set on a queue listener", "a topic listener");
         }
+
         let has_shared_limit =
             options.shared_concurrency.is_some() || options.rate_limit.is_some_and(|it| it.shared);
         if has_shared_limit && self.configuration.data_sources.is_empty() {
@@ -40,6 +42,7 @@ impl Planner<'_> {
                 "a `[data_sources.NAME]` table, through which the instances share the limit",
             ));
         }
+
         if let Some((found, expected)) = settings.conflict(listener) {
             self.problems.push(planning::conflict(listener, found, expected));
         }
@@ -55,6 +58,7 @@ impl Planner<'_> {
                 names.into_iter().map(|value| Setting { location: location.narrow_to(&value), value });
             dependencies.extend(names.map(|name| dependency::<dyn Middleware>("middleware", name)));
         }
+
         dependencies
     }
 

@@ -63,12 +63,14 @@ impl fmt::Display for PlannedListener {
         let Self { listener, container, connection_factory, settings, .. } = self;
         let ContainerSettings { destination, acknowledge, concurrency, prefetch, .. } = settings;
         write!(f, "listener `{}` in `{}`: {destination}, ack {acknowledge}", listener.id, listener.module)?;
+
         let profile = settings.factory.profile();
         let is_fixed =
             profile.fixed_prefetch.is_some() && (!profile.limits_returns || destination.consumer_exclusive());
         let default = if is_fixed { "fixed" } else { "adaptive" };
         let prefetch = prefetch.map_or_else(|| default.to_owned(), |size| size.to_string());
         write!(f, ", concurrency {concurrency}, prefetch {prefetch}")?;
+
         if let Some(selector) = &settings.selector {
             write!(f, ", selector `{selector}`")?;
         }
@@ -91,6 +93,7 @@ impl fmt::Display for PlannedListener {
         if let Some(queue) = &settings.dead_letter_queue {
             write!(f, ", dead letters to {queue}")?;
         }
+
         write!(f, ", container `{container}`, connection factory `{connection_factory}`")
     }
 }
@@ -117,6 +120,7 @@ impl Planner<'_> {
                 self.problems.push(ConfigError::duplicate_listener(id.clone(), modules));
             }
         }
+
         if let Some(required) = &self.configuration.application.required_listeners {
             for id in required.value.iter().filter(|id| !seen.contains(*id)) {
                 let expected =
@@ -132,6 +136,7 @@ impl Planner<'_> {
                 }));
             }
         }
+
         // Allow a `[listeners.ID]` table for a listener that is linked into the program but not started by
         // this application.
         known.extend(ListenerDef::all().into_iter().map(|listener| listener.id.to_owned()));
@@ -151,8 +156,9 @@ impl Planner<'_> {
         let mut dependents = Vec::new();
         let mut listeners = Vec::new();
         let tables: HashMap<&str, &ListenerConfig> = self.configuration.listeners.iter().collect();
-        // Stands in for an invalid table, which has been reported.
+        // The default settings replace an invalid table, whose error has already been reported.
         let default = ListenerConfig::default();
+
         for listener in self.inputs.listeners {
             let table = tables.get(listener.id).copied().unwrap_or(&default);
             if let ListenerPlan::Enabled { dependent, planned } = self.listener(listener, table) {
@@ -160,17 +166,20 @@ impl Planner<'_> {
                 listeners.extend(planned.map(|planned| *planned));
             }
         }
+
         (dependents, listeners)
     }
 
-    /// Returns the name of the data source that has the listener's stored retries, and whether it accepts new ones.
+    /// Returns the name of the data source that holds the listener's stored retries, and whether that data source accepts new retries.
+    ///
+    /// A stored retry is a failed message that waits in a database for its next attempt.
     fn retry_data_source(
         &mut self,
         planned: &PlannedListener,
         table: &ListenerConfig,
     ) -> Option<(String, bool)> {
         let PlannedListener { listener, settings, connection_factory, .. } = planned;
-        // Only a message that is still unacknowledged can be rejected to an exchange.
+        // A message can be rejected to a dead-letter exchange only while it is unacknowledged, which rules out storing it.
         if listener.saga.is_some() || !settings.outlives_connection() || settings.uses_dead_letter_exchange()
         {
             return None;
@@ -209,6 +218,7 @@ impl Planner<'_> {
             );
             self.problems.push(ConfigError::invalid(table.location.clone(), reason));
         }
+
         storing.first().map(|name| ((*name).to_owned(), true)).or(former)
     }
 
@@ -216,8 +226,9 @@ impl Planner<'_> {
     /// destination, or its redelivery policy.
     fn check_provider(&mut self, planned: &PlannedListener, table: &ListenerConfig) {
         let ContainerSettings { factory, destination, selector, send_to, .. } = &planned.settings;
-        // An invalid URL is reported with its factory, and the embedded broker has not started yet.
+        // There is nothing to check without a provider. Either the URL is invalid, which is reported for the factory, or the embedded broker has not started yet.
         let Ok(provider) = factory.provider() else { return };
+
         let policy = planned.settings.redelivery_policy();
         let is_stored = planned.settings.stores_retries && !policy.blocks_consumer(CauseKind::Failure, false);
         // The provider's limits on redelivery do not apply to stored retries, or to a saga, whose failed messages wait in its
@@ -229,6 +240,7 @@ impl Planner<'_> {
             let reason = format!("listener `{}`: {reason}", planned.listener.id);
             self.problems.push(ConfigError::invalid(table.location.clone(), reason));
         }
+
         let replies = send_to.iter().map(|destination| (destination, None));
         for (destination, selector) in replies.chain([(destination, selector.as_ref())]) {
             if let Err(error) = provider.check_destination(destination, selector) {
@@ -247,6 +259,7 @@ impl Planner<'_> {
                 .push(ConfigNotice::ListenerDisabled { listener: listener.id, location: location.clone() });
             return ListenerPlan::Disabled;
         }
+
         let container = self.container(table);
         let converter = self.converter(table.settings.message_converter.as_ref());
 
@@ -254,6 +267,7 @@ impl Planner<'_> {
         if let Some(PlannedConverter::Bean(named)) = &converter {
             dependencies.push(converter_dependency(named));
         }
+
         let mut planned = self.enabled_listener(listener, table, container, converter);
         if let Some(planned) = &mut planned {
             if let Some((name, stores_retries)) = self.retry_data_source(planned, table) {
@@ -263,6 +277,7 @@ impl Planner<'_> {
             self.check_provider(planned, table);
             dependencies.extend(self.check_options(&planned.listener, table, &planned.settings));
         }
+
         let dependent = Dependent { owner: BeanOwner::Listener { id: listener.id.to_owned() }, dependencies };
         ListenerPlan::Enabled { dependent, planned: planned.map(Box::new) }
     }
@@ -285,6 +300,7 @@ impl Planner<'_> {
                 &format!("listener_containers.{container}.connection_factory"),
             )
         });
+
         let destination = self.source(listener, table);
         let selector = self.selector(table);
         let send_to = self.send_to(listener, table);
@@ -308,6 +324,7 @@ impl Planner<'_> {
                 (Some(name.clone()), Arc::new(ConverterStub { name }))
             }
         };
+
         let mut settings = ContainerSettings::new(factory, destination, converter);
         settings.selector = selector?;
         settings.subscription = subscription;
@@ -329,6 +346,7 @@ impl Planner<'_> {
         settings.options = config.options.clone();
         settings.is_send_only = self.configuration.application.send_only;
         self.resolve_broker_names(listener, table, &mut settings);
+
         Some(PlannedListener {
             listener: listener.clone(),
             container,
@@ -359,6 +377,7 @@ impl Planner<'_> {
             let found = if is_topic { destinations.topic(name) } else { destinations.resolve(name) };
             return self.check_destination(&send_to.location, found).map(Some);
         }
+
         let expected = || "no `send_to`, because the handler does not return a reply".to_owned();
         self.problems.push(send_to.location.error(expected, |location| {
             ConfigError::value(location, format!("\"{}\"", send_to.value), expected())
@@ -405,6 +424,7 @@ impl Planner<'_> {
                 return None;
             }
         };
+
         self.check_destination(location, found)
     }
 
@@ -424,6 +444,7 @@ impl Planner<'_> {
         if !destination.is_topic() || is_shared || concurrency.upper() == 1 {
             return Some(concurrency);
         }
+
         let Some(location) = table.explicit.get("concurrency") else { return Some(Concurrency::ONE) };
         self.problems.push(ConfigError::value(location.clone(), location.redaction().map_or_else(|| format!("\"{concurrency}\""), str::to_owned), format!(
                 "\"1\" or a `shared` subscription, because every worker on topic `{}` would receive every message",
@@ -443,6 +464,7 @@ impl Planner<'_> {
             let Some(client_id) = factory.client_id() else { continue };
             let client = (factory.url(), client_id);
             let (first, first_factory) = *first_of_client.entry(client).or_insert((listener.id, factory));
+
             let (other, key, expected) = if !first_factory.is_same(factory) {
                 let expected = "the same connection factory for both listeners, or another `client_id`";
                 (first, "connection_factory", expected)
@@ -454,6 +476,7 @@ impl Planner<'_> {
             } else {
                 continue;
             };
+
             self.problems.push(ConfigError::value(
                 in_definition(listener, key),
                 format!("in conflict with listener `{other}`, which also has client id `{client_id}`"),

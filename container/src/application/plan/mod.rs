@@ -44,7 +44,7 @@ use crate::config::{
 };
 use crate::listener::ListenerDef;
 
-/// The name of the data source that keeps what the instances share, if there are several.
+/// The name of the data source that stores the state shared by a service's instances, if the application has several data sources.
 pub(super) const PRIMARY_DATA_SOURCE: &str = "primary";
 
 /// The startup plan: an application's components, resolved from the configuration but not yet started.
@@ -65,7 +65,7 @@ pub(super) struct PlanInputs<'a> {
     pub(super) factories: &'a [(String, ConnectionFactory)],
     /// Beans registered in code.
     pub(super) beans: &'a [ProvidedBean],
-    /// The URL of the test kit's broker, under the test kit.
+    /// The URL of the test kit's broker, or `None` if the test kit is not in use.
     pub(super) url: Option<&'a str>,
     pub(super) stand_in: Option<&'a dyn StandIn>,
     pub(super) listeners: &'a [ListenerDef],
@@ -85,16 +85,19 @@ impl Plan {
         let factories = factories(configuration, inputs, problems);
         let beans = BeanPlan::default();
         let mut planner = Planner { configuration, inputs, factories, beans, problems, notices: Vec::new() };
+
         planner.check_listener_ids();
         planner.check_propagated_headers();
         planner.beans();
         planner.data_sources();
         planner.templates();
         planner.default_template();
+
         let (dependents, listeners) = planner.listeners_with_extensions();
         planner.check_client_ids(&listeners);
         planner.check_consumer_groups(&listeners);
         planner.note_shared_groups(&listeners);
+
         let Planner { factories, beans, problems, notices, .. } = planner;
         let beans = beans.wire(&dependents, problems).unwrap_or_default();
         Self { factories, beans, listeners, notices, omitted_beans: Vec::new() }
@@ -113,11 +116,13 @@ pub(super) fn plan_additional_listeners(
     for bean in inputs.beans {
         beans.add_provided(bean);
     }
+
     let mut planner =
         Planner { configuration, inputs, factories, beans, problems: &mut problems, notices: Vec::new() };
     let (dependents, listeners) = planner.listeners_with_extensions();
     planner.notices.iter().for_each(ConfigNotice::log);
     planner.beans.wire(&dependents, planner.problems);
+
     problems.into_result(listeners)
 }
 
@@ -140,6 +145,7 @@ impl Planner<'_> {
                 self.beans.add_provided(provided);
             }
         }
+
         let tables = &self.configuration.connection_factories;
         for NamedFactory { name, factory, location } in &self.factories {
             self.beans.add_factory(name, location.clone(), Some(factory));
@@ -149,12 +155,14 @@ impl Planner<'_> {
                 self.beans.add_factory(name, Some(table.url.location.clone()), None);
             }
         }
+
         let converters = self.configuration.message_converters.iter();
         let (composites, others): (Vec<_>, Vec<_>) =
             converters.partition(|(_, table)| table.converter_type.value == COMPOSITE);
         for (name, table) in others {
             self.add_converter(name, table);
         }
+
         for (name, table) in self.configuration.beans.iter() {
             let fakes = self.inputs.beans.iter().filter(|provided| provided.replaces(name, table));
             // A fake with the bean's name takes precedence over a fake that only has its type.
@@ -163,6 +171,7 @@ impl Planner<'_> {
                 None => self.beans.add_bean(name, table, self.problems),
             }
         }
+
         // Composite converters come last, because they refer to other converters by name.
         for (name, table) in composites {
             self.add_converter(name, table);
@@ -180,6 +189,7 @@ impl Planner<'_> {
                 self.problems,
             );
         }
+
         if let Err(error) = check_type_name("message converter type", named, converter_types()) {
             self.problems.push(missing_feature(named).unwrap_or(error));
             return self.beans.add_invalid_converter(name, &table.location);
@@ -187,6 +197,7 @@ impl Planner<'_> {
         let Some(found) = ConverterType::named(&named.value).next() else {
             return self.beans.add_converter_bean(name, table, self.problems);
         };
+
         match ConverterSettings::read(table) {
             Ok(settings) => {
                 let delegates =
@@ -200,7 +211,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Demands a choice among several data sources. Otherwise, adding one could end every pause.
+    /// Checks that one data source is named `primary` if there are several.
+    ///
+    /// Pauses are stored in a data source. Without an explicit choice, adding a data source could therefore resume every paused listener.
     fn check_primary_data_source(&mut self) {
         let sources = &self.configuration.data_sources;
         if let Some(second) = sources.values().nth(1)
@@ -217,6 +230,7 @@ impl Planner<'_> {
 
     fn data_sources(&mut self) {
         self.check_primary_data_source();
+
         for (name, table) in self.configuration.data_sources.iter() {
             let dependent = format!("data source `{name}`");
             let key = format!("data_sources.{name}.connection_factory");
@@ -225,6 +239,7 @@ impl Planner<'_> {
                 self.beans.add_unsupported_data_source(name, table, self.problems);
                 continue;
             };
+
             let source = DataSourcePlan {
                 name,
                 table,
@@ -246,6 +261,7 @@ impl Planner<'_> {
     /// Resolves the listeners, and lets the extensions check and complete them.
     fn listeners_with_extensions(&mut self) -> (Vec<Dependent>, Vec<PlannedListener>) {
         let (mut dependents, mut listeners) = self.listeners();
+
         let mut plans = ListenerPlans {
             listeners: &mut listeners,
             configuration: self.configuration,
@@ -257,17 +273,18 @@ impl Planner<'_> {
         for planning in self.inputs.plannings {
             planning.plan_listeners(&mut plans);
         }
+
         dependents.retain(|dependent| match &dependent.owner {
             BeanOwner::Listener { id } => !plans.conflicting.contains(&id.as_str()),
             _ => true,
         });
         if self.configuration.application.send_only {
-            // The console still decodes the listeners' messages, so the listeners' converters are needed, but no other beans of
-            // theirs.
+            // The console still decodes the listeners' messages, so it needs their converters. The listeners' other beans are not needed.
             for dependent in &mut dependents {
                 dependent.dependencies.retain(|it| it.request == BeanRequest::of::<dyn MessageConverter>());
             }
         }
+
         (dependents, listeners)
     }
 
@@ -290,6 +307,7 @@ impl Planner<'_> {
         let reply_queue = table.reply_destination.as_ref().map(|name| {
             self.check_destination(&name.location, self.configuration.destinations.queue(&name.value))
         });
+
         let mut builder = self.template_builder(factory?.factory).send_options(
             SendOptions::default()
                 .with_delivery_mode(table.delivery_mode)
@@ -309,6 +327,7 @@ impl Planner<'_> {
             .no_local(table.no_local)
             .transacted(table.transacted)
             .session_pool_size(table.session_pool_size);
+
         Some(PlannedTemplate { builder, converter: converter? })
     }
 
@@ -328,6 +347,7 @@ impl Planner<'_> {
         if let (None, [only]) = (named, &*self.factories) {
             return Some(only.clone());
         }
+
         let known: Vec<_> = self.factories.iter().map(|factory| factory.name.clone()).collect();
         let tables = &self.configuration.connection_factories;
         match named {
@@ -363,6 +383,7 @@ impl Planner<'_> {
         if self.beans.has_converter(name) {
             return Some(PlannedConverter::Bean(named.clone()));
         }
+
         let mut registered = converter_types().filter(|(registered, _)| registered == name);
         if registered.next().is_none() {
             let types = converter_types().map(|(name, _)| name);
@@ -378,6 +399,7 @@ impl Planner<'_> {
             self.problems.push(error);
             return None;
         }
+
         if let Some(plain) = ConverterType::named(name).next() {
             return Some(PlannedConverter::Instance((plain.build)()));
         }
@@ -403,6 +425,7 @@ impl Planner<'_> {
             UnknownDestination::KindMismatch { wanted, .. } => format!("the name of a {wanted}"),
             _ => "the name of a destination".to_owned(),
         };
+
         result
             .map_err(|source| {
                 let expected = || expected(&source);

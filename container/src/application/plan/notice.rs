@@ -21,16 +21,15 @@ pub enum ConfigNotice {
     /// The process only sends, because `application.send_only` is set.
     #[non_exhaustive]
     SendOnly {
-        /// The names of the `[beans.NAME]` tables that only listeners take, and that are not created.
+        /// The names of the `[beans.NAME]` beans that are not created, because only listeners use them.
         omitted_beans: Vec<String>,
     },
-    /// The application uses an embedded broker without a store, and has not set `broker.persistent = false`.
+    /// The application uses an embedded broker that keeps messages only in memory, so they are lost on exit. Set `broker.persistent = false` if this is intended.
     InMemoryBroker,
-    /// The application uses an embedded broker, although `DATABASE_URL` is set. This is no error, since the variable may be
-    /// meant for another part of the program.
+    /// The application uses an embedded broker, although `DATABASE_URL` is set. This is not an error, because the variable may be meant for another part of the program.
     #[non_exhaustive]
     DatabaseUrlIgnored {
-        /// Why the queues are not in that database.
+        /// The reason why the queues are not in the database at `DATABASE_URL`.
         reason: String,
     },
     /// A listener with an `Inbox` has a non-durable subscription on a persistent or remote broker.
@@ -47,7 +46,7 @@ pub enum ConfigNotice {
         /// The names of the destinations.
         destinations: Vec<String>,
     },
-    /// Several listeners read one Kafka topic as a queue, in the same consumer group, so each gets a part of it.
+    /// Several listeners in the same consumer group read one Kafka topic as a queue. Each listener therefore receives only some of the topic's records.
     #[non_exhaustive]
     DividedTopic {
         /// The name of the topic.

@@ -1,4 +1,4 @@
-//! The part of an extension that shapes the plan, before anything starts.
+//! The hooks through which an extension changes the startup plan, before anything starts.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -13,20 +13,21 @@ use super::notice::ConfigNotice;
 use crate::config::{ConfigError, ConfigErrors, Configuration, DataSourceConfig, Document, Location};
 use crate::listener::ListenerDef;
 
-/// What an [`Extension`](crate::extension::Extension) adds to an application's plan. The methods are called in this order,
-/// also under the test kit and for a configuration check.
+/// Lets an [`Extension`](crate::extension::Extension) add to an application's startup plan.
+///
+/// The methods are called in the order in which they are declared. They are also called under the test kit and during a configuration check.
 pub trait Planning: Sync {
-    /// Adds the settings that follow from the others, before the configuration is read.
+    /// Adds default settings that are derived from other settings. This method is called before the configuration is read.
     fn add_defaults(&self, draft: &mut Draft<'_>);
 
     /// Defines the bean of a `[data_sources.NAME]` table.
     fn define_data_source(&self, source: &DataSourcePlan<'_>, problems: &mut ConfigErrors) -> DataSourceBean;
 
-    /// Checks and completes the settings of the listeners, also of those that are registered later.
+    /// Checks and completes the listeners' settings. This method is also called for listeners that are registered after startup.
     fn plan_listeners(&self, plan: &mut ListenerPlans<'_>);
 }
 
-/// The values that the program gives to its extensions, by type.
+/// The values that the program passes to its extensions. An extension looks a value up by its type.
 #[derive(Debug, Default)]
 pub struct Arguments(pub(crate) Vec<Arc<dyn Any + Send + Sync>>);
 
@@ -52,24 +53,24 @@ pub struct Draft<'a> {
     pub factories: Vec<(String, ConnectionFactory)>,
     /// The listeners that will start.
     pub listeners: &'a [ListenerDef],
-    /// The ids with which to read `document`.
+    /// The listener ids to pass when reading `document`.
     pub listener_ids: &'a [&'static str],
     /// Whether the test kit supplies the broker.
     pub is_test: bool,
-    /// What the log and the configuration check will say about the defaults.
+    /// Notices about the defaults, which appear in the log and in the configuration check.
     pub notices: Vec<ConfigNotice>,
-    /// The errors, which fail the startup.
+    /// The errors found so far. Any error makes startup fail.
     pub problems: ConfigErrors,
 }
 
-/// A `[data_sources.NAME]` table in its application.
+/// A `[data_sources.NAME]` table, with the parts of the application that are needed to define its bean.
 #[derive(Debug)]
 pub struct DataSourcePlan<'a> {
     /// The name of the table and of its bean.
     pub name: &'a str,
     /// The table's keys.
     pub table: &'a DataSourceConfig,
-    /// The factory that the outbox publishes through, or `None` after an error that has been reported.
+    /// The factory that the outbox publishes through, or `None` if an error has already been reported.
     pub factory: Option<ConnectionFactory>,
     /// The whole configuration.
     pub configuration: &'a Configuration,
@@ -92,11 +93,11 @@ pub struct ListenerPlans<'a> {
     pub configuration: &'a Configuration,
     /// The application's connection factories.
     pub factories: &'a [NamedFactory],
-    /// What the log and the configuration check will say about the listeners.
+    /// Notices about the listeners, which appear in the log and in the configuration check.
     pub notices: &'a mut Vec<ConfigNotice>,
-    /// The errors, which fail the startup.
+    /// The errors found so far. Any error makes startup fail.
     pub problems: &'a mut ConfigErrors,
-    /// The listeners with a conflict. Their arguments are not checked, which would only add less helpful errors.
+    /// The ids of the listeners that combine conflicting features. Their arguments are not checked, because that check would only add less helpful errors.
     pub(super) conflicting: Vec<&'static str>,
 }
 

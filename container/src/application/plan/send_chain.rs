@@ -15,11 +15,13 @@ impl Planner<'_> {
         {
             layers.push(SendLayer::new(PropagateHeaders::new(&names.value)));
         }
+
         for provided in self.inputs.beans {
             if let Some(layer) = provided.bean.downcast::<SendLayer>() {
                 layers.push(SendLayer::clone(&layer));
             }
         }
+
         SendChain::new(layers)
     }
 

@@ -16,7 +16,7 @@ pub(super) struct NamedSubscription {
     pub(super) client_id: Option<String>,
 }
 
-/// Returns the saga of a listener whose subscription to a topic is durable and shared without saying so.
+/// Returns the name of the listener's saga, if the saga implicitly makes the listener's topic subscription durable and shared.
 pub(super) fn sharing_saga(listener: &ListenerDef, table: &ListenerConfig) -> Option<&'static str> {
     let has_opted_out = [&table.durable, &table.shared].into_iter().flatten().any(|setting| !setting.value);
     if has_opted_out || table.client_id.is_some() { None } else { listener.saga }
@@ -44,6 +44,7 @@ impl Planner<'_> {
             subscription
                 .get_or_insert(Setting { value: format!("saga.{saga}.{}", destination.name()), location });
         }
+
         let shared = shared.as_ref().filter(|shared| shared.value);
         // The listener id is not a safe default, because unrelated applications can have the same listener ids.
         if let Some(shared) = shared
@@ -56,6 +57,7 @@ impl Planner<'_> {
             ));
             return None;
         }
+
         let name = match durable {
             _ if shared.is_some() => subscription,
             Some(Setting { value: false, .. }) => return Some(None),
@@ -64,12 +66,14 @@ impl Planner<'_> {
             }
             _ => subscription,
         };
+
         let mut is_valid = true;
         let named = [&name, &client_id].into_iter().flatten();
         for setting in named.filter(|configured| validate_name(&configured.value).is_some()) {
             self.reject(setting, "a name of at most 1,024 bytes, without control characters");
             is_valid = false;
         }
+
         let Some(name) = name else {
             if let Some(client_id) = client_id {
                 self.reject(
@@ -86,6 +90,7 @@ impl Planner<'_> {
             self.reject(&name, &expected);
             return None;
         }
+
         if shared.is_some() {
             if let Some(client_id) = client_id {
                 self.reject(
@@ -100,6 +105,7 @@ impl Planner<'_> {
             };
             return is_valid.then_some(Some(NamedSubscription { kind, client_id: None }));
         }
+
         let factory_client_id = || factory.factory.client_id().map(str::to_owned);
         let Some(client_id) = client_id.map(|configured| configured.value).or_else(factory_client_id) else {
             let id = listener.id;
@@ -111,6 +117,7 @@ impl Planner<'_> {
             self.reject(&name, &expected);
             return None;
         };
+
         let kind = SubscriptionKind::Durable(name.value.into());
         is_valid.then_some(Some(NamedSubscription { kind, client_id: Some(client_id) }))
     }

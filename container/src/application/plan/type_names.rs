@@ -21,6 +21,7 @@ pub(super) fn check_type_name(
         .collect();
     // Sort for a stable error message, because types are registered in unspecified link order.
     rust_types.sort();
+
     match rust_types.len() {
         1 => Ok(()),
         0 => {

@@ -20,7 +20,7 @@ impl ConfiguredBean {
     }
 }
 
-/// Returns the beans that a listener takes, directly or through other beans, and that nothing else takes.
+/// Returns the beans that only listeners depend on, either directly or through other beans.
 pub(crate) fn worker_beans(configuration: &Configuration, listeners: &[ListenerDef]) -> Vec<ConfiguredBean> {
     let type_named = |name: &str| BeanType::all().find(|found| found.name == name);
     let mut beans = Vec::new();
@@ -55,10 +55,11 @@ pub(crate) fn worker_beans(configuration: &Configuration, listeners: &[ListenerD
             add_taken(converter.arguments, &beans, &mut of_others);
         }
     }
+
     of_listeners.difference(&of_others).map(|index| beans[*index].clone()).collect()
 }
 
-/// Adds to `taken` the indices of the beans that `arguments` take, directly or through other beans.
+/// Finds the beans that `arguments` depend on, directly or through other beans, and adds their indices to `taken`.
 fn add_taken(arguments: &[BeanArgument], beans: &[ConfiguredBean], taken: &mut BTreeSet<usize>) {
     for argument in arguments {
         for request in argument.requests {

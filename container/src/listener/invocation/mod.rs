@@ -27,7 +27,7 @@ pub struct Invocation {
     /// Whether this call already holds the locks on its idempotency keys, so that a retry must not lock them again.
     pub(crate) holds_key_locks: bool,
     participants: Vec<Box<dyn Participant>>,
-    /// The reason why the call has succeeded without the application's handler.
+    /// The reason why the call succeeded without running the application's handler, if the handler was skipped.
     pub(crate) bypass: Option<Bypass>,
     /// The number of this attempt, if a participant counts the attempts instead of the broker.
     pub(crate) attempt: Option<u32>,
@@ -41,7 +41,7 @@ pub struct Invocation {
     beans: Arc<Beans>,
     /// Tells the container whether a blocking handler is still running.
     pub(crate) thread: Option<Arc<ListenerThread>>,
-    /// `None` outside a container.
+    /// The listener's shutdown handle, or `None` if the handler is called outside a container.
     pub(crate) shutdown: Option<Shutdown>,
     /// The metadata of the handler argument that is currently being extracted.
     argument: BeanArgument,
@@ -78,7 +78,9 @@ impl Invocation {
         }
     }
 
-    /// Returns how long the handler may run, if its listener has a `timeout`. Middleware that runs outside that limit gets `None`.
+    /// Returns how long the handler may run, if its listener has a `timeout`.
+    ///
+    /// The value is set when the timeout starts to run. Middleware that runs before that point gets `None`.
     #[must_use]
     pub fn timeout(&self) -> Option<Duration> {
         self.timeout
@@ -114,7 +116,7 @@ impl Invocation {
         self.listener
     }
 
-    /// Returns the delivery, which can be used to settle the message.
+    /// Returns the delivery, which can be used to settle the message, for example by acknowledging it.
     #[must_use]
     pub fn delivery(&self) -> &Delivery {
         &self.delivery
@@ -137,9 +139,9 @@ impl Invocation {
 
     /// Registers an action to run after the message has been processed successfully.
     ///
-    /// A transacted listener runs the action after the commit. A non-transacted listener runs it after
-    /// sending the reply and before acknowledging the message. If the handler, the reply or the commit fails,
-    /// the action does not run. The worker waits for the reply or the commit of such a message.
+    /// A transacted listener runs the action after the commit. A non-transacted listener runs it after sending the reply and before acknowledging the message. If the handler, the reply or the commit fails, the action does not run.
+    ///
+    /// Registering an action makes the worker wait until the message's reply or commit has completed.
     pub fn on_success(&mut self, action: impl Future<Output = ()> + Send + 'static) {
         self.success_actions.0.get_mut().push(Box::pin(action));
     }
@@ -199,7 +201,7 @@ impl Invocation {
         self
     }
 
-    /// Makes the following arguments use `converter`, and returns the previous one.
+    /// Sets the converter for the arguments that are extracted from now on, and returns the previous converter.
     #[doc(hidden)]
     pub fn replace_converter(&mut self, converter: Arc<dyn MessageConverter>) -> Arc<dyn MessageConverter> {
         std::mem::replace(&mut self.converter, converter)

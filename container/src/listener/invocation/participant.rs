@@ -11,9 +11,9 @@ use super::Invocation;
 use crate::listener::ListenerError;
 use crate::settlement::{Custody, Disposition};
 
-/// Work outside the broker that shares the outcome of one handler call.
+/// Work outside the broker, such as a database transaction, that succeeds or fails together with one handler call.
 ///
-/// An argument or a layer adds it with [`Invocation::join`]. The message then settles alone:
+/// A handler argument or middleware adds a participant with [`Invocation::join`]. The container then settles (acknowledges or releases) the message separately from other messages:
 ///
 /// ```text
 /// handler and middleware ── Ok ──→ reply ──→ commit ── Ok ──→ acknowledge
@@ -22,24 +22,27 @@ use crate::settlement::{Custody, Disposition};
 ///                                 └──→ take_over ──→ release, as the custody says
 /// ```
 ///
-/// The participant commits before the broker does, so a crash between the two redelivers a message whose work is done.
-/// The participant must recognize it. Dropping a participant must roll it back, because a handler can be aborted.
+/// The participant commits before the broker does. If the process crashes between the two commits, the broker redelivers a message whose work is already done. The participant must recognize such a duplicate.
+///
+/// A handler can be aborted, so dropping a participant must roll back its work.
 #[async_trait]
 pub trait Participant: Any + Debug + Send + Sync {
-    /// Discards the uncommitted work, if there is any. This happens as soon as the handler fails, so that middleware
-    /// cannot turn its failure into a commit, and before middleware calls the handler again.
+    /// Discards any uncommitted work.
+    ///
+    /// This method is called as soon as the handler fails, so that middleware cannot turn the handler's failure into a commit. It is also called before middleware runs the handler again.
     fn roll_back(&mut self) {}
 
-    /// Makes the work durable. The earlier messages of the worker have an outcome by now.
+    /// Makes the work durable. When this method is called, the worker's earlier messages already have an outcome.
     ///
     /// # Errors
-    /// An error or a panic is treated like one of the handler.
+    /// An error or a panic in this method is treated as if it had occurred in the handler.
     async fn commit(&mut self, _invocation: &Invocation) -> Result<(), ListenerError> {
         Ok(())
     }
 
-    /// Offers a failed message to the participant, which may store it for another attempt. This method is not called for
-    /// a batch, nor for a handler that a shutdown has interrupted. If it panics, the broker keeps the message.
+    /// Offers a failed message to the participant, which may store it for another attempt.
+    ///
+    /// This method is not called for a batch, or if a shutdown has interrupted the handler. If this method panics, the broker keeps the message.
     async fn take_over(&mut self, _invocation: &Invocation, _failure: FailedDelivery<'_>) -> Custody {
         Custody::Broker
     }
@@ -48,7 +51,7 @@ pub trait Participant: Any + Debug + Send + Sync {
 /// A failure, after the error handler has seen it.
 #[derive(Clone, Copy, Debug)]
 pub struct FailedDelivery<'a> {
-    /// Whose failure it is.
+    /// What caused the failure, such as the application or an unavailable resource.
     pub kind: CauseKind,
     /// What the broker would do with the message.
     pub disposition: Disposition,
@@ -108,7 +111,7 @@ impl Invocation {
 /// The methods of [`Invocation`] that only Corriere's own crates call.
 #[ext(InvocationParticipantInternals)]
 pub impl Invocation {
-    /// Adds a participant to this call, in place of any other of its type.
+    /// Adds a participant to this call, replacing any existing participant of the same type.
     fn join<P: Participant>(&mut self, participant: P) {
         self.participants.retain(|other| !(&**other as &dyn Any).is::<P>());
         self.participants.push(Box::new(participant));
@@ -119,7 +122,7 @@ pub impl Invocation {
         self.bypass = Some(bypass);
     }
 
-    /// Records the number of this attempt, starting at 1, as a participant counts the attempts.
+    /// Records the number of this attempt according to a participant's own count. The first attempt is number 1.
     fn set_attempt(&mut self, attempt: u32) {
         self.attempt = Some(attempt);
     }
