@@ -8,6 +8,7 @@
 //!     let builder = Application::without_config().set("broker.memory_limit", "64MiB");
 //!     # let builder = builder.listeners([]);
 //!     println!("{}", builder.check()?);
+//!
 //!     let app = builder.start().await?;
 //!     app.stop().await;
 //!     Ok(())

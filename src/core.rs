@@ -9,6 +9,7 @@
 //!     let builder = Application::without_config();
 //!     # let builder = builder.listeners([]);
 //!     let app = builder.start().await?;
+//!
 //!     let factory: ConnectionFactory = app.bean_by_type()?;
 //!     let connection = factory.create_connection().await?;
 //!     connection.start()?;
@@ -21,6 +22,7 @@
 //!     let consumer = session.create_consumer(&orders).await?;
 //!     let delivery = consumer.receive().await?.expect("the consumer is open");
 //!     assert_eq!(delivery.delivery_count(), 1);
+//!
 //!     connection.close().await?;
 //!     Ok(())
 //! }
@@ -49,6 +51,7 @@ pub use corriere_core::{
 /// async fn watch_consumers(session: &Session) -> Result<(), JmsError> {
 ///     let topic = AdvisoryTopic::Consumer.of(&Destination::queue("orders")?)?;
 ///     let advisories = session.create_consumer(&topic).await?;
+///
 ///     while let Some(delivery) = advisories.receive().await? {
 ///         if let Some(Advisory::ConsumerOpened(consumer)) = Advisory::from_message(delivery.message()) {
 ///             println!("{} consumes from {}", consumer.id, consumer.destination);

@@ -1,6 +1,6 @@
-//! What the Cargo features add without exporting a new item.
+//! The effects of Cargo features that do not export a new item: choosing the variant of a macro, and linking optional crates.
 
-// A feature of the macros' own crate would recompile every crate above it, so the choice is made here.
+// The variant of each macro is chosen here. If `corriere-macros` had these features itself, changing a feature would recompile every crate that depends on it.
 #[cfg(feature = "sql")]
 pub use corriere_macros::saga;
 #[cfg(not(feature = "sql"))]
@@ -20,8 +20,9 @@ pub mod __private {
     pub use corriere_testing::{run_test, run_test_with_faults};
 }
 
-/// Links the crates that only register themselves: providers their URL schemes, protocols their listen addresses, a converter its type, and the
-/// exporter of traces its layer.
+/// Links the crates that are used only through what they register.
+///
+/// A provider registers its URL schemes, and a protocol registers its listen addresses. A converter registers its type, and the trace exporter registers its layer.
 mod linked {
     #[cfg(feature = "activemq")]
     use corriere_activemq as _;

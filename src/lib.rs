@@ -10,14 +10,15 @@
 //!                                            Err, for the last time
 //! ```
 //!
-//! Your code sends a message with a **template**, which is a client that is cheap to clone. A **broker** keeps the
-//! message in a named **queue** until a **listener**, which is one of your functions, has handled it. If the listener
-//! returns `Ok`, the message is **acknowledged**, and leaves the queue. After an error or a panic it is **retried**, by
-//! default six times. If it still fails, it becomes a **dead letter**: it moves to another queue, where you can
-//! inspect it and retry it. A process can crash between the work and the acknowledgement, so a listener must tolerate
-//! a repeat.
+//! Your code sends a message with a **template**, which is a client that is cheap to clone. A **broker** keeps the message in a named **queue** until a listener has handled it. A **listener** is a function that you write.
 //!
-//! The names come from JMS, Java's standard for messaging, which you need not know.
+//! - If the listener returns `Ok`, the message is **acknowledged** and leaves the queue.
+//! - If the listener returns an error or panics, the message is **retried**, by default six times.
+//! - If the last retry also fails, the message becomes a **dead letter**. It moves to a dead-letter queue, where you can inspect it and retry it.
+//!
+//! A process can crash after a listener has done its work, but before the message is acknowledged. The broker then delivers the message again. A listener must therefore be idempotent: it must be safe to handle the same message twice.
+//!
+//! The names come from JMS, Java's standard for messaging. You do not need to know JMS to use Corriere.
 //!
 //! ```no_run
 //! // Needs the crate `serde` with `derive`.
@@ -41,15 +42,16 @@
 //!     // Reads `config.toml` if there is one, and starts the broker and the listeners.
 //!     let app = Application::start().await?;
 //!     app.template()?.convert_and_send_to("orders", &Order { id: 7 }).await?;
+//!
 //!     app.run_until_shutdown().await
 //! }
 //! ```
 //!
 //! # Brokers
 //!
-//! This program runs its own broker, in memory. In `config.toml`, `broker.data_directory = "data"` makes its messages
-//! survive a crash. To use another broker, enable its Cargo feature and set `connection_factories.default.url`.
-//! Listeners and templates stay the same.
+//! The program above runs an embedded broker, which keeps its messages in memory. To make the messages survive a crash, set `broker.data_directory = "data"` in `config.toml`.
+//!
+//! To use another broker, enable its Cargo feature and set `connection_factories.default.url`. Your listeners and templates stay the same.
 //!
 //! | Broker | URL | Cargo feature |
 //! | --- | --- | --- |
@@ -63,7 +65,7 @@
 //! # The guide
 //!
 //! The guide is in the folder `docs/guide` of Corriere's repository, where `SUMMARY.md` lists its chapters. Begin with
-//! these:
+//! these chapters:
 //!
 //! | Chapter | File |
 //! | --- | --- |
@@ -97,8 +99,7 @@
 // Labels each optional item with its Cargo feature.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-// These files list the supported API, item by item. Whatever else the other crates make public is internal. A type
-// in the signature of a listed item must be listed too, unless that member is `#[doc(hidden)]`.
+// These modules list the supported API, item by item. Any other public item of Corriere's crates is internal. If a type appears in the signature of a listed item, the type must be listed too, unless the member that uses it is `#[doc(hidden)]`.
 
 pub mod application;
 #[cfg(feature = "asyncapi")]

@@ -7,6 +7,7 @@
 //!     if quantity == 0 {
 //!         return Err(ListenerError::dead_letter("the quantity is zero"));
 //!     }
+//!
 //!     Ok(Reply::new(quantity * 5).property("currency", "EUR"))
 //! }
 //!
@@ -16,6 +17,7 @@
 //!     # let builder = builder.listeners([]);
 //!     let app = builder.start().await?;
 //!     app.listener_registry().register(ListenerDef::new("quote", on_quote).queue("quotes")).await?;
+//!
 //!     let total: u64 = app.template()?.to("quotes").convert_send_and_receive(&3).await?;
 //!     assert_eq!(total, 15);
 //!     Ok(())

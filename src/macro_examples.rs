@@ -1,4 +1,4 @@
-//! Runs the examples of the attribute macros, whose own crate cannot depend on this one.
+//! Runs the examples of the attribute macros as doctests. The examples cannot run in `corriere-macros`, because that crate cannot depend on `corriere`.
 
 #[doc = include_str!("../macros/src/examples/bean.md")]
 mod bean {}

@@ -8,6 +8,7 @@
 //!     let builder = Application::without_config();
 //!     # let builder = builder.listeners([]);
 //!     let app = builder.start().await?;
+//!
 //!     let report = app.health().liveness();
 //!     assert!(!report.is_down());
 //!     Ok(())

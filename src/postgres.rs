@@ -1,3 +1,5 @@
-//! Queues in PostgreSQL. An application needs only a `postgres://` URL. These items are for its administration.
+//! Administer the database schema of queues in PostgreSQL.
+//!
+//! To use the queues, an application needs only a `postgres://` URL, and none of the items in this module.
 
 pub use corriere_sql::{DEFAULT_SCHEMA, migrations};

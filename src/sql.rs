@@ -1,5 +1,8 @@
-//! Send messages in a database transaction with the outbox ([`SendInTransaction`]), and process each message once
-//! with the [`Inbox`]. A [`saga`](macro@crate::saga) builds on both.
+//! Combine messaging with database transactions.
+//!
+//! - The outbox ([`SendInTransaction`]) sends messages as part of a database transaction.
+//! - The [`Inbox`] deduplicates incoming messages, so that each message is processed once.
+//! - A [`saga`](macro@crate::saga) builds on both the outbox and the inbox.
 
 #[cfg(feature = "postgres")]
 pub use corriere_sql::UsePgPool;

@@ -4,11 +4,11 @@
 //! | Converter | Message body |
 //! | --- | --- |
 //! | [`JsonConverter`] (default) | JSON text |
-//! | [`TextConverter`], [`BytesConverter`], [`MapConverter`], [`ObjectConverter`] | The JMS body of that name |
+//! | [`TextConverter`], [`BytesConverter`], [`MapConverter`], [`ObjectConverter`] | A JMS text, bytes, map or object body, respectively |
 //! | `XmlConverter`, `MessagePackConverter` | XML (feature `xml`) or MessagePack (feature `msgpack`) |
 //! | `SoapConverter` | A SOAP envelope (feature `xml`) |
-//! | [`CompositeConverter`] | Selected by content type |
-//! | [`TypeIdConverter`] | That of another converter, with a type id in a property |
+//! | [`CompositeConverter`] | One of several formats, selected by content type |
+//! | [`TypeIdConverter`] | The body that the wrapped converter writes. A message property holds the type id. |
 //!
 //! A `Proto<T>` (feature `protobuf`) is sent as Protobuf with any converter.
 //!
@@ -23,6 +23,7 @@
 //!     # let builder = builder.listeners([]);
 //!     let app = builder.start().await?;
 //!     let template = app.template()?;
+//!
 //!     template.to(ORDER_IDS).priority(7).convert_and_send(&17).await?;
 //!     assert_eq!(template.receive_and_convert_from(ORDER_IDS).await?, Some(17));
 //!     Ok(())

@@ -14,6 +14,7 @@ async fn store_readings(readings: Batch<Reading>) -> Result<(), ListenerError> {
     if readings.iter().any(|reading| reading.watts < 0) {
         return Err(ListenerError::dead_letter("constraint violated: watts >= 0"));
     }
+
     println!("readings stored: {}", readings.len());
     Ok(())
 }
@@ -27,9 +28,11 @@ async fn report_rejected(reading: Reading, #[header("dlqDeliveryFailureCause")] 
 async fn main() -> Result<(), Error> {
     let app = Application::start().await?;
     let template = app.template()?;
+
     for meter in 0..250 {
         let watts = if meter == 142 { -1 } else { 400 };
         template.convert_and_send_to("readings", &Reading { meter, watts }).await?;
     }
+
     app.run_until_shutdown().await
 }

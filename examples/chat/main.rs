@@ -24,14 +24,17 @@ async fn main() -> anyhow::Result<()> {
     let url = env::args().nth(1).unwrap_or_else(|| "tcp://127.0.0.1:61616".to_owned());
     let app = Application::builder().url(url).start().await?;
     let (template, user) = (app.template()?, env::var("CHAT_USER")?);
+
     let listener = app.listener_registry().get("on_line")?;
     let room = listener.destination().clone();
     listener.ready().await;
     eprintln!("joined {} as {user}", room.name());
+
     // Reading blocks only the main thread. The listener runs on the runtime's worker threads.
     for line in io::stdin().lines() {
         template.to(&room).property("user", user.as_str()).convert_and_send(&line?).await?;
     }
+
     app.stop().await;
     Ok(())
 }

@@ -1,4 +1,6 @@
-//! An order workflow with compensation, as a saga. Read `saga.rs` first, and see `README.md`.
+//! An order workflow written as a saga. If an order is cancelled, the saga compensates by undoing the earlier steps.
+//!
+//! Read `saga.rs` first, and see `README.md`.
 
 mod messages;
 mod saga;
@@ -24,11 +26,13 @@ async fn main() -> anyhow::Result<()> {
         Ok(())
     });
     let app = builder.start().await?;
+
     if let Some(directory) = std::env::args_os().nth(1) {
         for order in read_orders(Path::new(&directory))? {
             app.template()?.convert_and_send_to(ORDERS, &order).await?;
         }
     }
+
     Ok(app.run_until_shutdown().await?)
 }
 
@@ -55,6 +59,7 @@ fn read_orders(directory: &Path) -> csv::Result<Vec<Order>> {
         let cents = (total * 100.0).round() as i64;
         orders.insert(order_id, Order { order_id, email, cents, products: BTreeMap::new() });
     }
+
     for LineRow { order_id, product, quantity } in
         csv::Reader::from_path(directory.join("order_lines.csv"))?.deserialize().flatten()
     {
@@ -62,5 +67,6 @@ fn read_orders(directory: &Path) -> csv::Result<Vec<Order>> {
             *order.products.entry(product).or_default() += i64::from(quantity);
         }
     }
+
     Ok(orders.into_values().collect())
 }

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use corriere::prelude::*;
 
-// The saga receives these.
+// The queues from which the saga receives.
 pub(crate) const ORDERS: Queue<Order> = Queue::new("orders");
 pub(crate) const CANCELLATIONS: Queue<Cancellation> = Queue::new("cancellations");
 pub(crate) const RESERVED: Queue<Reservation> = Queue::new("reserved");
 pub(crate) const PAYMENTS: Queue<Payment> = Queue::new("payments");
 pub(crate) const SHIPPED: Queue<Shipment> = Queue::new("shipped");
 
-// The saga sends these.
+// The queues to which the saga sends.
 pub(crate) const RESERVATIONS: Queue<Order> = Queue::new("reservations");
 pub(crate) const RELEASES: Queue<Order> = Queue::new("releases");
 pub(crate) const CHARGES: Queue<Order> = Queue::new("charges");

@@ -72,12 +72,14 @@ impl Checkout {
         self.cancel("you asked us to", saga);
     }
 
-    /// Undoes what has been done so far, unless the order has been paid. The replies that are still to come are undone
-    /// when they arrive.
+    /// Cancels the order and undoes the steps so far, unless the order has been paid.
+    ///
+    /// A reservation or a payment may still be in progress. `reserved` or `paid` undoes that step when its reply arrives.
     fn cancel(&mut self, reason: &str, saga: &mut Saga<Self>) {
         if let Self::Paying(order) = self {
             saga.send(RELEASES, order);
         }
+
         if let Self::Reserving(order) | Self::Paying(order) = self {
             saga.send(EMAILS, &order.email(&format!("was cancelled because {reason}")));
             saga.complete();

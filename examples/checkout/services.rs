@@ -1,4 +1,4 @@
-//! Stand-ins for the warehouse, the bank, the carrier and the mail server. Each records what it does in `ledger`.
+//! Stand-ins for the warehouse, the bank, the carrier and the mail server. Each service records its actions in the `ledger` table.
 
 use corriere::prelude::*;
 use corriere::sql::sqlx;
@@ -21,6 +21,7 @@ async fn reserve(order: Order, mut inbox: Inbox) -> sqlx::Result<Reservation> {
     } else {
         change_stock(&mut inbox, &order, 1).await?;
     }
+
     Ok(Reservation { order_id: order.order_id, is_in_stock })
 }
 
@@ -30,13 +31,14 @@ async fn release(order: Order, mut inbox: Inbox) -> sqlx::Result<()> {
     record(&mut inbox, order.order_id, "release", 0).await
 }
 
-/// Declines the orders whose id ends in 3, and answers too late for those that end in 7.
+/// Simulates the bank. It declines the payment if the order id ends in 3, and answers too late if the order id ends in 7.
 #[jms_listener(queue = CHARGES)]
 async fn charge(order: Order, mut inbox: Inbox, template: Bean<JmsTemplate>) -> anyhow::Result<()> {
     let payment = Payment { order_id: order.order_id, is_approved: order.order_id % 10 != 3 };
     if payment.is_approved {
         record(&mut inbox, order.order_id, "charge", order.cents).await?;
     }
+
     let mut reply = template.to(PAYMENTS);
     if order.order_id % 10 == 7 {
         reply = reply.delay(secs(7));
@@ -62,10 +64,11 @@ async fn mail(email: Email, mut inbox: Inbox) -> sqlx::Result<()> {
     record(&mut inbox, email.order_id, "mail", 0).await
 }
 
-/// Adds the order's products to the stock, or removes them if `sign` is -1. Returns `false` if there are too few.
+/// Adds the order's products to the stock, or removes them if `sign` is -1. Returns `false` if there is not enough stock of a product.
 async fn change_stock(inbox: &mut Inbox, order: &Order, sign: i64) -> sqlx::Result<bool> {
     let upsert = "INSERT INTO stock VALUES ($1, $2) \
                   ON CONFLICT (product) DO UPDATE SET quantity = stock.quantity + $3 RETURNING quantity";
+
     let mut is_in_stock = true;
     for (product, quantity) in &order.products {
         let change = sign * quantity;
@@ -73,6 +76,7 @@ async fn change_stock(inbox: &mut Inbox, order: &Order, sign: i64) -> sqlx::Resu
         let left: i64 = query.fetch_one(&mut **inbox).await?;
         is_in_stock &= left >= 0;
     }
+
     Ok(is_in_stock)
 }
 

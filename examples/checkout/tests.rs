@@ -12,6 +12,7 @@ use crate::saga::Checkout;
 /// Places order 1 and reserves its stock, so that the saga waits for the payment.
 async fn start_until_payment(app: TestApp) -> RunningTestApp {
     let app = app.listeners(Checkout::DEFS).start().await;
+
     let products = [("tea".to_owned(), 2)].into();
     let order = Order { order_id: 1, email: "ada@example.com".to_owned(), cents: 1250, products };
     app.send(ORDERS, &order).await;
@@ -19,6 +20,7 @@ async fn start_until_payment(app: TestApp) -> RunningTestApp {
 
     app.send(RESERVED, &Reservation { order_id: 1, is_in_stock: true }).await;
     assert_eq!(app.take_one::<Order>(CHARGES).await.cents, 1250);
+
     app.idle().await;
     app
 }

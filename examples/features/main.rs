@@ -30,7 +30,9 @@ async fn main() -> anyhow::Result<()> {
             (format!("vm://{}", app.broker()?.name()), Some(app))
         }
     };
+
     println!("{}", demos::run(&feature, ConnectionFactory::from_url(&url)?).await?);
+
     if let Some(app) = embedded {
         app.stop().await;
     }

@@ -4,8 +4,12 @@
 //! Invalid orders go to a dead-letter queue. The exit code is 0 only if the number of orders equals the
 //! number of e-mails plus the number of dead-lettered messages.
 //!
-//! This file and `config.toml` declare the pipeline. `order` has the business rules, `input` parses CSV, `mail` writes
-//! or sends the e-mails, and `runner` publishes the orders and prints the summary.
+//! This file and `config.toml` declare the pipeline. The modules do the rest:
+//!
+//! - `order` contains the business rules.
+//! - `input` parses the CSV files.
+//! - `mail` writes or sends the e-mails.
+//! - `runner` publishes the orders and prints the summary.
 
 mod input;
 mod mail;

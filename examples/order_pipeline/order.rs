@@ -110,6 +110,7 @@ impl Order {
         if entry.lines.is_empty() {
             return Err(ValidationError::NoLines);
         }
+
         let order = Self {
             id,
             ordered: date("order_date", &record.order_date)?,
@@ -125,6 +126,7 @@ impl Order {
             lines: entry.lines.iter().map(Line::parse).collect::<Result<_, _>>()?,
             total: decimal("total", &record.total)?,
         };
+
         order.check_consistency()?;
         Ok(order)
     }
@@ -137,6 +139,7 @@ impl Order {
         if !is_amount(self.freight, 2) {
             return Err(ValidationError::Freight { freight: self.freight });
         }
+
         let sum: Decimal = self.lines.iter().map(|line| line.amount).sum();
         // Data sources differ in how they round half a cent, so accept both directions.
         let half_a_cent = Decimal::new(5, 3);
@@ -154,6 +157,7 @@ impl Line {
         let unit_price = decimal("unit_price", &record.unit_price)?;
         let quantity = integer("quantity", &record.quantity)?;
         let discount = decimal("discount", &record.discount)?;
+
         if !is_amount(unit_price, 4) {
             return Err(ValidationError::Price { product, price: unit_price });
         }
@@ -164,6 +168,7 @@ impl Line {
         if !is_amount(discount, 4) || discount > Decimal::ONE {
             return Err(ValidationError::Discount { product, discount });
         }
+
         // This is exact: 15 integer digits and 8 fractional digits fit in a `Decimal`.
         let amount = unit_price * Decimal::from(quantity) * (Decimal::ONE - discount);
         Ok(Self { product, unit_price, quantity, discount, amount })
@@ -178,6 +183,7 @@ fn id(entry: &RawOrder) -> Result<String, ValidationError> {
     if !(1..=MAX_ID_LENGTH).contains(&id.len()) || !id.bytes().all(is_allowed) {
         return Err(ValidationError::OrderId);
     }
+
     Ok(match entry.round {
         1 => id.clone(),
         round => format!("{id}.{round}"),
@@ -189,6 +195,7 @@ fn ship_to(record: &OrderRecord) -> Result<Vec<String>, ValidationError> {
     let city = check_length("ship_city", &record.ship_city)?.trim();
     let region = check_length("ship_region", &record.ship_region)?.trim();
     let locality = [postal_code, city, region].map(str::to_owned).into_iter().filter(|part| !part.is_empty());
+
     let lines = [
         check_length("ship_name", &record.ship_name)?,
         check_length("ship_address", &record.ship_address)?,

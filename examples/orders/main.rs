@@ -74,6 +74,7 @@ impl Mailer {
         let Some(directory) = config.url.strip_prefix("file:") else {
             return Err(MailerError::Url { url: config.url });
         };
+
         fs::create_dir_all(directory)?;
         Ok(Self { directory: directory.into(), sent: watch::Sender::new(0) })
     }
@@ -83,12 +84,14 @@ impl Mailer {
         let name = email.subject.replace(|c: char| !c.is_alphanumeric(), "-") + ".eml";
         let text = format!("To: {}\r\nSubject: {}\r\n\r\n{}\r\n", email.to, email.subject, email.body);
         let path = self.directory.join(name);
+
         let write = move || {
             let mut file = File::create(path)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()
         };
         spawn_blocking(write).await??;
+
         self.sent.send_modify(|sent| *sent += 1);
         Ok(())
     }
@@ -104,13 +107,17 @@ async fn main() -> Result<(), Error> {
     // In your project, `Application::start()` finds `config.toml` in the working directory.
     let app =
         Application::from_config(concat!(env!("CARGO_MANIFEST_DIR"), "/orders/config.toml"))?.start().await?;
+
     let template: JmsTemplate = app.bean("order_template")?;
     let order = Order { id: 4711, email: "soren@brodsmor.example".to_owned(), total: Decimal::new(89272, 2) };
     template.convert_and_send(&order).await?;
+
     if std::env::args().any(|argument| argument == "--once") {
         app.bean::<Bean<Mailer>>("mailer")?.sent().await;
         app.stop().await;
         return Ok(());
     }
-    app.run_until_shutdown().await // Ctrl-C / SIGTERM: drain with a deadline
+
+    // Runs until Ctrl-C or SIGTERM, and then lets the running handlers finish within a deadline.
+    app.run_until_shutdown().await
 }

@@ -62,8 +62,9 @@ async fn malformed_order_is_dead_lettered(app: TestApp) {
 
 #[corriere::test(faults)]
 async fn failed_email_is_sent_after_a_crash(app: TestApp) {
-    // An earlier crash would repair the mailer too soon.
+    // Do not inject crashes. A restart repairs the mailer, which must keep failing until this test calls `crash`.
     let (app, outbox) = start(app.without_fault("crash")).await;
+
     // Without its directory, the mailer fails. It creates the directory again when it restarts.
     fs::remove_dir(outbox.path()).unwrap();
     app.send("orders", &order()).await;

@@ -9,6 +9,7 @@ use corriere::prelude::*;
 async fn main() -> Result<(), Error> {
     let app = Application::start().await?;
     let template = app.template()?;
+
     let priorities = [Some("high"), Some("low"), Some("medium"), None];
     for (order, priority) in (0..300).zip(priorities.into_iter().cycle()) {
         let mut send = template.to("orders");
@@ -17,11 +18,13 @@ async fn main() -> Result<(), Error> {
         }
         send.convert_and_send(&order).await?;
     }
+
     print_statuses(&template, 150).await?;
 
-    // The orders that match neither lane have waited in the queue, in their original order.
+    // The orders that match neither the high nor the low lane have waited in the queue, in their original order.
     app.listener_registry().start("catch_all_lane").await?;
     print_statuses(&template, 150).await?;
+
     app.stop().await;
     Ok(())
 }

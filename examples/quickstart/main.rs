@@ -10,5 +10,6 @@ async fn on_greeting(name: String) {
 async fn main() -> Result<(), Error> {
     let app = Application::start().await?;
     app.template()?.convert_and_send_to("greetings", "world").await?;
+
     app.run_until_shutdown().await
 }

@@ -24,7 +24,9 @@ impl prost::Name for Invoice {
     const PACKAGE: &'static str = "billing";
 }
 
-/// With the `Inbox`, an occurrence sends all of its invoices or none, even if the process is killed.
+/// Sends an invoice for each tenant.
+///
+/// The `Inbox` argument puts the sends in one database transaction. Each run of the job therefore sends either all of its invoices or none, even if the process is killed.
 #[corriere::scheduled(every = "10s")]
 async fn bill(
     occurrence: Occurrence,
@@ -35,10 +37,13 @@ async fn bill(
         let invoice = Invoice { number: format!("{tenant}-{}", occurrence.time.0 / 1_000), cents };
         template.to(INVOICES).property("tenant", tenant).convert_and_send(&Proto(invoice)).await?;
     }
+
     Ok(())
 }
 
-/// `propagate_headers` copies the tenant. If the broker cannot delay the reminder, the outbox does.
+/// Schedules the reminder for an invoice.
+///
+/// The `propagate_headers` setting copies the `tenant` property from the invoice to the reminder. If the broker cannot delay messages, the outbox keeps the reminder until it is due.
 #[jms_listener(queue = INVOICES)]
 async fn on_invoice(
     invoice: Proto<Invoice>,

@@ -1,4 +1,4 @@
-//! Fires the job and ends the delay with the test's clock.
+//! Tests that advance a manual clock, first to trigger the billing job and then to make the reminders due.
 
 use corriere::prelude::*;
 

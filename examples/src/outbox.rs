@@ -49,10 +49,12 @@ impl Outbox {
         if directory.exists() && !directory.is_dir() {
             return Err(OutboxError::NotADirectory { path: directory });
         }
+
         // Use a fixed name, so that the next start removes a probe file left by a crash.
         let probe = directory.join(".probe.part");
         let result =
             fs::create_dir_all(&directory).and_then(|()| write_or_remove(&probe, b"probe", remove_if_exists));
+
         match result {
             Ok(()) => Ok(Self { directory, is_shared: false, failure: watch::Sender::new(None) }),
             Err(source) => Err(OutboxError::Write { path: directory, source }),
@@ -77,6 +79,7 @@ impl Outbox {
         let writer =
             if self.is_shared { format!(".{:x}", RandomState::new().hash_one(name)) } else { String::new() };
         let temp = self.directory.join(format!(".{name}{writer}.part"));
+
         let commit = |temp: &Path| fs::rename(temp, &path).and_then(|()| sync_directory(&self.directory));
         write_or_remove(&temp, mail, commit).map_err(|source| {
             let error = Arc::new(OutboxError::Write { path, source });
@@ -129,7 +132,7 @@ fn remove_if_exists(path: &Path) -> io::Result<()> {
 
 /// Fsyncs a directory to make a rename durable.
 fn sync_directory(directory: &Path) -> io::Result<()> {
-    // `File::open` cannot open a directory on Windows, so there a power cut can undo the latest renames.
+    // `File::open` cannot open a directory on Windows. On Windows, a power cut can therefore undo the latest renames.
     if cfg!(unix) { File::open(directory)?.sync_data() } else { Ok(()) }
 }
 

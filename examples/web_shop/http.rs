@@ -21,11 +21,13 @@ impl Shop {
     /// Inserts the order and its message atomically. Returns `false` if the order already exists.
     async fn store(&self, order: &Order) -> anyhow::Result<bool> {
         let mut transaction = self.pool.begin_write().await?;
+
         let insert = sqlx::query("INSERT INTO orders VALUES ($1, $2, $3, 'placed') ON CONFLICT DO NOTHING");
         let insert = insert.bind(order.id).bind(&order.email).bind(&order.product);
         if insert.execute(&mut *transaction).await?.rows_affected() == 0 {
             return Ok(false);
         }
+
         self.template.to(ORDERS).convert_and_send_in(&mut transaction, order).await?;
         transaction.commit().await?;
         Ok(true)
@@ -45,6 +47,7 @@ pub(crate) fn router(app: &Application) -> Result<Router, Error> {
 async fn place_order(State(shop): State<Shop>, headers: HeaderMap, Json(order): Json<Order>) -> StatusCode {
     let span = info_span!("POST /orders", otel.kind = "server");
     continue_trace(&span, |name| headers.get(name)?.to_str().ok());
+
     match shop.store(&order).instrument(span).await {
         Ok(true) => StatusCode::ACCEPTED,
         Ok(false) => StatusCode::CONFLICT,

@@ -38,10 +38,12 @@ async fn on_order(order: Order, mut inbox: Inbox) -> Result<Email, ListenerError
     if !order.email.contains('@') || order.email.contains(char::is_whitespace) {
         return Err(ListenerError::dead_letter(format!("order {} has an invalid e-mail address", order.id)));
     }
+
     sqlx::query("UPDATE orders SET status = 'confirmed' WHERE id = $1")
         .bind(order.id)
         .execute(&mut *inbox)
         .await?;
+
     Ok(Email {
         order_id: order.id,
         to: order.email,
@@ -64,8 +66,10 @@ impl Mailer {
     fn on_email(&self, email: Email) -> anyhow::Result<()> {
         let Email { order_id, to, body } = email;
         let text = format!("To: {to}\r\nSubject: Order {order_id}\r\n\r\n{body}\r\n");
+
         fs::create_dir_all(&self.directory).context("cannot create the e-mail directory")?;
         fs::write(self.directory.join(format!("{order_id}.eml")), text).context("cannot write the e-mail")?;
+
         tracing::info!("confirmed order {order_id}");
         Ok(())
     }
@@ -74,20 +78,23 @@ impl Mailer {
 #[corriere::main]
 async fn main() -> anyhow::Result<()> {
     std::env::var("DATABASE_URL").context("set DATABASE_URL to `postgres://…`, or to `sqlite:shop.db`")?;
+
     let mailer = Mailer { directory: "target/web_shop/emails".into() };
     let builder = Application::builder().bean(mailer).before_listeners(async |beans| {
         let pool = beans.get::<AnyPool>()?;
-        // If two instances create the table at the same moment, one fails, and then finds it.
+        // If two instances create the table at the same moment, one instance fails. Its second attempt then finds that the table exists.
         if sqlx::query(CREATE_TABLE).execute(&*pool).await.is_err() {
             sqlx::query(CREATE_TABLE).execute(&*pool).await?;
         }
         Ok(())
     });
     let app = builder.start().await?;
+
     let router = http::router(&app)?;
     let address = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:3000".to_owned());
     let socket = TcpListener::bind(&address).await.with_context(|| format!("cannot bind {address}"))?;
     tracing::info!("shop is listening on http://{}", socket.local_addr()?);
+
     // On SIGTERM, the HTTP requests and the running handlers finish within one deadline.
     Ok(app.run_with(|shutdown| axum::serve(socket, router).with_graceful_shutdown(shutdown)).await?)
 }

@@ -30,11 +30,11 @@ pub trait RunningOutbox: Send + Sync {
     /// completes, the message has either reached the broker already or will never reach it.
     fn withdraw<'a>(&'a self, destination: &'a Destination, id: &'a str) -> Withdrawal<'a>;
 
-    /// Returns the `limit` earliest messages that the outbox holds for `destination` in place of a broker without a scheduler.
+    /// Returns up to `limit` messages that are scheduled for `destination`, starting with the earliest. The outbox keeps scheduled messages itself when the broker has no scheduler.
     fn list<'a>(&'a self, destination: &'a Destination, limit: u32) -> Listing<'a>;
 }
 
-/// Makes an outbox known to all templates, until it is dropped.
+/// Makes an outbox known to all templates. The registration ends when the outbox is dropped.
 pub fn register(outbox: Weak<dyn RunningOutbox>) {
     let mut outboxes = OUTBOXES.lock();
     outboxes.retain(|outbox| outbox.strong_count() > 0);

@@ -1,5 +1,6 @@
-//! What listener containers need to know about the requests of templates: how to report that a responder has failed,
-//! and which handlers of this process are waiting for a reply.
+//! Request/reply support that templates share with listener containers.
+//!
+//! A container uses this module to tell a caller that the responder has failed, and to find out which handlers of this process are waiting for a reply.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use parking_lot::Mutex;
 
 /// The start of each correlation id that a template generates.
 pub(crate) const CORRELATION_PREFIX: &str = "corriere-request:";
-/// The property that marks a reply as a failure. Its value is the reason for the caller.
+/// The property that marks a reply as a failure. Its value is the reason that is reported to the caller.
 const FAILURE: &str = "corriereFailure";
 const MAX_REASON_CHARS: usize = 1_000;
 
@@ -24,11 +25,11 @@ struct AwaitedRequest {
     correlation_id: Arc<str>,
 }
 
-/// A guard that lists a request for [`awaited_by`] until it is dropped.
+/// A guard that keeps a request visible to [`awaited_by`] until the guard is dropped.
 pub(crate) struct AwaitGuard(Arc<str>);
 
 impl AwaitGuard {
-    /// Lists the request if the caller is a handler.
+    /// Records that the calling handler is waiting for the reply to `request`. Returns `None` if the caller is not a handler.
     pub(crate) fn register(destination: &Destination, request: &Message) -> Option<Self> {
         let session = Session::current()?;
         let correlation_id = request.headers().correlation_id.clone()?;
@@ -63,13 +64,15 @@ pub fn is_request(message: &Message) -> bool {
         && headers.correlation_id.as_ref().is_some_and(|id| id.starts_with(CORRELATION_PREFIX))
 }
 
-/// Returns the reply that fails the call that sent `request`. Returns `None` unless a template has sent the request,
-/// because another requester would mistake the reply for a result.
+/// Creates a reply that tells the sender of `request` that the responder has failed.
+///
+/// Other clients would mistake such a reply for a result, so this function returns `None` unless a template sent the request.
 #[must_use]
 pub fn failure_reply(request: &Message, reason: &str) -> Option<Message> {
     if !is_request(request) {
         return None;
     }
+
     let mut reply = Message::from_text("");
     reply.headers_mut().correlation_id.clone_from(&request.headers().correlation_id);
     let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();

@@ -11,10 +11,13 @@ pub(super) async fn run(session: &Session) -> Result<String> {
     for member in composite.members() {
         consumers.push(session.create_consumer(&member).await?);
     }
+
     send(session, &composite, &["order"; 100]).await?;
+
     let mut counts = Vec::new();
     for consumer in &consumers {
         counts.push(receive(consumer, 100).await?.len());
     }
+
     Ok(format!("the members received {counts:?} messages"))
 }

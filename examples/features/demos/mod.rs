@@ -21,6 +21,7 @@ pub(crate) async fn run(feature: &str, factory: ConnectionFactory) -> Result<Str
     let connection = factory.with_client_id(&format!("features-{feature}")).create_connection().await?;
     connection.start()?;
     let session = connection.create_session(AcknowledgeMode::Auto).await?;
+
     let report = match feature {
         "browser" => browser::run(&session).await?,
         "composite" => composite::run(&session).await?,
@@ -32,6 +33,7 @@ pub(crate) async fn run(feature: &str, factory: ConnectionFactory) -> Result<Str
         "wildcard" => wildcard::run(&session).await?,
         _ => bail!("unknown feature `{feature}`"),
     };
+
     connection.close().await?;
     Ok(report)
 }

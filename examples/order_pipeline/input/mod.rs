@@ -77,6 +77,7 @@ pub(crate) fn read(orders: &Path, lines: &Path) -> Result<Vec<RawOrder>, InputEr
         let location = location.to_string();
         let duplicate_of = locations.get(&order_id).cloned();
         locations.entry(order_id.clone()).or_insert_with(|| location.clone());
+
         // If an ID is duplicated, its lines go to the first order.
         let lines = lines_by_order.remove(&order_id).map(|(_, lines)| lines).unwrap_or_default();
         entries.push(RawOrder { order_id, round: 1, location, record: Some(record), lines, duplicate_of });
@@ -92,5 +93,6 @@ pub(crate) fn read(orders: &Path, lines: &Path) -> Result<Vec<RawOrder>, InputEr
         lines,
         duplicate_of: None,
     }));
+
     Ok(entries)
 }

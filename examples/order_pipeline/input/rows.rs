@@ -73,6 +73,7 @@ fn parse<T: DeserializeOwned>(
         let valid = String::from_utf8_lossy(&bytes[..error.valid_up_to()]);
         (Position::end_of(&valid), SyntaxError::NotUtf8)
     })?;
+
     let mut scanner = Scanner::new(text.trim_start_matches('\u{feff}'));
     let (start, header) = scanner.row(None)?.unwrap_or_default();
     // All fields are strings, so deserializing the header itself fails only if a column is missing.
@@ -142,6 +143,7 @@ impl<'text> Scanner<'text> {
         if self.rest.peek().is_none() {
             return Ok(None);
         }
+
         let start = self.position;
         let mut row = StringRecord::new();
         loop {
@@ -153,6 +155,7 @@ impl<'text> Scanner<'text> {
                 break;
             }
         }
+
         match expected {
             Some(expected) if row.len() < expected => {
                 Err((self.position, SyntaxError::TooFewFields { found: row.len(), expected }))
@@ -171,6 +174,7 @@ impl<'text> Scanner<'text> {
             }
             return Ok(field);
         }
+
         loop {
             match self.next_if(|_| true) {
                 None => return Err((start, SyntaxError::UnclosedQuote)),
@@ -179,6 +183,7 @@ impl<'text> Scanner<'text> {
                 Some(c) => field.push(c),
             }
         }
+
         match self.rest.peek() {
             Some(c) if !is_end_of_field(*c) => Err((self.position, SyntaxError::AfterQuote)),
             _ => Ok(field),

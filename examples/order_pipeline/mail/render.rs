@@ -25,6 +25,7 @@ fn table(order: &Order) -> String {
         .chain(order.lines.iter().map(cells))
         .chain(sums)
         .collect();
+
     let [product, price, quantity, discount, amount]: [usize; 5] =
         std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
     rows.iter()
@@ -45,6 +46,7 @@ pub(crate) fn html(order: &Order) -> String {
     for (name, sum) in sums(order) {
         let _ = writeln!(table, "<tr><th colspan=\"4\">{name}</th><td>{sum}</td></tr>");
     }
+
     format!(
         "<!DOCTYPE html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"></head><body>\n<p>Dear {contact},</p>\n\
          <p>{opening}</p>\n<table>\n{table}</table>\n<p>{shipping}</p>\n<address>{address}</address>\n</body></html>\n",

@@ -57,6 +57,7 @@ impl SmtpClient {
             Some(connection) => connection,
             None => self.connect().await?,
         };
+
         match connection.send(envelope, mail).await {
             Ok(_) => {
                 self.idle().push(IdleConnection { connection, since: Instant::now() });
@@ -77,13 +78,16 @@ impl SmtpClient {
         let stream = stream.map_err(unreachable)?;
         // Nagle's algorithm would delay the short end-of-data marker until the body is acknowledged.
         stream.set_nodelay(true).map_err(unreachable)?;
+
         let connection =
             AsyncSmtpConnection::connect_with_transport(Box::new(stream), &ClientId::default()).await;
         let mut connection = connection.map_err(|source| self.session_error(source))?;
+
         if let Some(credentials) = &self.server.credentials {
             let mechanisms = [Mechanism::Plain, Mechanism::Login];
             connection.auth(&mechanisms, credentials).await.map_err(|source| self.session_error(source))?;
         }
+
         Ok(connection)
     }
 

@@ -27,9 +27,11 @@ impl SmtpUrl {
         if url.starts_with("smtps:") {
             return Err(SmtpUrlError("TLS is not supported"));
         }
+
         let rest = url.strip_prefix("smtp://").ok_or(SmtpUrlError("scheme must be `smtp`"))?;
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         let (user, address) = rest.rsplit_once('@').map_or((None, rest), |(user, rest)| (Some(user), rest));
+
         let (host, port) = host_and_port(address)?;
         let credentials = user.map(credentials).transpose()?;
         Ok(Self { host: host.to_owned(), port, credentials })
@@ -45,11 +47,13 @@ fn host_and_port(address: &str) -> Result<(&str, u16), SmtpUrlError> {
     if host.is_empty() || host.contains(['/', '?', '#', ' ']) {
         return Err(SmtpUrlError("missing or invalid host"));
     }
+
     let port = match port.strip_prefix(':') {
         Some(port) => port.parse().map_err(|_| SmtpUrlError("invalid port"))?,
         None if port.is_empty() => DEFAULT_PORT,
         None => return Err(SmtpUrlError("unexpected text after `]`")),
     };
+
     Ok((host, port))
 }
 

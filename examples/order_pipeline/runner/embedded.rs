@@ -22,6 +22,7 @@ pub(crate) async fn run(app: &Application, input: Input, stall_timeout: Duration
     let mailer: Bean<Mailer> = app.bean("mailer")?;
     let broker = app.broker()?;
     let expected = input.orders();
+
     let work = async {
         let reader = Reader::open(app, input).await?;
         tokio::try_join!(reader.publish(), wait_until_drained(app, expected, stall_timeout))
@@ -38,6 +39,7 @@ pub(crate) async fn summary(app: &Application, elapsed: Duration) -> Result<Summ
     let mailer: Bean<Mailer> = app.bean("mailer")?;
     let PipelineStats { orders, emails } = PipelineStats::now(app)?;
     let seconds = elapsed.as_secs_f64();
+
     Ok(Summary {
         orders: orders.totals.enqueued,
         emails: emails.totals.acknowledged,
@@ -90,16 +92,19 @@ async fn wait_until_drained(
     let progress = ProgressBar::new(expected).with_style(style()).with_finish(ProgressFinish::AndClear);
     let mut last = PipelineStats::default();
     let mut last_progress = Instant::now();
+
     loop {
         let now = PipelineStats::now(app)?;
         let PipelineStats { orders, emails } = now;
         let completed =
             emails.totals.acknowledged + orders.totals.dead_lettered + emails.totals.dead_lettered;
         progress.set_position(completed);
+
         let is_empty = orders.counts.pending == 0 && emails.counts.pending == 0;
         if orders.totals.enqueued == expected && is_empty {
             return Ok(());
         }
+
         if now != last {
             (last, last_progress) = (now, Instant::now());
         } else if last_progress.elapsed() > stall_timeout {
@@ -111,6 +116,7 @@ async fn wait_until_drained(
                 emails: emails.counts.pending,
             });
         }
+
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -119,6 +125,7 @@ async fn wait_until_drained(
 async fn dead_letters(app: &Application) -> Result<DeadLetters, RunError> {
     let broker = app.broker()?;
     let mut dead_letters = DeadLetters::default();
+
     for queue in ["dead_orders", "dead_emails"] {
         let mut browser = broker.browse(&app.destinations().queue(queue)?);
         while let Some(message) = browser.next().await {
@@ -127,6 +134,7 @@ async fn dead_letters(app: &Application) -> Result<DeadLetters, RunError> {
             dead_letters.add(cause.as_deref().unwrap_or("no cause"));
         }
     }
+
     Ok(dead_letters)
 }
 

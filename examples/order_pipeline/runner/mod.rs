@@ -31,21 +31,26 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<(), RunError> {
     if arguments.console.is_some() && !cfg!(feature = "console") {
         return Err(RunError::NoConsole);
     }
+
     if arguments.uses_sample() && !arguments.json && arguments.role != Role::Worker {
         eprintln!(
             "Processing the 320 sample orders. 20 of them are invalid on purpose: expect a warning for each as it \
              moves to the dead-letter queue."
         );
     }
+
     let entries = input::read(&arguments.orders, &arguments.lines)?;
     let input = Input::new(&arguments.orders, entries, arguments.repeat);
     let mut signal = pin!(termination_signal()?);
+
     if let Some(url) = &arguments.url {
         return Box::pin(run_remote(arguments, url, &input, signal)).await;
     }
+
     let data = DataDir::open(arguments.data.as_deref()).map_err(RunError::Temporary)?;
     let app = application(arguments, "config.toml")?;
     let app = app.set("broker.data_directory", path_value("data directory", data.path())?).start().await?;
+
     let started_at = Instant::now();
     let result = tokio::select! {
         result = embedded::run(&app, input, arguments.stall_timeout()) => result,
@@ -55,21 +60,25 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<(), RunError> {
         app.stop().await;
         return result;
     }
+
     let stays_up = arguments.console.is_some() && result.is_ok();
     if !stays_up {
         for container in app.listener_registry().all() {
             container.stop().await;
         }
     }
+
     let summary = embedded::summary(&app, started_at.elapsed()).await.and_then(|summary| {
         summary.print(arguments.json, &data).map_err(RunError::Print)?;
         Ok(summary)
     });
+
     if stays_up && summary.is_ok() {
         announce_console(&app);
         signal.await;
     }
     app.stop().await;
+
     let summary = summary?;
     result?;
     if summary.is_balanced() { Ok(()) } else { Err(RunError::Unbalanced) }
@@ -88,18 +97,21 @@ async fn run_remote(
         Role::All | Role::Worker => app.middleware(remote::ReportOutcome),
     };
     let app = app.start().await?;
+
     let mailer: Bean<Mailer> = app.bean("mailer")?;
     let is_worker = arguments.role == Role::Worker;
     if is_worker {
         eprintln!("Processing orders until Ctrl-C or SIGTERM.");
         announce_console(&app);
     }
+
     let mut summary = Summary { outbox: mailer.outbox_path(), ..Summary::default() };
     let result = tokio::select! {
         result = remote::run(&app, input, arguments.stall_timeout(), &mut summary), if !is_worker => result,
         error = mailer.failed() => Err(RunError::Outbox(error)),
         signal = &mut signal => if is_worker { Ok(()) } else { Err(RunError::Interrupted(signal)) },
     };
+
     let mut printed = Ok(());
     if !is_worker {
         printed = summary.print(arguments.json, &"kept by the remote broker").map_err(RunError::Print);
@@ -108,6 +120,7 @@ async fn run_remote(
             signal.await;
         }
     }
+
     app.stop().await;
     printed.and(result)
 }
@@ -125,6 +138,7 @@ fn announce_console(_: &Application) {}
 /// Loads the configuration file `name`. Command-line options override the file.
 fn application(arguments: &Arguments, name: &str) -> Result<ApplicationBuilder, RunError> {
     let mut app = Application::from_config(format!("{}/order_pipeline/{name}", env!("CARGO_MANIFEST_DIR")))?;
+
     if let Some(sink) = arguments.sink() {
         app = app.set("beans.mailer.sink", sink.name());
     }
@@ -137,6 +151,7 @@ fn application(arguments: &Arguments, name: &str) -> Result<ApplicationBuilder, 
     if let Some(url) = &arguments.smtp {
         app = app.set("beans.mailer.url", escape_placeholders(url));
     }
+
     Ok(app)
 }
 

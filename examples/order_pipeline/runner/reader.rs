@@ -94,6 +94,7 @@ impl Reader {
     pub(crate) async fn open(app: &Application, input: Input) -> Result<Self, RunError> {
         let orders: JmsTemplate = app.bean("order_template")?;
         let cursor: JmsTemplate = app.bean("cursor_template")?;
+
         let connection = cursor.connection_factory().create_connection().await?;
         connection.start()?;
         let session = connection.create_session(AcknowledgeMode::Transacted).await?;
@@ -103,6 +104,7 @@ impl Reader {
         if is_new && QueueStats::now(app, "orders")?.totals.enqueued > 0 {
             return Err(RunError::MissingCursor);
         }
+
         if !is_new {
             let Cursor { input, sent } = reader.receive_cursor().await?;
             if !input.matches(&reader.input.id) {
@@ -111,6 +113,7 @@ impl Reader {
             }
             reader.sent = sent;
         }
+
         Ok(reader)
     }
 
@@ -123,6 +126,7 @@ impl Reader {
         loop {
             with_session(self.session.clone(), self.send_batch()).await?;
             self.session.commit().await?;
+
             if self.sent == self.input.orders() {
                 return Ok(());
             }
@@ -136,6 +140,7 @@ impl Reader {
             self.orders.convert_and_send(&self.input.order(self.sent)).await?;
             self.sent += 1;
         }
+
         self.cursor.convert_and_send(&Cursor { input: self.input.id.clone(), sent: end }).await?;
         Ok(())
     }

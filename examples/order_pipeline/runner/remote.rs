@@ -32,8 +32,10 @@ impl Middleware for ReportOutcome {
             Outcome::Failed(error) if error.disposition() == Disposition::DeadLetter => error.chain(),
             _ => return outcome,
         };
+
         let mut report = Message::from_text(cause);
         report.headers_mut().correlation_id.clone_from(&invocation.message().headers().correlation_id);
+
         let template = invocation.bean::<JmsTemplate>();
         // Dead-lettering rolls back the listener's transaction, so the report must not be part of it.
         let sent = async { anyhow::Ok(template?.detached().to("outcomes").send(&report).await?) };
@@ -61,12 +63,14 @@ async fn publish(template: &JmsTemplate, input: &Input, prefix: &str) -> Result<
     for number in 1..=input.orders() {
         let send = template.to("orders").correlation_id(format!("{prefix}{number}"));
         unconfirmed.push(send.convert_and_send_async(&input.order(number - 1)).await?);
+
         if number.is_multiple_of(BATCH_SIZE) || number == input.orders() {
             for confirmation in unconfirmed.drain(..) {
                 confirmation.await?;
             }
         }
     }
+
     Ok(())
 }
 
@@ -84,12 +88,14 @@ async fn collect(
     };
     let stalled = || RunError::NoOutcomes { stall_timeout };
     let consumer = timeout(stall_timeout, subscribe).await.map_err(|_| stalled())??;
+
     let (started_at, mut completed) = (Instant::now(), HashSet::new());
     while !summary.is_balanced() {
         let report = consumer.receive_timeout(stall_timeout).await?.ok_or_else(stalled)?;
         let Some(order) = report.headers().correlation_id.clone().filter(|id| id.starts_with(prefix)) else {
             continue;
         };
+
         match (completed.insert(order), report.as_text().ok().flatten()) {
             (false, _) => summary.redeliveries += 1,
             (true, None | Some("")) => summary.emails += 1,
@@ -98,5 +104,6 @@ async fn collect(
         summary.seconds = started_at.elapsed().as_secs_f64();
         summary.orders_per_s = completed.len() as f64 / summary.seconds;
     }
+
     Ok(())
 }

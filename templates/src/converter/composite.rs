@@ -46,11 +46,12 @@ impl MessageConverter for CompositeConverter {
         for converter in &self.converters {
             match converter.to_message(value) {
                 Ok(message) => return Ok(message),
-                // Neither an outage nor a value that breaks its schema may put another format on the topic.
+                // A converter with schemas can fail because its registry is down, or because the value violates its schema. Do not fall back to the next converter, which would put a different format on the topic.
                 Err(error) if converter.schemas().is_some() => return Err(error),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
+
         Err(first_error.unwrap_or_else(|| ConversionError::write(NO_CONVERTERS)))
     }
 
@@ -60,6 +61,7 @@ impl MessageConverter for CompositeConverter {
         {
             return converter.read(message, visit);
         }
+
         let mut errors = Vec::new();
         for converter in &self.converters {
             match converter.read(message, visit) {
@@ -70,6 +72,7 @@ impl MessageConverter for CompositeConverter {
                 result => return result,
             }
         }
+
         // The most useful error comes from the first converter that supports the body type.
         let error = errors.into_iter().min_by_key(|error| matches!(error, ConversionError::Body { .. }));
         Err(error.unwrap_or_else(|| ConversionError::read(message, NO_CONVERTERS)))

@@ -82,8 +82,9 @@ pub enum ConversionError {
         /// The deserializer's error message.
         reason: String,
     },
-    /// The converter cannot get a schema from its registry now. This says nothing about the message or the value, and
-    /// does not cost a listener's message a delivery attempt.
+    /// The converter cannot currently get a schema from its schema registry.
+    ///
+    /// This error does not mean that the message or the value is invalid. In a listener, the failure does not count as a delivery attempt of the message.
     #[error("the conversion must wait: {reason}")]
     #[non_exhaustive]
     Unavailable {
@@ -103,7 +104,7 @@ pub struct MessageContext {
 }
 
 impl ConversionError {
-    /// Creates the error of a converter that cannot reach something that it needs, such as a schema registry.
+    /// Creates an error that reports that the converter cannot reach a service it needs, such as a schema registry.
     #[must_use]
     pub fn unavailable(reason: impl Into<String>) -> Self {
         Self::Unavailable { reason: reason.into() }
@@ -125,8 +126,9 @@ impl ConversionError {
         }
     }
 
-    /// Creates a deserialisation error. The value that one of serde's errors quotes is left out, because it may be a
-    /// secret, and the error reaches the log and the console.
+    /// Creates a deserialisation error.
+    ///
+    /// Serde's errors can quote the offending value. The value may be a secret, and the error appears in the log and the console. The quoted value is therefore removed from `reason`.
     pub fn read(message: &Message, reason: impl fmt::Display) -> Self {
         Self::Read {
             message: message_context(message),
@@ -197,7 +199,8 @@ fn without_value(reason: &str) -> String {
     let Some(start) = BEFORE_VALUE.iter().filter_map(|phrase| reason.find(phrase)).min() else {
         return reason.to_owned();
     };
-    // The value itself can contain these words, so the last occurrence is the deserializer's.
+
+    // The quoted value can itself contain ", expected ", so search for the last occurrence, which the deserializer wrote.
     let end = reason.rfind(", expected ").filter(|end| *end > start).unwrap_or(reason.len());
     match reason[start..end].find(['`', '"']) {
         Some(quote) => format!("{}{}", reason[..start + quote].trim_end(), &reason[end..]),

@@ -32,9 +32,12 @@ static PROPERTIES: LazyLock<Properties> = LazyLock::new(|| {
 
 /// Serialises values as JSON text messages, and reads JSON from text or bytes messages.
 ///
-/// Outgoing messages have `content_type` set to `application/json`. If a text message without a JSON content
-/// type is read as a `String`, its text is returned verbatim instead of being parsed. So is the text of a bytes
-/// message without any content type, unless it starts with a quote.
+/// Outgoing messages have `content_type` set to `application/json`.
+///
+/// When you read a message as a `String`, its text is returned verbatim instead of being parsed in two cases:
+///
+/// - The message is a text message without a JSON content type.
+/// - The message is a bytes message without any content type, and does not start with a quote.
 ///
 /// To write and check type ids, wrap this converter in a [`TypeIdConverter`](super::TypeIdConverter).
 #[derive(Clone, Debug, Default)]
@@ -53,10 +56,12 @@ impl JsonConverter {
         serde_json::to_writer(&mut buffer, value).map_err(ConversionError::write)?;
         let text = simdutf8::basic::from_utf8(&buffer).map_err(ConversionError::write)?;
         let mut message = Message::new(Body::Text(Some(text.into())));
+
         if buffer.capacity() <= MAX_BUFFER_BYTES {
             buffer.clear();
             BUFFER.set(buffer);
         }
+
         message.properties_mut_unchecked().clone_from(&PROPERTIES);
         Ok(message)
     }
@@ -101,6 +106,7 @@ pub(super) fn read_body(
     let outcome = body.read_all(|json| {
         visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(json)).map_err(serde_json::Error::custom)
     });
+
     outcome.map_err(|error| {
         let path = error_path(body, |json| {
             visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(json)).map_err(serde_json::Error::custom)

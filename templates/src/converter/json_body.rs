@@ -41,6 +41,7 @@ impl<'de> JsonBody<'de> {
             Body::Bytes(body) => (&**body.as_bytes(), None),
             _ => return Err(ConversionError::unexpected_body(message, "JSON in a text or bytes body")),
         };
+
         let shape = match text {
             _ if bytes.is_empty() => Shape::Empty,
             Some(text) if !declares_format(message, "json") => Shape::Undeclared(text),
@@ -52,6 +53,7 @@ impl<'de> JsonBody<'de> {
             }
             _ => Shape::Json,
         };
+
         Ok(Self { bytes, text, shape })
     }
 
@@ -68,6 +70,7 @@ impl<'de> JsonBody<'de> {
         let mut json = serde_json::Deserializer::from_slice(self.bytes);
         let was_json = Cell::new(false);
         let value = read(JsonDeserializer { json: &mut json, was_json: &was_json, shape: self.shape })?;
+
         // Text returned verbatim bypasses the parser, so there is no trailing data to check.
         if was_json.get() {
             json.end()?;

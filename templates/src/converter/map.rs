@@ -42,6 +42,7 @@ impl MessageConverter for MapConverter {
             Body::Empty => return read_null(message, visit),
             _ => return Err(ConversionError::unexpected_body(message, "a map body")),
         };
+
         let failed_at = RefCell::new(None);
         visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(MapDeserializer {
             body,

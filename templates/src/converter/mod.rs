@@ -97,6 +97,7 @@ pub type Visit<'a> =
 ///         let Body::Text(Some(text)) = message.body() else {
 ///             return Err(ConversionError::unexpected_body(message, "text"));
 ///         };
+///
 ///         let mut json = serde_json::Deserializer::from_str(text);
 ///         visit(&mut <dyn Deserializer<'_>>::erase(&mut json)).map_err(|error| ConversionError::read(message, error))
 ///     }
@@ -135,12 +136,14 @@ pub trait MessageConverter: Any + Debug + Send + Sync {
         None
     }
 
-    /// Adjusts a listener's `reply` to its `request`, for a format whose replies depend on the request. The default
-    /// implementation does nothing.
+    /// Adjusts a listener's `reply` to match its `request`.
+    ///
+    /// Implement this method if the format of a reply depends on the request, as it does in SOAP. The default implementation does nothing.
     fn adapt_reply(&self, _request: &Message, _reply: &mut Message) {}
 
-    /// Returns the reply that tells the sender of `request` that the listener has given up on it, for a format that has
-    /// such replies. `reason` is safe to reveal, and `is_invalid` is `true` if the sender is at fault. Default: `None`.
+    /// Returns a reply that tells the sender of `request` that the listener has given up on the request.
+    ///
+    /// Implement this method if your format has error replies, such as SOAP faults. `reason` is safe to reveal to the sender. `is_invalid` is `true` if the sender is at fault. The default implementation returns `None`.
     fn failure_reply(&self, _request: &Message, _reason: &str, _is_invalid: bool) -> Option<Message> {
         None
     }
@@ -177,13 +180,15 @@ impl dyn MessageConverter {
             return protobuf::encode(self, name, &value)
                 .map_err(|error| error.with_source_type(type_name::<T>()));
         }
+
         // Fast path for the default converter: avoids dynamic dispatch per field.
         let encoded = match self.as_json() {
             Some(json) => json.encode(value),
             None => self.to_message(&value),
         };
         let mut message = encoded.map_err(|error| error.with_source_type(type_name::<T>()))?;
-        // The converter cannot name a struct with a flattened field, because it does not know `T`.
+
+        // Serde reports no type name for a struct with a flattened field, and the converter does not know `T`. The type id of such a struct is therefore set here.
         let ids = self.type_ids();
         if (ids.is_some() || matches!(message.body(), Body::Object(_)))
             && let Some(name) = type_name::flattened_name(value)
@@ -191,6 +196,7 @@ impl dyn MessageConverter {
             let id = ids.and_then(|ids| ids.id_for(Some(name))).unwrap_or(name);
             message.set_property(self.type_id_property(), id)?;
         }
+
         Ok(message)
     }
 
@@ -204,6 +210,7 @@ impl dyn MessageConverter {
             return protobuf::decode(self, name, message)
                 .map_err(|error| error.with_target_type(type_name::<T>()));
         }
+
         let decoded = match self.as_json() {
             Some(json) => json.decode(message),
             None => self.decode_erased(message),

@@ -31,6 +31,7 @@ impl MessageConverter for MessagePackConverter {
             Body::Empty => return read_null(message, visit),
             _ => return Err(ConversionError::unexpected_body(message, "MessagePack in a bytes body")),
         };
+
         // The structure is checked in a separate pass, because `rmp_serde` does not apply its depth limit to
         // enums. A deeply nested value of a recursive enum would overflow the stack.
         let mut structure = rmp_serde::Deserializer::new(bytes);
@@ -39,6 +40,7 @@ impl MessageConverter for MessagePackConverter {
         if !structure.into_inner().is_empty() {
             return Err(ConversionError::read(message, "trailing data after the MessagePack value"));
         }
+
         read_tracked(message, &mut rmp_serde::Deserializer::from_read_ref(bytes), visit)
     }
 

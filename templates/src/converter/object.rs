@@ -45,10 +45,12 @@ impl MessageConverter for ObjectConverter {
             Body::Empty => return read_null(message, visit),
             _ => return Err(ConversionError::unexpected_body(message, EXPECTED)),
         };
+
         let content_type = message.property::<String>(Properties::CONTENT_TYPE).ok().flatten();
         if content_type.as_deref() != Some(APPLICATION_JSON) {
             return Err(ConversionError::unexpected_body(message, EXPECTED));
         }
+
         read_body(message, JsonBody::declared(bytes), visit)
     }
 }

@@ -27,8 +27,7 @@ pub const PROTOBUF_CONTENT_TYPE: &str = "application/x-protobuf";
 
 /// A payload that is sent and received as Protobuf, whichever converter is configured.
 ///
-/// The message has a bytes body, and its type id is the full name of `T`. Receiving fails with a [`ConversionError`] if
-/// the body is invalid or the message has another type id.
+/// The message has a bytes body, and its type id is the full Protobuf name of `T`. Receiving fails with a [`ConversionError`] if the body is invalid or the message has a different type id.
 ///
 /// ```
 /// // Needs Corriere's `protobuf` feature.
@@ -41,6 +40,7 @@ pub const PROTOBUF_CONTENT_TYPE: &str = "application/x-protobuf";
 /// async fn main() -> Result<(), Error> {
 ///     let app = Application::without_config().start().await?;
 ///     let template = app.template()?;
+///
 ///     template.convert_and_send_to(ORDER_IDS, &Proto(7)).await?;
 ///     assert_eq!(template.receive_and_convert_from(ORDER_IDS).await?, Some(Proto(7)));
 ///     Ok(())
@@ -69,7 +69,7 @@ impl<T: prost::Name + 'static> Serialize for Proto<T> {
     }
 }
 
-/// Defers the encoding, which a serializer that only looks for the type name does not need.
+/// Encodes a Protobuf message only when its bytes are serialised. A serializer that only looks for the type name therefore skips the encoding.
 struct LazyBytes<'a, T>(&'a T);
 
 impl<T: prost::Message> Serialize for LazyBytes<'_, T> {
@@ -109,7 +109,7 @@ fn serde_name<T: prost::Name + 'static>() -> &'static str {
     NAMES.write().entry(TypeId::of::<T>()).or_insert_with(|| &*name.leak())
 }
 
-/// Returns the full name of the Protobuf type if `serde_name` is that of a [`Proto`].
+/// Returns the full name of the Protobuf type if `serde_name` belongs to a [`Proto`].
 #[inline]
 pub(super) fn full_name(serde_name: Option<&str>) -> Option<&str> {
     serde_name?.strip_prefix(NAME_PREFIX)
@@ -126,6 +126,7 @@ pub(super) fn encode(
             "a `schema_registry` converter sends only Avro; use another converter to send Protobuf without framing",
         ));
     }
+
     let mut message = BytesConverter.to_message(value)?;
     message.set_property(Properties::CONTENT_TYPE, PROTOBUF_CONTENT_TYPE)?;
     message.set_property(converter.type_id_property(), mapped_id(converter, full_name))?;
@@ -150,7 +151,8 @@ fn checked_body(
     if let Some(ids) = converter.type_ids() {
         ids.check_allowed(message)?;
     }
-    // The id is checked even without a mapping, because the bytes of one type often decode as another.
+
+    // The bytes of one Protobuf type often decode as another type without an error. The type id is therefore checked even if no mapping is configured.
     let expected = mapped_id(converter, full_name);
     if let Some(found) = converter.message_type_id(message)
         && found != expected
@@ -162,6 +164,7 @@ fn checked_body(
             target: None,
         });
     }
+
     if let Some(schemas) = converter.schemas()
         && !matches!(message.body(), Body::Empty)
     {

@@ -1,4 +1,4 @@
-//! The seam for a converter whose schemas are on a server.
+//! The interface for converters that get their schemas from a server, such as a schema registry.
 
 use std::pin::Pin;
 
@@ -10,15 +10,17 @@ use super::ConversionError;
 /// The result of [`SchemaSource::fetch`].
 pub type SchemaFetch<'a> = Pin<Box<dyn Future<Output = Result<(), ConversionError>> + Send + 'a>>;
 
-/// The schemas of a converter. A conversion cannot wait, so listeners and templates call these methods before it.
+/// The source of a converter's schemas.
+///
+/// A conversion is synchronous, so it cannot wait for a server. Listeners and templates therefore call these methods before they convert a message.
 pub trait SchemaSource: Send + Sync {
-    /// Looks up the schema that reading `message` needs. Cancel safe.
+    /// Looks up the schema that is needed to read `message`. This method is cancel safe.
     ///
     /// # Errors
-    /// Fails only with [`ConversionError::Unavailable`]. The conversion reports what is wrong with the message itself.
+    /// Fails only with [`ConversionError::Unavailable`]. If the message itself is invalid, the conversion reports the problem later.
     fn fetch<'a>(&'a self, message: &'a Message) -> SchemaFetch<'a>;
 
-    /// Checks that the converter has the schemas with which it writes.
+    /// Checks that the converter has the schemas that it needs to write messages.
     ///
     /// # Errors
     /// Fails only with [`ConversionError::Unavailable`].
@@ -27,6 +29,6 @@ pub trait SchemaSource: Send + Sync {
     /// Returns the Protobuf message in the body of `message`, without its framing.
     ///
     /// # Errors
-    /// Fails if the framing is invalid, or its schema is unknown, unavailable or of another format.
+    /// Fails if the framing is invalid. Also fails if the message's schema is unknown, is unavailable or is not a Protobuf schema.
     fn protobuf_body(&self, message: &Message) -> Result<Bytes, ConversionError>;
 }

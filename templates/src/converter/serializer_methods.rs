@@ -1,4 +1,4 @@
-//! Macros that write the methods of a [`serde::Serializer`], which needs one for each type in serde's data model.
+//! Macros that generate the methods of a [`serde::Serializer`]. A serializer needs a method for each type in serde's data model.
 
 /// Defines methods that evaluate an expression of their arguments.
 macro_rules! convert {

@@ -17,9 +17,9 @@ const IS_FAULT: &str = "SOAPJMS_isFault";
 
 /// Converts a struct or an enum to and from the element in the body of a SOAP envelope.
 ///
-/// It reads SOAP 1.1 and 1.2 from text and bytes messages, and writes bytes messages with the W3C `SOAPJMS_*`
-/// properties. A listener replies in the SOAP version and the message type of the request, and sends a fault if it
-/// gives up on the request. Reading a fault fails with the fault's code and reason.
+/// The converter reads SOAP 1.1 and 1.2 from text and bytes messages. It writes bytes messages with the W3C `SOAPJMS_*` properties.
+///
+/// A listener's reply has the same SOAP version and message type (text or bytes) as the request. If the listener gives up on the request, it replies with a SOAP fault. Reading a fault returns an error that contains the fault's code and reason.
 ///
 /// ```
 /// // Needs Corriere's `xml` feature, and the crate `serde` with `derive`.
@@ -66,16 +66,19 @@ impl MessageConverter for SoapConverter {
         if content(message).is_none() {
             return Err(ConversionError::unexpected_body(message, "SOAP in a text or bytes body"));
         }
+
         let rejected = |fault: Fault| ConversionError::read(message, fault.reason);
         let envelope = open(message, 1).map_err(rejected)?;
         let Some(payload) = envelope.payload(&[]).map_err(rejected)? else {
             return read_null(message, visit);
         };
+
         if payload.is(envelope.version.namespace(), "Fault") {
             let envelope = open(message, 4).map_err(rejected)?;
             let fault = envelope.payload(&[]).map_err(rejected)?.unwrap_or(payload);
             return Err(ConversionError::read(message, describe_fault(fault, envelope.version)));
         }
+
         let payload = payload.to_document();
         read_tracked(message, &mut quick_xml::de::Deserializer::from_str(&payload), visit)
     }
@@ -90,23 +93,26 @@ impl MessageConverter for SoapConverter {
         let Some(payload) = self.own_payload(reply) else { return };
         let version = open(request, 0).map_or(self.0, |envelope| envelope.version);
         let mut adapted = reply_to(request, version, version.envelope("", payload));
+
         *adapted.headers_mut() = reply.headers().clone();
         for (name, value) in reply.properties().iter() {
             if adapted.properties().get(name).is_none() {
                 adapted.properties_mut_unchecked().set_unchecked(name, value.clone());
             }
         }
+
         *reply = adapted;
     }
 
     fn failure_reply(&self, request: &Message, reason: &str, is_invalid: bool) -> Option<Message> {
-        // A defect of the envelope has a more precise code, and describing it reveals nothing about the handler.
+        // If the envelope itself is invalid, report that fault instead of `reason`. Its fault code is more precise, and its description reveals nothing about the handler.
         let (version, defect) = match open(request, 1) {
             Ok(envelope) => (envelope.version, envelope.payload(&[]).err()),
             Err(fault) => (self.0, Some(fault)),
         };
         let code = if is_invalid { FaultCode::Sender } else { FaultCode::Receiver };
         let fault = defect.unwrap_or_else(|| Fault::new(code, reason));
+
         let mut reply = reply_to(request, version, version.fault(&fault));
         reply.properties_mut_unchecked().set_unchecked(IS_FAULT, Value::Boolean(true));
         Some(reply)
@@ -134,11 +140,13 @@ fn open(message: &Message, levels: usize) -> Result<Envelope<'_>, Fault> {
     if text_property(message, CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
         return unsupported("`SOAPJMS_contentEncoding` is not `identity`");
     }
+
     // Axis 1 uses `contentType`, and only for attachments.
     let content_type = text_property(message, CONTENT_TYPE).or_else(|| text_property(message, "contentType"));
     if content_type.is_some_and(|it| it.to_ascii_lowercase().starts_with("multipart/")) {
         return unsupported("SOAP attachments are not supported");
     }
+
     Envelope::parse(content(message).unwrap_or_default(), levels)
 }
 
@@ -149,7 +157,7 @@ fn set_binding(message: &mut Message, version: Version) {
     properties.set_unchecked(Properties::CONTENT_TYPE, version.content_type().into());
 }
 
-/// Creates a message with `envelope` that has the message type and the URI of `request`, as the binding requires.
+/// Creates a reply that contains `envelope`. The SOAP over JMS binding requires the reply to have the same message type and request URI as `request`.
 fn reply_to(request: &Message, version: Version, envelope: String) -> Message {
     let mut reply = match request.body() {
         Body::Text(_) => Message::from_text(envelope),

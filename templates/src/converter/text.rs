@@ -17,6 +17,7 @@ impl MessageConverter for TextConverter {
         const EXPECTED: &str = "expected a string, character, number or boolean";
         let value = to_value(value)
             .map_err(|found| ConversionError::write(format_args!("found {found}; {EXPECTED}")))?;
+
         let text = match value {
             Value::Null => None,
             Value::String(text) => Some(text),
@@ -32,6 +33,7 @@ impl MessageConverter for TextConverter {
                 return Err(ConversionError::write(format_args!("found a list of bytes; {EXPECTED}")));
             }
         };
+
         Ok(Message::new(Body::Text(text)))
     }
 

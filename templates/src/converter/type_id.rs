@@ -15,9 +15,9 @@ use super::{ConversionError, MessageConverter, SchemaSource, Visit};
 pub struct TypeIds {
     /// The name of the property that holds the type id. Default: `_type`.
     pub property: String,
-    /// A map from serde type name to type id. The serde type name is the name of the struct or enum, unless
-    /// `#[serde(rename)]` overrides it; a struct with a flattened field cannot be renamed. A type that is not in the map
-    /// uses its serde type name as its type id.
+    /// A map from serde type name to type id.
+    ///
+    /// A type that is not in the map uses its serde type name as its type id. The serde type name is the name of the struct or enum, unless `#[serde(rename)]` overrides it. A struct with a `#[serde(flatten)]` field cannot be renamed in this way.
     pub mappings: BTreeMap<String, String>,
     /// The type id to write for values that have no serde type name, such as strings, lists and maps. By
     /// default, such values are sent without a type id.
@@ -89,6 +89,7 @@ impl TypeIds {
 ///     let mut ids = TypeIds::default();
 ///     ids.mappings.insert("Order".into(), "com.acme.Order".into());
 ///     let converter: &dyn MessageConverter = &TypeIdConverter::new(Arc::new(JsonConverter::new()), ids);
+///
 ///     let message = converter.encode(&Order { id: 7 })?;
 ///     assert_eq!(converter.message_type_id(&message), Some("com.acme.Order"));
 ///     Ok(())
@@ -120,6 +121,7 @@ impl MessageConverter for TypeIdConverter {
 
     fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
         let found = self.ids.check_allowed(message)?;
+
         let name =
             deserialized_name(|probe| drop(visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(probe))));
         match (found, name.and_then(|name| self.ids.mappings.get(name))) {

@@ -262,7 +262,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
-        // The visitor of a real map expects "a map", whereas that of a struct with a flattened field names the struct.
+        // The visitor of a real map expects "a map". The visitor of a struct with a flattened field expects "struct NAME".
         if (&visitor as &dyn de::Expected).to_string().starts_with("struct ") {
             self.0.set(Shape::Flattened);
         }

@@ -22,7 +22,7 @@ pub struct SendLayer {
 }
 
 impl SendLayer {
-    /// Names `middleware` after its type.
+    /// Wraps `middleware`, and uses the name of its type in errors.
     #[must_use]
     pub fn new<M: SendMiddleware>(middleware: M) -> Self {
         Self { name: type_name::<M>(), middleware: Arc::new(middleware) }
@@ -35,13 +35,17 @@ impl fmt::Debug for SendLayer {
     }
 }
 
-/// Learns where an application sends. Unlike middleware it sees no message, so it costs a handler no copy of its input.
+/// An observer that is told the destination of each message that an application sends.
+///
+/// Unlike middleware, an observer does not see any messages. A handler's incoming message therefore does not have to be copied for it.
 pub trait SendObserver: fmt::Debug + Send + Sync {
     /// Called in the sender's task for each message that is about to be sent. It must not block or panic.
     fn on_send(&self, destination: &Destination);
 }
 
-/// The middleware of an application. Every chain begins with tracing, including the default one. Cloning is cheap.
+/// The send middleware of an application.
+///
+/// Every chain begins with the tracing middleware, even the default chain. A chain is cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct SendChain {
     layers: Arc<[SendLayer]>,
@@ -55,12 +59,12 @@ impl SendChain {
         Self { layers: layers.into(), observer: Arc::default() }
     }
 
-    /// Shows the later sends of this chain and its clones to `observer`. Does nothing if the chain already has one.
+    /// Reports all future sends of this chain and its clones to `observer`. Does nothing if the chain already has an observer.
     pub fn observe(&self, observer: Arc<dyn SendObserver>) {
         self.observer.get_or_init(|| observer);
     }
 
-    /// Returns the inputs of a handler of `deliveries`. They are copied only if there is middleware to read them.
+    /// Returns the messages of `deliveries` as the inputs of a handler call. The messages are copied only if there is middleware to read them.
     #[must_use]
     #[inline]
     pub fn inputs(&self, deliveries: &[Delivery]) -> Inputs {
@@ -70,11 +74,12 @@ impl SendChain {
     /// Passes `message` through the middleware, and returns the span of its send. Call this once per message.
     ///
     /// # Errors
-    /// Fails if a middleware rejects the message or panics. The caller must not send the message then.
+    /// Fails if a middleware rejects the message or panics. After an error, the caller must not send the message.
     pub fn run(&self, destination: &Destination, message: &mut Message) -> Result<Span, SendMiddlewareError> {
         if let Some(observer) = self.observer.get() {
             observer.on_send(destination);
         }
+
         let mut outgoing = Outgoing { destination, message, inputs: &[], span: Span::none() };
         // Tracing is not in `layers`, so that a send without other middleware makes no dynamic call.
         Trace.on_send(&mut outgoing).map_err(|reason| reject(&outgoing, type_name::<Trace>(), reason))?;
@@ -84,9 +89,10 @@ impl SendChain {
 
         let inputs = Inputs::current();
         let mut outgoing = Outgoing { inputs: inputs.messages(), ..outgoing };
-        // Afterwards, an inherited key would look like one that the application has set.
+        // Remove the previous sender's message key before the message becomes writable. After that point, an inherited key could not be told apart from a key that the application has set.
         identity::renew_if_forwarded(outgoing.message, destination);
         make_writable(outgoing.message);
+
         for layer in &*self.layers {
             let reason = match catch_panic_sync(|| layer.middleware.on_send(&mut outgoing)) {
                 Ok(Ok(())) => continue,
@@ -95,6 +101,7 @@ impl SendChain {
             };
             return Err(reject(&outgoing, layer.name, reason));
         }
+
         Ok(outgoing.span)
     }
 }
@@ -111,6 +118,7 @@ fn make_writable(message: &mut Message) {
         message.clear_body();
         *message.body_mut().expect("a cleared body is writable") = body;
     }
+
     let properties = std::mem::take(message.properties_mut_unchecked());
     message.clear_properties();
     *message.properties_mut_unchecked() = properties;

@@ -8,7 +8,7 @@ tokio::task_local! {
     static CURRENT: Inputs;
 }
 
-/// Copies of the messages of one handler call. Unlike deliveries, they do not keep the session alive.
+/// Copies of the incoming messages that one handler call is processing. Unlike deliveries, the copies do not keep the session alive.
 #[derive(Clone, Debug, Default)]
 pub struct Inputs(Option<Arc<[Message]>>);
 
@@ -17,7 +17,7 @@ impl Inputs {
         Self(Some(deliveries.iter().map(|delivery| delivery.message().clone()).collect()))
     }
 
-    /// Returns the inputs of the enclosing scope, or none.
+    /// Returns the inputs of the enclosing scope. Outside a scope, the result is empty.
     #[must_use]
     pub fn current() -> Self {
         CURRENT.try_with(Self::clone).unwrap_or_default()
@@ -29,12 +29,12 @@ impl Inputs {
         self.messages().is_empty()
     }
 
-    /// Makes these the inputs of what `future` sends.
+    /// Wraps `future`, so that send middleware sees these inputs whenever the future sends a message.
     pub fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, future)
     }
 
-    /// Makes these the inputs of what `run` sends.
+    /// Calls `run`, and lets send middleware see these inputs whenever `run` sends a message.
     pub fn sync_scope<R>(self, run: impl FnOnce() -> R) -> R {
         CURRENT.sync_scope(self, run)
     }
@@ -44,8 +44,9 @@ impl Inputs {
     }
 }
 
-/// Carries the message that the calling handler is processing into `future`, so that `propagate_headers` and send
-/// middleware can read it from a spawned task. Has no effect outside a handler.
+/// Makes the message that the calling handler is processing available inside `future`.
+///
+/// Use this function when a handler spawns a task that sends messages. `propagate_headers` and send middleware can then read the handler's incoming message from that task. Outside a handler, the function has no effect.
 ///
 /// ```
 /// // Needs the crate `tokio`.

@@ -40,8 +40,9 @@ pub type SendRejection = Box<dyn StdError + Send + Sync>;
 /// }
 /// ```
 pub trait SendMiddleware: Send + Sync + 'static {
-    /// Inspects or changes a message. Runs once, in the sender's task, before the message reaches the broker or the
-    /// outbox. It must not block.
+    /// Inspects or changes an outgoing message.
+    ///
+    /// This method is called once per message, before the message reaches the broker or the outbox. It runs in the sender's task, and must not block.
     ///
     /// # Errors
     /// An error or a panic fails the send with a [`SendMiddlewareError`], and later middleware does not run.
@@ -64,21 +65,22 @@ impl<'a> Outgoing<'a> {
         self.destination
     }
 
-    /// Returns the converted message. The send has not set its id and its other headers yet.
+    /// Returns the converted message. The message id and the other headers that the send assigns are not set yet.
     #[must_use]
     pub fn message(&self) -> &Message {
         self.message
     }
 
-    /// Returns the message for changes. It is writable even if it is a copy of a received message.
+    /// Returns a mutable reference to the message. The message is writable even if it is a copy of a received message.
     ///
-    /// The send overwrites the destination, id, timestamp, priority, delivery mode and expiration.
+    /// After the middleware has run, the send overwrites the message's destination, id, timestamp, priority, delivery mode and expiration.
     pub fn message_mut(&mut self) -> &mut Message {
         self.message
     }
 
-    /// Returns the message that the sending handler is processing. Returns `None` outside a handler, and for a batch of
-    /// several messages.
+    /// Returns the incoming message that the sending handler is processing.
+    ///
+    /// Returns `None` if the sender is not a handler, or if the handler is processing a batch of several messages.
     #[must_use]
     pub fn input(&self) -> Option<&'a Message> {
         match self.inputs {

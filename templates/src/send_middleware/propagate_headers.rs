@@ -1,4 +1,4 @@
-//! The middleware behind the key `application.propagate_headers`.
+//! The middleware that implements the configuration key `application.propagate_headers`.
 
 use std::sync::Arc;
 
@@ -12,12 +12,12 @@ use crate::requests::CORRELATION_PREFIX;
 
 const CORRELATION_ID: &str = "JMSCorrelationID";
 
-/// The headers that belong to one message. A copy could make an output unreadable, late or a duplicate.
+/// The headers that must not be propagated, because they describe one particular message. Copying them could make an outgoing message unreadable, delay it, or mark it as a duplicate.
 const RESERVED_NAMES: [&str; 4] =
     [Properties::CONTENT_TYPE, Properties::TYPE_NAME, JOB_ID, BRIDGE_DUPLICATE_ID];
 const RESERVED_PREFIXES: [&str; 6] = ["JMS", "AMQ_", "_AMQ_", "ActiveMQ.", "corriere", "$corriere"];
 
-/// Copies headers from a handler's input to the outputs that lack them.
+/// Copies headers from a handler's incoming message to the messages that the handler sends. A header that the outgoing message already has is left unchanged.
 #[derive(Debug)]
 pub struct PropagateHeaders {
     names: Vec<Arc<str>>,
@@ -39,6 +39,7 @@ impl PropagateHeaders {
         if name == CORRELATION_ID || name == GROUP_ID {
             return Ok(());
         }
+
         if name.is_empty() || name.contains(['*', ',', ' ']) {
             return Err("the exact name of one header");
         }
@@ -53,6 +54,7 @@ impl SendMiddleware for PropagateHeaders {
     fn on_send(&self, outgoing: &mut Outgoing<'_>) -> Result<(), SendRejection> {
         let inputs = outgoing.inputs();
         let output = outgoing.message_mut();
+
         for name in &self.names {
             if &**name == CORRELATION_ID {
                 copy_correlation_id(inputs, output);
@@ -62,19 +64,22 @@ impl SendMiddleware for PropagateHeaders {
                 output.properties_mut_unchecked().set_unchecked(Arc::clone(name), value.clone());
             }
         }
+
         Ok(())
     }
 }
 
 fn copy_correlation_id(inputs: &[Message], output: &mut Message) {
     let Some(id) = common_value(inputs, |input| input.headers().correlation_id.as_ref()) else { return };
-    // The id of a template's request would make the output look like that request.
+    // Do not copy a correlation id that a template generated for a request. The outgoing message would be mistaken for that request.
     if output.headers().correlation_id.is_none() && !id.starts_with(CORRELATION_PREFIX) {
         output.headers_mut().correlation_id = Some(Arc::clone(id));
     }
 }
 
-/// Returns the value that all `inputs` have. The first value of a mixed batch could be another tenant's.
+/// Returns the value of a header only if it is the same in all `inputs`.
+///
+/// Taking the first value of a mixed batch would be unsafe, because that value could belong to another tenant.
 fn common_value<'a, T: PartialEq>(
     inputs: &'a [Message],
     read: impl Fn(&'a Message) -> Option<&'a T>,

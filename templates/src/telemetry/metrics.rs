@@ -18,7 +18,7 @@ const KINDS: [&str; 2] = ["queue", "topic"];
 static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::new);
 
 thread_local! {
-    /// The series of the thread's latest send, so that a run of sends to one destination searches the registry once.
+    /// The metric series of this thread's latest send. It is cached so that consecutive sends to the same destination search the registry only once.
     static LATEST: RefCell<Option<(Destination, Arc<Series>)>> = const { RefCell::new(None) };
 }
 
@@ -28,7 +28,7 @@ pub fn destination_labels(destination: &Destination) -> Vec<Label> {
     REGISTRY.series(destination).labels.clone()
 }
 
-/// The seconds since an instant, as the value for a histogram. The clock is read only if a recorder takes the value.
+/// A histogram value that measures the seconds since an instant. The clock is read only if a metrics recorder uses the value.
 #[derive(Clone, Copy, Debug)]
 pub struct SecondsSince(pub Instant);
 
@@ -60,12 +60,14 @@ impl Registry {
         if destination.is_temporary() {
             return Arc::clone(&self.temporary[kind]);
         }
+
         let named = self.named.read();
         let overflow = (named.len() >= MAX_LABELLED_DESTINATIONS).then_some(&self.overflow[kind]);
         if let Some(series) = named.get(destination).or(overflow) {
             return Arc::clone(series);
         }
         drop(named);
+
         let series = Series::new(KINDS[kind], destination.name());
         Arc::clone(self.named.write().entry(destination.clone()).or_insert(series))
     }
@@ -107,6 +109,7 @@ impl SendTimer {
             {
                 return Arc::clone(series);
             }
+
             let series = REGISTRY.series(destination);
             *latest = Some((destination.clone(), Arc::clone(&series)));
             series
@@ -117,6 +120,7 @@ impl SendTimer {
     pub(super) fn finish(self, error_type: Option<&'static str>) {
         let (sent, duration) = self.series.handles.get_or_init(|| self.series.register());
         duration.record(SecondsSince(self.started_at));
+
         match error_type {
             None => sent.increment(1),
             Some(error_type) => {

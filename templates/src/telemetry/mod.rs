@@ -58,6 +58,7 @@ impl SendObservation {
         {
             span.record("messaging.message.conversation_id", &**id);
         }
+
         Self {
             span,
             #[cfg(feature = "metrics")]
@@ -69,6 +70,7 @@ impl SendObservation {
     pub fn finish(self, result: &Result<MessageId, JmsError>) {
         #[cfg(feature = "metrics")]
         self.timer.finish(result.as_ref().err().map(error_type));
+
         if self.span.is_disabled() {
             return;
         }
@@ -85,6 +87,7 @@ pub(crate) fn send_span(destination: &Destination) -> Span {
     if LevelFilter::current() < LevelFilter::INFO {
         return Span::none();
     }
+
     info_span!(
         target: SPAN_TARGET,
         "send",

@@ -56,9 +56,9 @@ pub trait DestinationResolver: Debug + Send + Sync {
     /// Fails if the name is unknown. The error should list the valid names.
     fn resolve(&self, name: &str) -> Result<Destination, Box<dyn Error + Send + Sync>>;
 
-    /// Resolves a name for which the caller expects a specific kind of destination (queue or topic). The
-    /// template reports an error if the returned destination is of a different kind. The default
-    /// implementation calls [`resolve`](Self::resolve).
+    /// Resolves a name for which the caller expects a specific kind of destination (queue or topic).
+    ///
+    /// The template reports an error if the returned destination is of a different kind. The default implementation calls [`resolve`](Self::resolve).
     ///
     /// # Errors
     /// Fails if the name is unknown.

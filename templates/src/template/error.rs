@@ -43,7 +43,9 @@ pub enum TemplateError {
     /// A send middleware rejected the message.
     #[error(transparent)]
     Middleware(#[from] SendMiddlewareError),
-    /// No reply arrived in time. The responder may still carry out the request, at any later time unless it has a time to live.
+    /// No reply arrived before the reply timeout.
+    ///
+    /// The responder may still carry out the request. Unless the request has a time to live, this can happen at any later time.
     #[error("no reply from {destination} within {timeout:?} (`reply_timeout`){}", timeout_cause(*.was_accepted, *.has_open_inbox))]
     #[non_exhaustive]
     ReplyTimeout {
@@ -51,10 +53,11 @@ pub enum TemplateError {
         destination: Destination,
         /// The reply timeout that elapsed.
         timeout: Duration,
-        /// Whether the broker had accepted the request. If not, the destination is full or the broker is unavailable,
-        /// which does not cost a listener's message a delivery attempt.
+        /// Whether the broker had accepted the request.
+        ///
+        /// If this is `false`, the destination is full or the broker is unavailable. When a listener fails for this reason, the failure does not count as a delivery attempt of the listener's message.
         was_accepted: bool,
-        /// Whether the caller is a handler with an open `Inbox` transaction, whose locks the responder may have waited for.
+        /// Whether the caller is a handler with an open `Inbox` transaction. If so, the responder may have been waiting for a database lock that this transaction holds.
         has_open_inbox: bool,
     },
     /// The listener that received the request has failed permanently, and will not reply.
@@ -63,8 +66,7 @@ pub enum TemplateError {
     ResponderFailed {
         /// The destination of the request.
         destination: Destination,
-        /// The text that the responder passed to `ListenerError::reject`. For any other error, this is a fixed text
-        /// that reveals nothing about the responder.
+        /// The text that the responder passed to `ListenerError::reject`. If the responder failed with any other error, the reason is a fixed text that reveals nothing about the responder.
         reason: String,
     },
     /// The temporary reply queue was lost after the request was sent. The responder may still process the

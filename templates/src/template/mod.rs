@@ -38,19 +38,17 @@ use crate::converter::MessageConverter;
 
 /// Sends and receives messages, managing the connection, sessions, conversion and transactions.
 ///
-/// Clones are cheap and share one connection and a session pool. The connection is opened on first use and
-/// reopened if it is lost. Each concurrent call uses its own session.
+/// A template is the application's client for a broker. The name comes from Spring, and has nothing to do with rendering text. Get a template from `Application::template`, or add a `Bean<JmsTemplate>` argument to a listener.
 ///
-/// Despite its name, which is Spring's, a template renders nothing: it is the application's client for a broker. Get
-/// it from `Application::template`, or as a listener's `Bean<JmsTemplate>` argument.
+/// A template is cheap to clone. All clones share one connection, which is opened on first use and reopened if it is lost. They also share a pool of [sessions](Session) on that connection. Each concurrent call uses its own session.
 ///
-/// Methods with `convert` in their name take or return your own types, which travel as JSON by default. The others
-/// work with a [`Message`]. For options such as a priority or a selector, start a builder with [`to`](Self::to) or
-/// [`from`](Self::from).
+/// Methods with `convert` in their name take or return your own types, which are encoded as JSON by default. The other methods work with a [`Message`]. To set options such as a priority or a selector (a message filter), start a builder with [`to`](Self::to) or [`from`](Self::from).
 ///
-/// By default, a message is persistent, has priority 4 and never expires. A receive waits until there is a message
-/// (`receive_timeout`), and a request waits 30 s for its reply (`reply_timeout`). These keys belong to the
-/// configuration's `[templates.NAME]` table.
+/// A template has the following defaults, which you can change in the configuration's `[templates.NAME]` table:
+///
+/// - A message is persistent, has priority 4 and never expires.
+/// - A receive waits until there is a message (`receive_timeout`).
+/// - A request waits 30 s for its reply (`reply_timeout`).
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -65,6 +63,7 @@ use crate::converter::MessageConverter;
 ///
 ///     let european = template.from("orders").selector("region = 'eu'").receive_and_convert::<String>().await?;
 ///     assert_eq!(european.as_deref(), Some("coffee"));
+///
 ///     let next: Option<String> = template.receive_and_convert_from("orders").await?;
 ///     assert_eq!(next.as_deref(), Some("tea"));
 ///     Ok(())
@@ -73,15 +72,13 @@ use crate::converter::MessageConverter;
 ///
 /// # Transactions
 ///
-/// Inside a transacted listener on the same connection factory, the template **joins** the listener's
-/// transaction: its sends and receives commit or roll back with it. [`JmsTemplate::detached`] opts out. A
-/// template on a different factory does not join, and logs this once.
+/// When a transacted listener uses a template, the template **joins** the listener's transaction. The template's sends and receives then commit or roll back with that transaction. To opt out, use [`JmsTemplate::detached`].
 ///
-/// Tasks spawned by a listener join only if wrapped in [`with_session`](corriere_core::with_session). A
-/// template injected into a transacted listener warns if it is used outside the transaction.
+/// The template and the listener must use the same connection factory. A template with a different factory does not join the transaction, and logs this once.
 ///
-/// All other calls are independent. If the template is [transacted](JmsTemplateBuilder::transacted), each
-/// runs in its own transaction.
+/// A task that a listener spawns joins the transaction only if you wrap the task in [`with_session`](corriere_core::with_session). A template that was injected into a transacted listener logs a warning if it is used outside the transaction.
+///
+/// Calls that do not join a transaction are independent of each other. If the template is [transacted](JmsTemplateBuilder::transacted), each of these calls runs in its own transaction.
 #[derive(Clone, Debug)]
 pub struct JmsTemplate {
     sessions: Arc<SessionPool>,
@@ -176,11 +173,11 @@ impl JmsTemplate {
         ReceiveBuilder::new(self, Some(destination.into()))
     }
 
-    /// Sends a copy of `message` to the default destination and returns the assigned message id. A persistent
-    /// send outside a transaction waits until the broker has stored the message.
+    /// Sends a copy of `message` to the default destination and returns the assigned message id.
     ///
-    /// If the future is dropped, the message may or may not be sent. If the template has joined a
-    /// transaction, dropping the future therefore marks that transaction as rollback-only.
+    /// If the message is persistent and is sent outside a transaction, the call waits until the broker has stored the message.
+    ///
+    /// If the future is dropped, the message may or may not be sent. If the template has joined a transaction, dropping the future therefore marks the transaction as rollback-only, so that it can no longer commit.
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -260,17 +257,18 @@ impl JmsTemplate {
         self.to(destination).convert_and_send(value).await
     }
 
-    /// Waits until the broker has accepted all pending asynchronous sends, then closes the template's
-    /// connection. Dropping the future does not discard the pending sends.
+    /// Closes the template's connection.
+    ///
+    /// The call first waits until the broker has accepted all pending asynchronous sends. Dropping the future does not discard the pending sends.
     ///
     /// Clones share the connection, so any calls that are in progress on a clone fail. The template remains
     /// usable: the next call opens a new connection. An application closes its templates automatically when
     /// it stops.
     ///
     /// # Errors
-    /// Fails if the broker rejects the close request. Send failures are not returned here. They are reported
-    /// through the send's `SendCompletion` if it has one, and otherwise to the [exception
-    /// listener](corriere_core::ConnectionFactory::set_exception_listener).
+    /// Fails if the broker rejects the close request.
+    ///
+    /// This method does not return the errors of pending sends. A failed send reports its error through its `SendCompletion`. A send without a `SendCompletion` reports its error to the [exception listener](corriere_core::ConnectionFactory::set_exception_listener).
     pub async fn close(&self) -> Result<(), TemplateError> {
         self.replies.close();
         Ok(self.sessions.close().await?)
@@ -278,9 +276,9 @@ impl JmsTemplate {
 
     /// Receives a message from the default destination. Returns `None` if the receive timeout elapses.
     ///
-    /// If the template has joined a transaction, the message is acknowledged on commit. Otherwise this call
-    /// acknowledges it. The template never prefetches. On a topic, it sees only messages published during the
-    /// call.
+    /// This call acknowledges the message, so that the broker does not deliver it again. If the template has joined a transaction, the message is instead acknowledged when the transaction commits.
+    ///
+    /// The template never prefetches messages. On a topic, it sees only the messages that are published during the call.
     ///
     /// This method is cancel safe on a non-transacted template. A
     /// [transacted](JmsTemplateBuilder::transacted) template commits before returning the message, so
@@ -309,9 +307,7 @@ impl JmsTemplate {
 
     /// Receives a message like [`JmsTemplate::receive`] and converts it to `T`.
     ///
-    /// The message is acknowledged only if conversion succeeds. Otherwise it is requeued, and is
-    /// dead-lettered once it exceeds the redelivery limit. Outside a transaction, the first conversion
-    /// failure does not increment the delivery count.
+    /// The message is acknowledged only if the conversion succeeds. Otherwise the message returns to its queue. Once it exceeds the redelivery limit, it moves to the dead-letter queue. Outside a transaction, the first conversion failure does not increment the message's delivery count.
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -361,8 +357,9 @@ impl JmsTemplate {
         self.from(destination).receive_and_convert().await
     }
 
-    /// Returns a browser that reads the messages in `queue` without consuming them. The browser has its own
-    /// session, which closes when the browser is dropped. This method is cancel safe.
+    /// Returns a browser that reads the messages in `queue` without consuming them.
+    ///
+    /// The browser has its own session, which closes when the browser is dropped. This method is cancel safe.
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -373,6 +370,7 @@ impl JmsTemplate {
     ///     let template = app.template()?;
     ///
     ///     template.convert_and_send_to("orders", &7).await?;
+    ///
     ///     let mut browser = template.browse("orders").await?;
     ///     while let Some(message) = browser.next().await? {
     ///         println!("{:?}", message.body());
@@ -387,8 +385,9 @@ impl JmsTemplate {
         self.from(queue).browse().await
     }
 
-    /// Calls `work` with a session and a producer for `destination`, like Spring's `ProducerCallback`. The
-    /// producer has the template's send options. Transactions work as in [`JmsTemplate::execute`].
+    /// Calls `work` with a session and a producer for `destination`, like Spring's `ProducerCallback`.
+    ///
+    /// The producer uses the template's send options. Transactions work as in [`JmsTemplate::execute`].
     ///
     /// # Errors
     /// See [`JmsTemplate::execute`]. Also fails if the destination cannot be resolved.
@@ -402,6 +401,7 @@ impl JmsTemplate {
         R: Future<Output = Result<T, TemplateError>>,
     {
         let destination = self.settings.resolve(&destination.into())?;
+
         self.execute(|session| async move {
             let producer = session.create_producer(Some(&destination)).await?;
             work(session, producer.with_options(self.settings.send_options.clone())).await

@@ -26,9 +26,9 @@ pub struct SendCompletion(oneshot::Receiver<Result<MessageId, JmsError>>);
 impl<D> SendBuilder<'_, D> {
     /// Sends copies of `messages` in order and returns their ids. The builder's settings apply to each message.
     ///
-    /// Up to 1,000 messages are in flight at a time, so they share network round trips and fsyncs. The batch is
-    /// atomic if the template is [transacted](super::JmsTemplateBuilder::transacted) or joins a transaction.
-    /// Otherwise, dropping the future can leave a part of the batch sent.
+    /// Up to 1,000 messages are in flight at a time, so they share network round trips and fsyncs.
+    ///
+    /// The batch is atomic if the template is [transacted](super::JmsTemplateBuilder::transacted) or joins a transaction. Without a transaction, only some of the messages may have been sent if you drop the future.
     ///
     /// # Errors
     /// Returns [`TemplateError::Batch`] if a send fails outside a transaction. See also
@@ -67,9 +67,9 @@ impl<D> SendBuilder<'_, D> {
         self.batch(messages).await
     }
 
-    /// Submits a copy of `message` without waiting for the broker's confirmation. Await the returned
-    /// `SendCompletion` to get the same result and guarantees as from [`SendBuilder::send`]. Successive
-    /// asynchronous sends to one destination reach the broker in order.
+    /// Submits a copy of `message` without waiting for the broker's confirmation.
+    ///
+    /// Await the returned `SendCompletion` to get the same result and guarantees as from [`SendBuilder::send`]. Successive asynchronous sends to one destination reach the broker in order.
     ///
     /// This method waits in two cases:
     ///
@@ -123,13 +123,15 @@ impl<D> SendBuilder<'_, D> {
             .into_iter()
             .map(|message| self.prepare(&destination, message.into()))
             .collect::<Result<_, _>>()?;
+
         let purpose = Purpose::Send(&destination, &mut options);
         let lease = self.template.sessions.lease(purpose, self.template.propagation).await?;
-        // The first poll of each send must submit it, so no send may have to wait for a listener's earlier messages.
+        // To keep the batch in order, each send must submit its message on its first poll. Inside a listener, a send may have to wait for the listener's earlier messages, so do that waiting here, before the first send.
         if !messages.is_empty() {
             lease.session().take_turn().await?;
         }
         let is_atomic = lease.session().is_transacted();
+
         let mut confirmed = vec![None; messages.len()];
         let mut messages = messages.into_iter();
         let mut outcome = Ok(());
@@ -138,6 +140,7 @@ impl<D> SendBuilder<'_, D> {
             for message in messages.by_ref().take(ids.len()) {
                 sends.push(start(transmit(lease.session(), &destination, message, &options)).await);
             }
+
             for (slot, send) in ids.iter_mut().zip(sends) {
                 let result = send.finish().await;
                 outcome = outcome.and(result.map(|id| *slot = Some(id)));
@@ -146,6 +149,7 @@ impl<D> SendBuilder<'_, D> {
                 break;
             }
         }
+
         match lease.settle(outcome.map_err(Into::into)).await {
             Ok(()) => Ok(confirmed.into_iter().flatten().collect()),
             Err(TemplateError::Client(source)) if !is_atomic => {
@@ -161,10 +165,12 @@ impl<D> SendBuilder<'_, D> {
             drop(sender.send(Ok(self.send_owned(message.into()).await?)));
             return Ok(SendCompletion(receiver));
         }
+
         let (destination, options) = self.resolve()?;
         let options = options.with_synchronous(true);
         let message = self.prepare(&destination, message.into())?;
         let (session, permit) = self.template.sessions.async_session(self.template.propagation).await?;
+
         let send = start(async move {
             let result = transmit(&session, &destination, message, &options).await;
             drop(permit);
@@ -175,6 +181,7 @@ impl<D> SendBuilder<'_, D> {
         if let StartedFuture::Pending(send) = send.await {
             tokio::spawn(send);
         }
+
         Ok(SendCompletion(receiver))
     }
 }

@@ -55,9 +55,9 @@ impl<'a, D> ReceiveBuilder<'a, D> {
         Self { template, target, selector: "", destination_type: PhantomData }
     }
 
-    /// Selects messages with a [selector](Selector). Messages that do not match stay in the queue. A receive can
-    /// then outlast the receive timeout, because the broker scans the whole backlog before reporting that no
-    /// message matches.
+    /// Receives only the messages that match a [selector](Selector), such as `region = 'eu'`.
+    ///
+    /// Messages that do not match stay in the queue. The broker scans the whole backlog before it reports that no message matches. A receive with a selector can therefore take longer than the receive timeout.
     pub fn selector(mut self, selector: &'a str) -> Self {
         self.selector = selector;
         self
@@ -114,6 +114,7 @@ impl JmsTemplate {
             ReceiveTimeout::NoWait => consumer.receive_no_wait().await,
             ReceiveTimeout::After(timeout) => consumer.receive_timeout(timeout).await,
         };
+
         // Do not await the close: cancellation at this point would lose the acknowledged message.
         drop(consumer);
         let message = received.map(|delivery| delivery.map(Delivery::into_message));
@@ -139,11 +140,13 @@ impl JmsTemplate {
             }
             Err(error) => return lease.settle(Err(error.into())).await,
         };
+
         let fetched = self.fetch_schema(delivery.message()).await;
         let outcome = match fetched.and_then(|()| self.settings.converter.decode(delivery.message())) {
             Ok(value) => acknowledge(&delivery).await.map(|()| Some(value)).map_err(Into::into),
             Err(error) => Err(release_unconverted(&lease, &delivery, error).await),
         };
+
         drop(consumer);
         lease.settle(outcome).await
     }
@@ -166,6 +169,7 @@ impl JmsTemplate {
             .with_selector(selector)
             .with_no_local(self.settings.no_local);
         let destination = self.settings.destination(target.as_ref(), "receive from")?;
+
         let lease = self.sessions.lease(Purpose::Receive, self.propagation).await?;
         match lease.session().create_consumer_with(&destination, &options).await {
             Ok(consumer) => Ok((lease, consumer)),
@@ -200,6 +204,7 @@ async fn release_unconverted(
         Settlement::Transacted => CauseKind::Failure,
         Settlement::Auto => CauseKind::Conversion,
     };
+
     let cause = Cause::failure(error.to_string()).with_kind(kind);
     // If the release fails, the message is requeued when the session closes.
     let _ = delivery.release(Release::Redeliver { delay: None, cause }).await;

@@ -87,6 +87,7 @@ impl ReplyRouter {
         if let Some(consumer) = current.as_ref().filter(|consumer| consumer.is_running()) {
             return consumer.clone();
         }
+
         let (status, receiver) = watch::channel(Status::Starting);
         let task = ConsumerTask { waiters: Arc::clone(&self.waiters), status };
         let sessions = Arc::clone(&self.sessions);
@@ -99,14 +100,14 @@ impl ReplyRouter {
                 }
             }
         });
+
         current.insert(ReplyConsumer(receiver)).clone()
     }
 
     /// Waits until the temporary reply queue of `consumer` is lost, and returns the error that caused the
     /// loss.
     ///
-    /// A fixed reply queue survives connection failures. With a fixed queue, this method therefore reconnects
-    /// after each failure and never returns. A topic does not keep the replies meanwhile.
+    /// A fixed reply queue survives connection failures. With a fixed queue, this method therefore reconnects after each failure and never returns. A fixed reply topic does not keep the replies that arrive during a failure, so it counts as lost, like a temporary queue.
     pub(super) async fn lost(&self, mut consumer: ReplyConsumer) -> JmsError {
         loop {
             let error = consumer.failure().await;
@@ -165,6 +166,7 @@ impl ConsumerTask {
             // The selector leaves the replies for other templates and application instances in the queue.
             return self.consume(&session, &queue, &selector(&self.waiters.prefix)).await;
         }
+
         let queue = session.create_temporary_queue().await?;
         let result = self.consume(&session, &queue, "").await;
         // The deletion fails if the connection is lost, but then the broker deletes the queue.
@@ -175,7 +177,8 @@ impl ConsumerTask {
     async fn consume(&self, session: &Session, queue: &Destination, selector: &str) -> Result<(), JmsError> {
         let consumer = session.create_consumer_with_selector(queue, selector).await?;
         self.status.send_replace(Status::Consuming(queue.clone(), session.connection()));
-        // `receive` would cost an ack and a response for each reply.
+
+        // Take the buffered replies together, because `receive` would need an acknowledgement and a response from the broker for each reply.
         while let Some(replies) = consumer.receive_buffered().await? {
             for reply in replies {
                 self.waiters.route(reply.into_message());
@@ -190,7 +193,9 @@ fn selector(prefix: &str) -> String {
     format!("JMSCorrelationID LIKE '{prefix}%'")
 }
 
-/// Returns `queue` if the broker can leave the replies for others in it, or else the topic of the same name.
+/// Returns a reply destination that several templates can share.
+///
+/// Each template uses a selector to receive only its own replies. If the broker cannot apply the selector to `queue` but can apply it to a topic, the result is the topic of the same name. Otherwise the result is `queue`.
 fn shareable(factory: &ConnectionFactory, queue: Destination) -> Destination {
     let (Ok(provider), Ok(selector)) = (factory.provider(), Selector::parse(&selector("prefix"))) else {
         return queue;

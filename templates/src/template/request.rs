@@ -20,11 +20,11 @@ const SCHEMA_RETRY_DELAY: Duration = Duration::from_secs(1);
 impl JmsTemplate {
     /// Sends a copy of `request` to the default destination and waits for the reply.
     ///
-    /// All requests of a template share one consumer on a temporary queue, or on the
-    /// [fixed reply queue](super::JmsTemplateBuilder::reply_destination). The template overwrites the
-    /// request's `JMSReplyTo` and `JMSCorrelationID`, and the responder must copy the correlation id to its
-    /// reply. With a temporary queue, the responder may use the request's message id instead. If the caller had
-    /// set a correlation id, the template restores it on the returned reply.
+    /// A template receives the replies to all of its requests with one consumer. The replies arrive on a temporary queue, unless you set a [fixed reply queue](super::JmsTemplateBuilder::reply_destination).
+    ///
+    /// The template overwrites two headers of the request. `JMSReplyTo` tells the responder where to send the reply. `JMSCorrelationID` identifies the request, and the responder must copy this correlation id to its reply. With a temporary queue, the responder may use the request's message id as the correlation id instead.
+    ///
+    /// If you set your own correlation id on the request, the template restores your id on the reply that it returns.
     ///
     /// The request never joins the caller's transaction, because the responder could not see the request
     /// before the commit.
@@ -33,9 +33,10 @@ impl JmsTemplate {
     /// process the request after a cancellation or an error.
     ///
     /// # Errors
-    /// Returns [`TemplateError::ReplyTimeout`] if the [reply timeout](super::JmsTemplateBuilder::reply_timeout)
-    /// elapses, or [`TemplateError::ReplyQueueLost`] if the connection that owns the temporary reply queue is
-    /// lost. Returns [`TemplateError::ResponderFailed`] if a Corriere listener gives up on the request.
+    /// - [`TemplateError::ReplyTimeout`] if the [reply timeout](super::JmsTemplateBuilder::reply_timeout) elapses.
+    /// - [`TemplateError::ReplyQueueLost`] if the connection that owns the temporary reply queue is lost.
+    /// - [`TemplateError::ResponderFailed`] if a Corriere listener gives up on the request.
+    ///
     /// See also [`JmsTemplate::send`].
     pub async fn send_and_receive(&self, request: &Message) -> Result<Message, TemplateError> {
         self.send_builder().send_and_receive(request).await
@@ -103,7 +104,8 @@ impl<D> SendBuilder<'_, D> {
         let converter = self.template.message_converter();
         let request = Arc::new(converter.encode(request)?);
         let reply = self.request(request).await?;
-        // The responder has done its work, so the reply is worth waiting for its schema.
+
+        // The responder has already done its work. If the reply's schema is unavailable, retry the lookup instead of discarding the reply immediately.
         let start = Instant::now();
         while let Err(error) = template.fetch_schema(&reply).await {
             if start.elapsed() >= template.settings.reply_timeout {
@@ -111,6 +113,7 @@ impl<D> SendBuilder<'_, D> {
             }
             tokio::time::sleep(SCHEMA_RETRY_DELAY).await;
         }
+
         Ok(converter.decode(&reply)?)
     }
 
@@ -118,10 +121,12 @@ impl<D> SendBuilder<'_, D> {
         if self.settings.reply_to.is_some() {
             return Err(TemplateError::ReplyToOnRequest);
         }
+
         let (destination, options) = self.resolve()?;
         // A rejected request must fail the call instead of leaving it to wait for the reply timeout.
         let mut options = options.with_synchronous(true);
         let mut request = self.prepare(&destination, request)?;
+
         let JmsTemplate { sessions, settings, replies, .. } = self.template;
         let timeout = settings.reply_timeout;
         let timed_out = |was_accepted| TemplateError::ReplyTimeout {
@@ -131,7 +136,7 @@ impl<D> SendBuilder<'_, D> {
             has_open_inbox: Session::current().is_some_and(|session| session.is_capturing()),
         };
 
-        // The send would wait too, but a blocked output of an earlier message must not use up the reply timeout.
+        // Wait for the listener's earlier messages before the reply timeout starts. The send would wait for them too, but an earlier message whose output is blocked could then use up the timeout.
         Session::wait_for_earlier_messages().await?;
 
         // The clock belongs to the connection, so the wait for the connection is measured in real time.
@@ -147,6 +152,7 @@ impl<D> SendBuilder<'_, D> {
         headers.reply_to = Some(queue);
         let caller_id = headers.correlation_id.replace(registration.correlation_id());
         let _awaited = AwaitGuard::register(&destination, &request.message);
+
         let mut was_accepted = false;
         let exchange = async {
             let lease =
@@ -155,18 +161,21 @@ impl<D> SendBuilder<'_, D> {
             let message_id = lease.settle(outcome.map_err(Into::into)).await?;
             was_accepted = true;
             registration.set_message_id(&message_id);
+
             tokio::select! {
                 biased;
                 Ok(reply) = reply => Ok(reply),
                 source = replies.lost(consumer) => Err(TemplateError::ReplyQueueLost(source)),
             }
         };
+
         let mut reply = tokio::select! {
             biased;
             reply = exchange => reply?,
             error = closed => return Err(TemplateError::Client(error)),
             () = clock.sleep_until_steady(deadline) => return Err(timed_out(was_accepted)),
         };
+
         if let Some(reason) = failure_reason(&reply) {
             return Err(TemplateError::ResponderFailed { destination, reason: reason.to_owned() });
         }

@@ -27,14 +27,19 @@ pub struct ScheduledMessage {
 }
 
 impl JmsTemplate {
-    /// Returns the messages that are scheduled for `destination`, earliest first. The list is held in memory, so
-    /// use the admin API to page through a large number of messages.
+    /// Returns the messages that are scheduled for `destination`, earliest first.
+    ///
+    /// This method loads the whole list into memory. To page through a large number of messages, use the admin API instead.
     ///
     /// If the future is dropped, a temporary queue remains until the template's connection closes.
     ///
     /// # Errors
-    /// Fails if the destination cannot be resolved, the broker is unreachable or neither it nor an outbox can
-    /// schedule, or the user may not read the destination or create a temporary queue.
+    /// Fails in these cases:
+    ///
+    /// - The destination cannot be resolved.
+    /// - The broker is unreachable.
+    /// - Neither the broker nor an outbox can schedule messages.
+    /// - The user lacks permission to read the destination or to create a temporary queue.
     pub async fn scheduled(
         &self,
         destination: impl Into<DestinationRef>,
@@ -51,6 +56,7 @@ impl JmsTemplate {
         if outboxes.is_empty() {
             return Err(JmsError::Unsupported(Capability::Scheduling).into());
         }
+
         let mut list = Vec::new();
         for outbox in outboxes {
             for (due, message) in outbox.list(destination, limit).await.map_err(TemplateError::Outbox)? {
@@ -59,20 +65,21 @@ impl JmsTemplate {
                 list.push(ScheduledMessage { id, schedule, next_delivery: Some(due), message });
             }
         }
+
         list.sort_by_key(|scheduled| scheduled.next_delivery);
         Ok(list)
     }
 
-    /// Cancels the future deliveries of a message that is scheduled for `destination`. `id` is the message id
-    /// that the send returned, which deliveries carry in the property `scheduledJobId`. The message may
-    /// have been sent through an outbox, and may still be waiting in an outbox of this process.
+    /// Cancels the future deliveries of a message that is scheduled for `destination`.
+    ///
+    /// `id` is the message id that the send returned. Each delivery of the message also carries this id in the property `scheduledJobId`.
+    ///
+    /// You can also cancel a message that was sent through an outbox, including a message that is still waiting in an outbox of this process.
     ///
     /// Returns `false` if there was nothing to cancel: the message has been delivered or cancelled, its
     /// transaction has not committed, or the id is unknown.
     ///
-    /// ActiveMQ does not report whether it found the message, so the result is always `true`. It also generates
-    /// its own job ids. With that broker, take `id` from [`JmsTemplate::scheduled`] or from a delivery, never from
-    /// the send.
+    /// ActiveMQ does not report whether it found the message, so on ActiveMQ the result is always `true`. ActiveMQ also generates its own job ids, so never pass it the id that the send returned. Take `id` from [`JmsTemplate::scheduled`] or from a delivery instead.
     ///
     /// The cancellation never joins a transaction. If the future is dropped, the cancellation may still happen.
     ///
@@ -93,8 +100,13 @@ impl JmsTemplate {
     /// ```
     ///
     /// # Errors
-    /// Fails if the destination cannot be resolved, the broker is unreachable or neither it nor an outbox can
-    /// schedule, the user may not write to the destination, or the database of an outbox is unavailable.
+    /// Fails in these cases:
+    ///
+    /// - The destination cannot be resolved.
+    /// - The broker is unreachable.
+    /// - Neither the broker nor an outbox can schedule messages.
+    /// - The user lacks permission to write to the destination.
+    /// - The database of an outbox is unavailable.
     pub async fn cancel_scheduled(
         &self,
         destination: impl Into<DestinationRef>,
@@ -102,12 +114,14 @@ impl JmsTemplate {
     ) -> Result<bool, TemplateError> {
         let destination = self.settings.resolve(&destination.into())?;
         let id = id.to_string();
+
         let mut was_in_outbox = false;
         let outboxes = outboxes::publishing_to(self.connection_factory());
         for outbox in &outboxes {
             was_in_outbox |= outbox.withdraw(&destination, &id).await.map_err(TemplateError::Outbox)?;
         }
-        // A relay publishes a row before deleting it, so the message can be in both places.
+
+        // The outbox relay publishes a row before deleting it. The broker may therefore have the message even if it was still in an outbox.
         let session = self.sessions.dedicated_session().await?;
         match submit(&session, SchedulerAction::Remove(id), &destination).await {
             Ok(()) => Ok(true),
@@ -132,12 +146,14 @@ pub impl JmsTemplate {
         if !session.connection().capabilities().has(Capability::Scheduling) {
             return self.scheduled_in_outboxes(&destination, limit).await;
         }
+
         let replies = session.create_temporary_queue().await?;
         let consumer = session.create_consumer(&replies).await?;
         submit(&session, SchedulerAction::Browse(replies.destination().clone()), &destination).await?;
-        // The protocol does not mark the end of a listing, so a message without a job id follows the replies.
+        // The protocol does not mark the end of a listing, so send an end marker after the broker's replies. The marker is a message without a job id.
         let last = request_options().with_priority(Priority::new(0)?);
         session.send(&replies, &Message::new(Body::Empty), &last).await?;
+
         let mut list = Vec::new();
         while list.len() < limit as usize
             && let Some(reply) = consumer.receive().await?
@@ -151,8 +167,10 @@ pub impl JmsTemplate {
                 list.push(ScheduledMessage { id, schedule, next_delivery, message: reply.message().clone() });
             }
         }
+
         session.close().await?;
         replies.delete().await?;
+
         list.sort_by_key(|scheduled| scheduled.next_delivery);
         Ok(list)
     }

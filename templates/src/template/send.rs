@@ -1,4 +1,6 @@
-//! A builder that sets headers, properties and delivery options for a single message.
+//! The template's send path, and the builder that sets the headers, properties and delivery options of a message.
+//!
+//! A send converts the value to a message, applies the builder's settings and runs the send middleware. It then borrows a session, which passes the message to the broker's provider.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -27,7 +29,7 @@ type PostProcessor<'a> = Box<dyn FnMut(Message) -> Result<Message, TemplateError
 
 /// A message that has passed the send middleware.
 pub(super) struct Prepared {
-    /// On the heap, because each nested future would otherwise store a copy of it.
+    /// The message to send. It is kept on the heap, because each nested future would otherwise store a copy of it.
     pub(super) message: Arc<Message>,
     span: Span,
 }
@@ -93,15 +95,17 @@ impl<'a, D> SendBuilder<'a, D> {
         self
     }
 
-    /// Sets how long the send may block while the broker is at its memory limit. A wait for one
-    /// of the template's sessions counts too.
+    /// Sets how long the send may block while the broker is at its memory limit.
+    ///
+    /// If all of the template's sessions are in use, the time spent waiting for a free session also counts towards this timeout.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.options.timeout = Some(timeout);
         self
     }
 
-    /// Sets a callback that can modify or replace the message just before it is sent. It runs after
-    /// conversion and after the builder's properties are applied, and before any send middleware.
+    /// Sets a callback that can modify or replace the message just before it is sent.
+    ///
+    /// The callback receives the converted message, with the builder's properties already applied. Send middleware runs after the callback.
     pub fn post_process(
         mut self,
         process: impl FnMut(Message) -> Result<Message, TemplateError> + Send + 'a,
@@ -133,12 +137,17 @@ impl<'a, D> SendBuilder<'a, D> {
         self.send_owned(message).await
     }
 
+    /// Prepares `message` and sends it on a borrowed session.
+    ///
+    /// `Lease::settle` ends the loan of the session. If the template runs the send in a transaction of its own, `settle` also commits that transaction.
     pub(super) async fn send_owned(&mut self, message: Arc<Message>) -> Result<MessageId, TemplateError> {
         let (destination, mut options) = self.resolve()?;
         let message = self.prepare(&destination, message)?;
+
         let purpose = Purpose::Send(&destination, &mut options);
         let lease = self.template.sessions.lease(purpose, self.template.propagation).await?;
         let outcome = transmit(lease.session(), &destination, message, &options).await;
+
         lease.settle(outcome.map_err(Into::into)).await
     }
 
@@ -148,7 +157,7 @@ impl<'a, D> SendBuilder<'a, D> {
         Ok((self.settings.route(Cow::Owned(destination))?.into_owned(), self.settings.send_options()?))
     }
 
-    /// Applies the builder's properties, headers and post-processor to `message`, and then the send middleware.
+    /// Applies the builder's properties, headers and post-processor to the message, and then runs the send middleware.
     pub(super) fn prepare(
         &mut self,
         destination: &Destination,
@@ -160,9 +169,11 @@ impl<'a, D> SendBuilder<'a, D> {
             self.template.connection_factory(),
             &*self.template.settings.resolver,
         )?;
+
         if let Some(process) = &mut self.post_processor {
             *message = process(std::mem::replace(message, Message::new(Body::Empty)))?;
         }
+
         let span = self.template.settings.send_chain.run(destination, message)?;
         Ok(Prepared { message: shared, span })
     }
@@ -185,9 +196,11 @@ pub impl<'a, D> SendBuilder<'a, D> {
         let (destination, options) = self.resolve()?;
         let message = create(&*self.template.settings.converter)?;
         let Prepared { message, span } = self.prepare(&destination, Arc::new(message))?;
+
         let mut message = Arc::unwrap_or_clone(message);
         let id = MessageId::new(ConnectionId::unique().as_str().into(), 1);
         set_send_headers(&mut message, &destination, &id, &options, Clock::system().now());
+
         SendObservation::start(span, &destination, &message).finish(&Ok(id.clone()));
         Ok((id, message))
     }

@@ -1,4 +1,4 @@
-//! The options of one message, which are the same for a template's send, a reply and a saga's send.
+//! The options for sending one message. Templates, listener replies and sagas all offer these same options.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -12,19 +12,20 @@ use super::destination::{DestinationRef, DestinationResolver};
 use super::error::TemplateError;
 use crate::internal::DestinationRefInternals;
 
-/// The settings that the methods of [`send_option_methods!`](crate::send_option_methods) have set. Nothing is validated
-/// before the send.
+/// The settings collected by the builder methods that [`send_option_methods!`](crate::send_option_methods) defines.
+///
+/// The settings are not validated until the message is sent.
 #[derive(Clone, Debug, Default)]
 pub struct SendSettings<'a> {
-    /// The quality of service.
+    /// The delivery options, such as the delivery mode and the time to live.
     pub options: SendOptions,
-    /// The level that overrides the priority in `options`.
+    /// The priority level, which overrides the priority in `options`.
     pub priority: Option<u8>,
-    /// The properties, in the order of the calls.
+    /// The message properties, in the order in which they were set.
     pub properties: Vec<(Cow<'a, str>, Value)>,
     /// When the message is delivered.
     pub schedule: Option<Box<Schedule>>,
-    /// The key that replaces the one in the name of an exchange.
+    /// The RabbitMQ routing key, which replaces the key in a destination named `EXCHANGE/KEY`.
     pub routing_key: Option<Box<str>>,
     /// The message's `JMSCorrelationID`.
     pub correlation_id: Option<Arc<str>>,
@@ -35,7 +36,7 @@ pub struct SendSettings<'a> {
 }
 
 impl SendSettings<'_> {
-    /// Returns the options with the priority.
+    /// Returns the send options, with the `priority` field applied if it is set.
     ///
     /// # Errors
     /// Fails if the priority is above 9.
@@ -47,10 +48,10 @@ impl SendSettings<'_> {
         Ok(options)
     }
 
-    /// Returns `destination` with the routing key.
+    /// Returns `destination`, with its routing key replaced if `routing_key` is set.
     ///
     /// # Errors
-    /// Fails if the key is invalid, or if the destination is no exchange.
+    /// Fails if the routing key is invalid, or if the destination is not an exchange.
     pub fn route<'d>(&self, destination: Cow<'d, Destination>) -> Result<Cow<'d, Destination>, JmsError> {
         match &self.routing_key {
             Some(key) => Ok(Cow::Owned(destination.with_routing_key(key)?)),
@@ -58,11 +59,12 @@ impl SendSettings<'_> {
         }
     }
 
-    /// Sets the properties, the schedule and the headers that need no resolver. If JMS would refuse a property, returns
-    /// the reason, which is an error only on a broker that restricts the names.
+    /// Writes the properties, the schedule and the headers to `message`, except for `JMSReplyTo`, which needs a resolver.
+    ///
+    /// If a property breaks the rules of JMS, it is written anyway, and the method returns `Ok(Some(reason))`. The caller treats this as an error only if the broker restricts property names.
     ///
     /// # Errors
-    /// Fails if no broker would accept a property.
+    /// Fails if a property is invalid on every broker.
     pub fn write_to(&self, message: &mut Message) -> Result<Option<MessageError>, MessageError> {
         let mut non_jms_property = None;
         for (name, value) in &self.properties {
@@ -71,6 +73,7 @@ impl SendSettings<'_> {
                 non_jms_property.get_or_insert(error);
             }
         }
+
         if let Some(schedule) = &self.schedule {
             schedule.apply_to(message);
         }
@@ -80,6 +83,7 @@ impl SendSettings<'_> {
         if let Some(message_type) = &self.message_type {
             message.headers_mut().message_type = Some(Arc::clone(message_type));
         }
+
         Ok(non_jms_property)
     }
 
@@ -117,8 +121,9 @@ impl SendSettings<'_> {
     }
 }
 
-/// Defines the option methods of a builder that has the field `settings: SendSettings<$name>`. Unlike a trait's methods,
-/// they need no import.
+/// Defines the methods that set send options on a builder.
+///
+/// The builder must have the field `settings: SendSettings<$name>`. This is a macro rather than a trait, so that users can call the methods without an import.
 #[macro_export]
 macro_rules! send_option_methods {
     ($name:lifetime) => {
@@ -140,8 +145,9 @@ macro_rules! send_option_methods {
             self
         }
 
-        /// Sets a property of the message. On Corriere and ActiveMQ, the name must be a JMS identifier. On the other brokers,
-        /// it can be any header's name, such as `X-Request-ID`, and the value can be bytes.
+        /// Sets a property of the message, which is a custom header.
+        ///
+        /// On the Corriere broker and ActiveMQ, the name must be a JMS identifier, such as `request_id`. The other brokers accept any header name, such as `X-Request-ID`, and also accept bytes as the value.
         pub fn property(
             mut self,
             name: impl Into<::std::borrow::Cow<$name, str>>,
@@ -151,12 +157,16 @@ macro_rules! send_option_methods {
             self
         }
 
-        /// Sets the message group (`JMSXGroupID`). A queue delivers each group to one consumer at a time, in order.
+        /// Sets the message group (`JMSXGroupID`).
+        ///
+        /// A queue delivers the messages of a group in order, and to one consumer at a time.
         pub fn group(self, id: impl AsRef<str>) -> Self {
             self.property(::corriere_core::message::GROUP_ID, id.as_ref())
         }
 
-        /// Sets the key of a Kafka record, which can be any bytes. It is the message's [group](Self::group) on every broker.
+        /// Sets the key of a Kafka record, which can be any bytes.
+        ///
+        /// On every broker, the key serves as the message's [group](Self::group).
         pub fn key(self, key: impl AsRef<[u8]>) -> Self {
             self.group(::corriere_core::message::group_of_key(key.as_ref()))
         }
@@ -172,9 +182,9 @@ macro_rules! send_option_methods {
             self.schedule(::corriere_core::Schedule::after(delay))
         }
 
-        /// Makes the broker deliver the message according to `schedule`, which overrides a configured delivery
-        /// delay. An invalid schedule fails the send. To stop the deliveries, see
-        /// `JmsTemplate::cancel_scheduled`.
+        /// Makes the broker deliver the message according to `schedule`.
+        ///
+        /// The schedule overrides a configured delivery delay. The send fails if the schedule is invalid. To stop the deliveries, call `JmsTemplate::cancel_scheduled`.
         pub fn schedule(mut self, schedule: ::corriere_core::Schedule) -> Self {
             self.settings.schedule = Some(Box::new(schedule));
             self.settings.options.delivery_delay = Some(::std::time::Duration::ZERO);
@@ -182,24 +192,31 @@ macro_rules! send_option_methods {
             self
         }
 
-        /// Sets an id of 1 to 512 bytes that makes the send safe to repeat. If the destination has recently received
-        /// the same id, the send succeeds but the broker drops the message. Kafka, RabbitMQ and ActiveMQ Classic
-        /// refuse the send.
+        /// Sets a deduplication id, which makes the send safe to repeat.
+        ///
+        /// The id must be 1 to 512 bytes long. If the destination has recently received a message with the same id, the send succeeds but the broker drops the new message.
+        ///
+        /// On Kafka, RabbitMQ and ActiveMQ Classic, a send with a deduplication id fails.
         pub fn duplicate_id(self, id: impl AsRef<str>) -> Self {
             self.property(::corriere_core::message::DUPLICATE_ID, id.as_ref())
         }
 
-        /// Makes the message replace the one with the same `key` that still waits in the queue, whether either is delayed or
-        /// not. A message that a consumer already has is not replaced. With a [delay](Self::delay), this debounces a job.
+        /// Makes this message replace an earlier message that has the same `key` and is still waiting in the queue.
         ///
-        /// The send fails unless the key has 1 to 512 bytes, the destination is an ordinary queue, and the broker is Corriere
-        /// or PostgreSQL.
+        /// It does not matter whether either message is delayed. A message that a consumer already has is not replaced. To debounce a job, combine the key with a [delay](Self::delay).
+        ///
+        /// The send fails unless all of these conditions are met:
+        ///
+        /// - The key is 1 to 512 bytes long.
+        /// - The destination is an ordinary queue.
+        /// - The broker is Corriere or PostgreSQL.
         pub fn replace_key(self, key: impl AsRef<str>) -> Self {
             self.property(::corriere_core::message::REPLACE_KEY, key.as_ref())
         }
 
-        /// Replaces the routing key of a RabbitMQ exchange, which is a topic named `EXCHANGE/KEY` or `EXCHANGE/`. The send
-        /// fails for any other destination, or unless the key would be valid in a topic's name.
+        /// Sets the routing key for a send to a RabbitMQ exchange.
+        ///
+        /// An exchange is addressed as a topic named `EXCHANGE/KEY` or `EXCHANGE/`, and this method replaces the `KEY` part. The send fails for any other destination. It also fails if `key` would not be valid in a topic's name.
         pub fn routing_key(mut self, key: impl AsRef<str>) -> Self {
             self.settings.routing_key = Some(key.as_ref().into());
             self

@@ -20,11 +20,11 @@ use super::error::TemplateError;
 /// The maximum number of sends that may await the broker's confirmation. The limit applies separately to each
 /// batch and to a template's asynchronous sends as a whole.
 pub(super) const MAX_UNCONFIRMED_SENDS: usize = 1_000;
-/// The wait for a session after which a send logs a warning.
+/// How long a send may wait for a session before it logs a warning.
 const LONG_WAIT: Duration = Duration::from_secs(5);
-/// The minimum time between two such warnings of one pool.
+/// The minimum time between two warnings from the same pool about a long wait for a session.
 const WARNING_INTERVAL: Duration = Duration::from_mins(1);
-/// The least that remains of a timeout after the wait. To a broker, zero can mean no timeout.
+/// The minimum timeout that a send keeps after it has waited for a session. It is above zero, because a broker may interpret zero as no timeout.
 const MIN_REMAINING_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// A pool of sessions that share one connection. The connection is opened lazily and reopened after a
@@ -132,6 +132,7 @@ impl SessionPool {
         propagation: Propagation,
     ) -> Result<Lease<'_>, TemplateError> {
         self.warn_if_outside_transaction(propagation);
+
         let is_send = matches!(purpose, Purpose::Send(..));
         let needs_permit = match Session::current() {
             Some(session) => {
@@ -139,11 +140,12 @@ impl SessionPool {
                 if joins || (is_send && self.can_send_on(&session)) {
                     return Ok(Lease { session, slot: None });
                 }
-                // A handler must not wait for sessions that blocked producers hold.
+                // A handler is exempt from the pool size limit, because it must not wait for sessions that are held by blocked producers.
                 false
             }
             None => is_send,
         };
+
         match self.try_lease_idle(needs_permit) {
             Some(lease) => Ok(lease),
             // Boxing the slow path keeps the future of every send small.
@@ -165,6 +167,7 @@ impl SessionPool {
         // Closing the connection would fail the pending completions, each of which holds a permit.
         let all_permits = u32::try_from(MAX_UNCONFIRMED_SENDS).unwrap_or(u32::MAX);
         let _permits = self.async_permits.acquire_many(all_permits).await;
+
         let (current, _idle) = {
             let mut state = self.state.lock();
             (state.current.take(), std::mem::take(&mut state.idle))
@@ -191,6 +194,7 @@ impl SessionPool {
     ) -> Result<(Session, Option<OwnedSemaphorePermit>), JmsError> {
         self.warn_if_outside_transaction(propagation);
         let permit = Arc::clone(&self.async_permits).acquire_owned().await.ok();
+
         let mut current = self.async_session.lock().await;
         let session = match current.take().filter(Session::is_open) {
             Some(session) => session,
@@ -238,12 +242,13 @@ impl SessionPool {
                 ),
             }));
         };
+
         options.timeout = Some(timeout.saturating_sub(start.elapsed()).max(MIN_REMAINING_TIMEOUT));
         Ok(permit)
     }
 
     async fn wait_for_permit(&self, destination: &Destination) -> SemaphorePermit<'_> {
-        // The same future waits throughout, so that the send keeps its turn.
+        // Reuse one `acquire` future across the warnings, so that the send keeps its place in the semaphore's queue.
         let mut permit = pin!(self.send_permits.acquire());
         loop {
             match tokio::time::timeout(LONG_WAIT, &mut permit).await {
@@ -281,6 +286,7 @@ impl SessionPool {
             }
             _ => None,
         };
+
         let (current, idle) = self.checkout().await?;
         let session = match idle {
             Some(session) => session,
@@ -290,6 +296,7 @@ impl SessionPool {
                 .await
                 .inspect_err(|error| self.discard_if_lost(current.generation, error))?,
         };
+
         let slot = PoolSlot { pool: self, generation: current.generation, lent_out: false, _permit: permit };
         Ok(Lease { session, slot: Some(slot) })
     }
@@ -318,6 +325,7 @@ impl SessionPool {
         if session.connection().factory().is_same(&self.factory) {
             return true;
         }
+
         if !self.logged_other_factory.swap(true, Ordering::Relaxed) {
             tracing::info!(
                 template = self.factory.url(),
@@ -333,20 +341,23 @@ impl SessionPool {
         if let Some(ready) = self.try_checkout() {
             return Ok(ready);
         }
+
         let start = Instant::now();
         // Serialise connection attempts so that concurrent first calls share one connection.
         let mut last_failure = self.connect_lock.lock().await;
         if let Some(ready) = self.try_checkout() {
             return Ok(ready);
         }
-        // Concurrent calls also share a failure. Each would otherwise wait for the timeouts of all calls before it.
+        // If a connection attempt failed while this call waited for the lock, return the same error. Otherwise, each call would have to wait for all the calls before it to time out in turn.
         if let Some((_, error)) = last_failure.as_ref().filter(|(time, _)| *time > start) {
             return Err(error.clone());
         }
+
         let connection = self.factory.create_connection().await.inspect_err(|error| {
             *last_failure = Some((Instant::now(), error.clone()));
         })?;
         connection.start()?;
+
         let mut state = self.state.lock();
         state.last_generation += 1;
         let current = PoolConnection { generation: state.last_generation, connection };
@@ -354,6 +365,7 @@ impl SessionPool {
         drop(state);
         // Dropping the old connection and sessions closes them, so do it outside the lock.
         drop(stale);
+
         Ok((current, None))
     }
 
@@ -425,6 +437,7 @@ impl Lease<'_> {
             }
             outcome => outcome,
         };
+
         let Some(slot) = self.slot else { return outcome };
         match &outcome {
             Ok(_) if !slot.lent_out => slot.pool.recycle(self.session, slot.generation),
@@ -437,6 +450,7 @@ impl Lease<'_> {
                 drop(Box::pin(self.session.close()).await);
             }
         }
+
         outcome
     }
 }

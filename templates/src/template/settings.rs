@@ -120,8 +120,7 @@ impl JmsTemplateBuilder {
     /// A fixed queue survives a connection failure, so pending requests keep waiting for their replies while
     /// the template reconnects. Any number of templates and application instances can share the queue.
     ///
-    /// A broker that cannot filter a queue, such as Kafka or NATS, gets the replies on the topic of the same name. Each
-    /// template reads them all and keeps its own. A connection failure then fails the pending requests.
+    /// Some brokers, such as Kafka and NATS, cannot filter a queue. On these brokers, the replies go to the topic of the same name instead. Each template reads all replies from the topic, and keeps only the replies to its own requests. With a topic, pending requests fail if the connection fails.
     pub fn reply_destination(mut self, destination: impl Into<DestinationRef>) -> Self {
         self.reply_destination = Some(destination.into());
         self
@@ -152,8 +151,9 @@ impl JmsTemplateBuilder {
         self
     }
 
-    /// Sets whether each call runs in its own local transaction, which commits on success and rolls back on
-    /// failure. Calls that join a listener's transaction are not affected. Default: `false`.
+    /// Sets whether each call runs in its own local transaction. Default: `false`.
+    ///
+    /// The transaction commits if the call succeeds, and rolls back if the call fails. This setting does not affect calls that join a listener's transaction.
     ///
     /// Use this with [`JmsTemplate::execute`] to send several messages atomically.
     pub fn transacted(mut self, transacted: bool) -> Self {
@@ -161,8 +161,9 @@ impl JmsTemplateBuilder {
         self
     }
 
-    /// Sets the session pool size, which limits both concurrent sends and idle sessions. When the pool is
-    /// exhausted, sends wait for a free session. Minimum: 1. Default: 128.
+    /// Sets the size of the session pool. Minimum: 1. Default: 128.
+    ///
+    /// The size limits both the number of concurrent sends and the number of idle sessions. When the pool is exhausted, sends wait for a free session.
     pub fn session_pool_size(mut self, session_pool_size: usize) -> Self {
         self.session_pool_size = session_pool_size.max(1);
         self

@@ -24,7 +24,7 @@ pub(super) struct Waiters {
 struct State {
     last_call: u64,
     calls: BTreeMap<u64, Call>,
-    /// An index of `calls`. It is built when a reply first refers to a message id, which most responders never do.
+    /// An index of `calls` by the message id of the request. Most responders never refer to a message id, so the index is built only when the first such reply arrives.
     calls_by_message_id: Option<HashMap<MessageId, u64>>,
     /// Sequence numbers of the calls that are still sending their request, and so do not know its message id
     /// yet.
@@ -71,6 +71,7 @@ impl Waiters {
         let state = &mut *self.state.lock();
         let id = correlation_id(&reply);
         let call = id.strip_prefix(self.prefix.as_str()).and_then(|number| number.parse::<u64>().ok());
+
         if let Some(call) = call {
             state.complete(call, reply);
         } else if let Ok(request) = id.parse::<MessageId>() {
@@ -143,12 +144,14 @@ impl Registration<'_> {
         if let Some((_, _, reply)) = index.and_then(|index| state.unmatched.remove(index)) {
             state.complete(self.call, reply);
         }
+
         if let Some(call) = state.calls.get_mut(&self.call) {
             call.message_id = Some(id.clone());
             if let Some(index) = &mut state.calls_by_message_id {
                 index.insert(id.clone(), self.call);
             }
         }
+
         state.sending.remove(&self.call);
         state.discard_late_replies();
     }
