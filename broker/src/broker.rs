@@ -61,8 +61,10 @@ impl Broker {
         Ok(self.0.run_admin_request(AdminRequest::CloseConnection(ConnectionKey(number))).await?.done > 0)
     }
 
-    /// Returns the statistics of a destination, or `None` if it does not exist. For a wildcard or composite
-    /// queue, returns the sum over the matching queues.
+    /// Returns a destination's statistics since the broker started, or `None` if the destination
+    /// does not exist.
+    ///
+    /// For a wildcard or composite queue, the result is the sum over the matching queues.
     #[must_use]
     pub fn counts(&self, destination: &Destination) -> Option<DestinationStats> {
         self.0.query(|machine| machine.stats(destination))
@@ -89,15 +91,18 @@ impl Broker {
         self.0.query(crate::machine::Machine::memory_used)
     }
 
-    /// Returns a queue's lifetime statistics, or `None` if the queue does not exist. The statistics cover all
-    /// persistent messages since the store was created.
+    /// Returns a queue's lifetime statistics, or `None` if the queue does not exist.
+    ///
+    /// The statistics cover all persistent messages since the store was created.
     #[must_use]
     pub fn totals(&self, destination: &Destination) -> Option<LifetimeStats> {
         self.0.query(|machine| machine.lifetime_stats(destination))
     }
 
-    /// Returns a cursor over a queue's pending messages. Browsing does not consume messages or change
-    /// delivery counts. Paged-out bodies are loaded from the store.
+    /// Returns a cursor over a queue's pending messages.
+    ///
+    /// Browsing does not consume messages or change their delivery counts. If the broker has paged
+    /// a message's body out of memory, the cursor loads the body from the store.
     #[must_use]
     pub fn browse(&self, queue: &Destination) -> QueueCursor {
         QueueCursor::new(Arc::clone(&self.0), queue.clone().into())
@@ -114,6 +119,7 @@ impl Broker {
         if let Some(found) = candidates.into_iter().flatten().find(exists) {
             return Ok(QueueAdmin::new(Arc::clone(&self.0), found.clone().into(), found));
         }
+
         let all = self.destinations();
         let names = all.iter().filter(|other| !other.is_topic()).map(Destination::name);
         Err(QueueError::not_found(
@@ -133,7 +139,10 @@ impl Broker {
         Ok(QueueAdmin::new(Arc::clone(&self.0), recipient, topic))
     }
 
-    /// Returns the number of scheduled messages for each destination that has any, sorted by kind and name.
+    /// Returns each destination that has scheduled messages, together with the number of these
+    /// messages.
+    ///
+    /// The list is sorted by the kind and the name of the destination.
     #[must_use]
     pub fn schedules(&self) -> Vec<(Destination, u64)> {
         self.0.query(crate::machine::Machine::schedules)
@@ -161,12 +170,15 @@ impl Broker {
         self.0.run_admin_request(AdminRequest::DeleteSubscription(name)).await.map(drop)
     }
 
-    /// Creates a queue or topic if it does not exist. If the destination remains unused, it is removed when
-    /// the broker restarts or when [`BrokerConfig::idle_destination_timeout`] elapses. The consumer queue of
-    /// a virtual topic remains until it is deleted.
+    /// Creates a queue or topic if it does not exist.
+    ///
+    /// If the destination remains unused, it is removed when the broker restarts or when
+    /// [`BrokerConfig::idle_destination_timeout`] elapses. The consumer queue of a virtual topic is
+    /// an exception: it remains until you delete it.
     ///
     /// # Errors
-    /// Fails if the destination is temporary, a wildcard or a composite, or if the broker has stopped.
+    /// Fails if the destination is temporary, a wildcard or a composite, or if the broker has
+    /// stopped.
     pub async fn create_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
         self.0.run_admin_request(AdminRequest::CreateDestination(destination.clone())).await.map(drop)
     }
@@ -184,8 +196,11 @@ impl Broker {
         self.0.delete_destination(destination.clone()).await
     }
 
-    /// Returns a future that resolves if the broker fails, for example after a store write error. If the
-    /// broker stops normally, the future never resolves. The future does not keep the broker alive.
+    /// Returns a future that resolves if the broker fails, for example because it cannot write to
+    /// its store.
+    ///
+    /// If the broker stops normally, the future never resolves. The future does not keep the broker
+    /// alive.
     pub fn failed(&self) -> impl Future<Output = ProviderError> + Send + 'static {
         let mut failure = self.0.failure();
         async move {

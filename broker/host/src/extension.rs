@@ -19,21 +19,30 @@ use crate::cluster::Cluster;
 use crate::config::{EmbeddedBrokerConfig, PolicyConfig};
 use crate::embedded::EmbeddedBroker;
 
-/// Adds the embedded broker to [`Application`]. It is in the prelude.
+/// An extension trait that gives access to the embedded broker of an [`Application`].
+///
+/// The prelude includes this trait.
 pub trait BrokerAccess {
-    /// Returns the embedded broker, for admin operations such as
+    /// Returns the embedded broker.
+    ///
+    /// Use the broker for admin operations such as
     /// `app.broker()?.queue("DLQ.orders")?.retry(all).await?`.
     ///
     /// # Errors
-    /// Fails with [`BrokerError::NotConfigured`] if the application has no embedded broker, or nothing uses it.
+    /// Fails with [`BrokerError::NotConfigured`] if the application has no embedded broker, or if
+    /// nothing in the application uses the embedded broker.
     fn broker(&self) -> Result<&Broker, Error>;
 
-    /// Returns the URLs the embedded broker listens on, such as `tcp://127.0.0.1:61616`. Port 0 is replaced
-    /// by the assigned port. The list is empty if `broker.listen` is not set.
+    /// Returns the URLs on which the embedded broker listens, such as `tcp://127.0.0.1:61616`.
+    ///
+    /// If you configured port 0, the URL contains the port that was assigned. The list is empty if
+    /// `broker.listen` is not set.
     fn listen_urls(&self) -> Vec<String>;
 
-    /// Returns the URL of the web console and admin API, or `None` if `broker.admin` is unset or `"off"`. A
-    /// configured port of 0 is replaced by the actual port.
+    /// Returns the URL of the broker's web console and admin API.
+    ///
+    /// If you configured port 0, the URL contains the port that was assigned. Returns `None` if
+    /// `broker.admin` is unset or `"off"`.
     #[cfg(feature = "admin")]
     fn admin_url(&self) -> Option<String>;
 }

@@ -104,8 +104,10 @@ impl QueueCursor {
         }
     }
 
-    /// Returns the number of messages that cannot be browsed because the store could not read their index
-    /// page. Call this method once the cursor is exhausted, to check whether any messages were missed.
+    /// Returns the number of messages that cannot be browsed because the store could not read their
+    /// index page.
+    ///
+    /// Call this method once the cursor is exhausted, to check whether any messages were missed.
     #[must_use]
     pub fn unreachable(&self) -> u64 {
         self.runtime.query(|machine| machine.unreachable(&self.source))

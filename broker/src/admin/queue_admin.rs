@@ -29,21 +29,30 @@ const MAX_BATCH_BYTES: usize = 1024 * 1024;
 const MAX_IMPORT_RETRIES: u32 = 250;
 const IMPORT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// An admin handle to a queue or durable subscription of an in-process broker. The handle keeps the broker
+/// An admin handle to a queue or durable subscription of an in-process broker.
+///
+/// Use the handle to browse, purge, retry, move or copy messages. The handle keeps the broker
 /// alive.
 ///
+/// # Which messages an operation covers
+///
 /// Each operation covers only the messages that were in the queue when the operation started.
-/// [`QueueAdmin::retry`] therefore terminates even if the retried messages are dead-lettered again. Messages
-/// that are in flight or in an open transaction are reported as skipped. Paged-out bodies are loaded in small
-/// batches.
+/// [`QueueAdmin::retry`] therefore terminates even if the retried messages are dead-lettered again.
+/// Messages that are in flight (dispatched to a consumer) or in an open transaction are reported as
+/// skipped. Message bodies that the broker has paged out of memory are loaded in small batches.
 ///
-/// The `filter` argument of an operation is called for each message in delivery order, including messages
-/// that are awaiting redelivery. No lock is held during the call. Use [`all`] to match every message.
+/// The `filter` argument of an operation is called for each message in delivery order, including
+/// messages that are awaiting redelivery. No lock is held during the call. Use [`all`] to match
+/// every message.
 ///
-/// Each message is purged or moved atomically, even across a crash. A completed purge has the same durability
-/// guarantee as an acknowledgement. The other operations have the same guarantee as a send. Dropping an
-/// operation's future cancels the remaining work, but the current batch of up to 128 messages may still be
-/// applied.
+/// # Durability and cancellation
+///
+/// Each message is purged or moved atomically, even across a crash. A completed purge has the same
+/// durability guarantee as an acknowledgement. The other operations have the same guarantee as a
+/// send.
+///
+/// Dropping an operation's future cancels the remaining work, but the current batch of up to 128
+/// messages may still be applied.
 #[derive(Clone, Debug)]
 pub struct QueueAdmin {
     runtime: Arc<BrokerRuntime>,
@@ -77,8 +86,9 @@ impl QueueAdmin {
 
     /// Returns a handle whose operations apply only to the messages with one of these ids.
     ///
-    /// The broker has an index of the ids of [scheduled](crate::Broker::scheduled) messages. In any other queue, an
-    /// operation reads the messages in order, so use [`QueueAdmin::with_limit`] to stop it at the last match.
+    /// The broker finds [scheduled](crate::Broker::scheduled) messages through an index of their
+    /// ids. Other queues have no such index, so an operation reads all their messages in order. Use
+    /// [`QueueAdmin::with_limit`] to stop the operation as soon as it has found the last match.
     #[must_use]
     pub fn with_ids(self, ids: impl IntoIterator<Item = String>) -> Self {
         Self { ids: Some(ids.into_iter().collect()), ..self }
@@ -117,12 +127,13 @@ impl QueueAdmin {
         Some(QueueCursor::at(Arc::clone(&self.runtime), self.source.clone(), Some(cursor)))
     }
 
-    /// Appends `messages` to the queue in order, keeping their ids, timestamps and properties. Use this
-    /// method to restore a backup. An import bypasses duplicate detection, subscription selectors and any
-    /// destination limit that would block a normal send.
+    /// Appends `messages` to the queue in order, keeping their ids, timestamps and properties.
     ///
-    /// Returns the number of imported messages. The import stops early if the store or memory stays full for
-    /// five seconds.
+    /// Use this method to restore a backup. An import bypasses duplicate detection, subscription
+    /// selectors and any destination limit that would block a normal send.
+    ///
+    /// Returns the number of imported messages. The import stops early if the store or memory stays
+    /// full for five seconds.
     ///
     /// # Errors
     /// Fails without importing anything if a message has no id. Also fails for the same reasons as
@@ -140,14 +151,16 @@ impl QueueAdmin {
         self.apply(AdminAction::Purge, filter).await
     }
 
-    /// Moves the dead letters that match `filter` back to their original destination. If the destination is a
-    /// topic, only the durable subscription in which the message has failed receives it. Without one, the message stays.
+    /// Moves the dead letters that match `filter` back to their original destination.
     ///
-    /// Each message is enqueued at the tail of its destination. Its delivery count is reset, and its
+    /// Each message is added to the end of its destination. Its delivery count is reset, and its
     /// dead-letter properties and original expiration are removed.
     ///
-    /// A message with no original destination stays in this queue and is reported in the result. If such a
-    /// message was parked (withheld from consumers), it becomes deliverable again.
+    /// If the original destination is a topic, the message goes only to the durable subscription in
+    /// which it failed. If there is no such subscription, the message stays in this queue.
+    ///
+    /// A message with no original destination stays in this queue and is reported in the result. If
+    /// such a message was parked (withheld from consumers), it becomes deliverable again.
     ///
     /// # Errors
     /// See [`QueueAdmin::purge`].
@@ -170,8 +183,11 @@ impl QueueAdmin {
         self.apply(AdminAction::Move(destination.clone()), filter).await
     }
 
-    /// Like [`QueueAdmin::move_to`], but copies the matching messages instead of moving them. In-flight
-    /// messages are copied too. The copies are subject to the broker's memory limit, as ordinary sends are.
+    /// Copies the messages that match `filter` to another queue or topic.
+    ///
+    /// This method works like [`QueueAdmin::move_to`], but leaves the original messages in place.
+    /// It also copies messages that are in flight to a consumer. The copies are subject to the
+    /// broker's memory limit, as ordinary sends are.
     ///
     /// # Errors
     /// See [`QueueAdmin::purge`].
@@ -183,14 +199,15 @@ impl QueueAdmin {
         self.apply(AdminAction::Copy(destination.clone()), filter).await
     }
 
-    /// Stops dispatching the queue's messages until [`QueueAdmin::resume`] is called, even after a restart.
+    /// Stops dispatching the queue's messages until [`QueueAdmin::resume`] is called.
     ///
-    /// Consumers stay open and keep the messages that they have prefetched. Sends, browsing, expiry and the other
-    /// operations of this handle continue to work. Pausing a paused queue does nothing.
+    /// The queue stays paused even if the broker restarts. Consumers stay open and keep the
+    /// messages that they have prefetched. Sends, browsing, expiry and the other operations of this
+    /// handle continue to work. Pausing a paused queue does nothing.
     ///
     /// # Errors
-    /// Fails for a temporary queue, a subscription or scheduled messages. Also fails if the queue was deleted, the
-    /// store is full or the broker stops.
+    /// Fails if this handle refers to a temporary queue, a subscription or scheduled messages. Also
+    /// fails if the queue was deleted, the store is full or the broker stops.
     pub async fn pause(&self) -> Result<(), QueueError> {
         self.set_paused(true).await
     }
@@ -251,6 +268,7 @@ impl QueueAdmin {
     ) -> Result<OperationCounts, QueueError> {
         let mut outcome = OperationCounts::default();
         let mut exhausted = self.limit == 0;
+
         while !exhausted {
             let (mut messages, mut bytes) = (Vec::new(), 0);
             while !exhausted && messages.len() < MAX_BATCH_MESSAGES && bytes < MAX_BATCH_BYTES {
@@ -266,6 +284,7 @@ impl QueueAdmin {
                     None => exhausted = true,
                 }
             }
+
             if let (AdminAction::Retry, Some(payer)) = (&action, &self.payer) {
                 let mut origins: LookupSet<_> =
                     messages.iter().filter_map(|(_, it)| it.original_destination()).collect();
@@ -276,12 +295,14 @@ impl QueueAdmin {
                         .await?;
                 }
             }
+
             if !messages.is_empty() {
                 let operation =
                     MessageOperation { source: self.source.clone(), action: action.clone(), messages };
                 outcome.add(&self.runtime.run_admin_request(AdminRequest::Apply(operation)).await?);
             }
         }
+
         outcome.unreadable += cursor.unreachable();
         Ok(outcome)
     }

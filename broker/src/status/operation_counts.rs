@@ -10,8 +10,8 @@ pub struct OperationCounts {
     pub matched: u64,
     /// Number of messages that were purged, moved or copied.
     pub done: u64,
-    /// Messages skipped because they were in flight, in an open transaction, awaiting dead-lettering or
-    /// already removed.
+    /// Messages that were skipped because they had been dispatched to a consumer, were part of an
+    /// open transaction, were waiting to be dead-lettered, or had already been removed.
     pub skipped: u64,
     /// Messages left in the queue because there was nowhere to send them. This happens if a dead letter has
     /// no original destination, if the target topic has no subscribers, or if the target is a deleted

@@ -2,8 +2,9 @@
 
 use easy_ext::ext;
 
-/// Message counters of a destination since broker startup. A topic's counters are summed over its
-/// subscriptions.
+/// The message counters of a destination since the broker started.
+///
+/// The counters of a topic are the sums over its subscriptions.
 ///
 /// The counters always balance: [`Self::total_in`] = [`Self::total_out`] + `pending`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -13,8 +14,8 @@ pub struct DestinationStats {
     pub recovered: u64,
     /// Messages sent to the destination.
     pub enqueued: u64,
-    /// Messages moved here from another destination, such as dead letters. Includes delivered scheduled
-    /// messages.
+    /// Messages moved to this destination from another destination, such as dead letters. A
+    /// scheduled message is also counted here when it is delivered.
     pub moved_in: u64,
     /// Messages acknowledged by consumers.
     pub acknowledged: u64,
@@ -31,7 +32,8 @@ pub struct DestinationStats {
     pub purged: u64,
     /// Messages moved to another destination by an operator.
     pub moved_out: u64,
-    /// Current number of messages, including those in flight or awaiting redelivery.
+    /// The number of messages that the destination holds now. This includes messages that are
+    /// dispatched to a consumer or are waiting for redelivery.
     pub pending: u64,
     /// Pending messages that are currently dispatched to a consumer.
     pub in_flight: u64,

@@ -5,9 +5,12 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
-/// The minimum and maximum number of workers of a listener. The container scales up while there is a backlog.
+/// The minimum and maximum number of workers of a listener.
 ///
-/// Parsed from a range such as `"2-8"`. A single number is the maximum, so `"5"` means `"1-5"`.
+/// The listener's container adds workers while there is a backlog.
+///
+/// A `Concurrency` is parsed from a range such as `"2-8"`. A single number is the maximum, so `"5"`
+/// means `"1-5"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Concurrency {
     lower: usize,
@@ -63,16 +66,19 @@ impl FromStr for Concurrency {
                 .filter(|_| digits)
                 .ok_or_else(|| ConcurrencyError::Malformed { text: text.into() })
         };
+
         let (lower, upper) = match text.split_once('-') {
             Some((lower, upper)) => (number(lower)?, number(upper)?),
             None => (1, number(text)?),
         };
+
         if lower == 0 || upper == 0 {
             return Err(ConcurrencyError::Zero { text: text.into() });
         }
         if lower > upper {
             return Err(ConcurrencyError::Reversed { text: text.into(), lower, upper });
         }
+
         Ok(Self { lower, upper })
     }
 }

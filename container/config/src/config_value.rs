@@ -6,8 +6,12 @@ use std::path::Path;
 
 use config::ValueKind;
 
-/// A value that the `set` methods accept: a string, a boolean, a number, a path, or a `Vec` of these. A duration or a size
-/// is a string with its unit, such as `"30s"`. The `Debug` output omits the value, because it may be secret.
+/// A configuration value that you pass to one of the `set` methods.
+///
+/// The value can be a string, a boolean, a number, a path, or a `Vec` of these types. Write a
+/// duration or a size as a string with its unit, such as `"30s"`.
+///
+/// The `Debug` output omits the value, because it may be secret.
 #[derive(Clone)]
 pub struct ConfigValue(pub(crate) ValueKind);
 
@@ -53,7 +57,7 @@ impl fmt::Debug for ConfigValue {
     }
 }
 
-/// Returns `value` as the text that a listener's definition stores, in which a list is a JSON array.
+/// Converts `value` to the text that a listener's definition stores. A list becomes a JSON array.
 #[must_use]
 pub fn setting_text(value: ConfigValue) -> String {
     match value.0 {

@@ -81,6 +81,7 @@ impl Destinations {
         if let Some(name) = name.strip_prefix("topic://") {
             return Ok(Some(Destination::topic(name)?));
         }
+
         let Some(table) = &self.table else { return Ok(None) };
         match self.by_name.get(name) {
             Some(destination) => Ok(Some(destination.clone())),

@@ -30,7 +30,7 @@ pub struct Document {
     directory: PathBuf,
     /// The main file, if the document was loaded from one. Only such a document can have profile files.
     path: Option<PathBuf>,
-    /// The default file, if it was looked for and does not exist.
+    /// The path of the default configuration file, if that file was looked for and does not exist.
     missing_file: Option<PathBuf>,
     environment: HashMap<String, String>,
     /// The values that extensions supply. Every other source takes precedence.
@@ -64,8 +64,10 @@ impl Document {
         Self::from_file_in(path, process_environment())
     }
 
-    /// Loads the process environment and the configuration file, if there is one. The file is named by
-    /// `CORRIERE_CONFIG`, and defaults to `config.toml` in the current directory.
+    /// Loads the process environment and, if it exists, the configuration file.
+    ///
+    /// The environment variable `CORRIERE_CONFIG` names the file. The default is `config.toml` in
+    /// the current directory.
     ///
     /// # Errors
     /// See [`Document::from_file`]. A missing file is an error only if `CORRIERE_CONFIG` names it.
@@ -123,9 +125,11 @@ impl Document {
         self
     }
 
-    /// Sets a key such as `templates.order_template.receive_timeout`, overriding the files and the
-    /// environment. Quote segments that contain special characters:
-    /// `templates."order.template".receive_timeout`. The key is validated when the application starts.
+    /// Sets a key, overriding the files and the environment.
+    ///
+    /// `key` is a dotted path such as `templates.order_template.receive_timeout`. Quote segments
+    /// that contain special characters: `templates."order.template".receive_timeout`. The key is
+    /// validated when the application starts.
     pub fn set(&mut self, key: impl Into<String>, value: impl Into<ConfigValue>) {
         self.overrides.push((key.into(), Value::new(Some(&origin::code()), value.into().0)));
     }
@@ -153,6 +157,7 @@ impl Document {
             }
             listing
         };
+
         let (_, listing, problems) = self.read_with(listeners, list);
         problems.into_result(listing)
     }
@@ -173,9 +178,11 @@ impl Document {
             named_policy::expand(&mut values);
             merge(&mut tree, &values);
         }
+
         if environment::profiles(&self.environment).is_some() && self.path.is_none() {
             problems.push(ConfigError::ProfileWithoutFile);
         }
+
         let mut overrides = Vec::new();
         for (key, value) in &self.overrides {
             match key_path::parse(key) {
@@ -183,15 +190,18 @@ impl Document {
                 None => problems.push(ConfigError::KeyPath { key: key.clone() }),
             }
         }
+
         // An environment variable may refer to a table that is defined only in code, so look up names in a
         // copy of the tree that already includes the values set in code.
         let mut named = tree.clone();
         put_all(&mut named, &overrides);
         environment::overlay(&mut tree, &named, &self.environment, listeners, &mut problems);
         put_all(&mut tree, &overrides);
+
         for listener in &self.listeners {
             listener.apply_to(&mut tree);
         }
+
         (tree, problems)
     }
 
@@ -201,6 +211,7 @@ impl Document {
         then: impl FnOnce(&ConfigReader<'_>, &Configuration) -> T,
     ) -> (Configuration, T, ConfigErrors) {
         let (mut tree, problems) = self.merge_sources(listeners);
+
         // Continue past unresolved placeholders, so that one pass reports all errors.
         let mut unresolved = placeholder::expand(&mut tree, &self.environment, &self.directory);
         if let Some(ValueKind::Table(beans)) = tree.get_mut("beans").map(|value| &mut value.kind) {
@@ -209,6 +220,7 @@ impl Document {
                 !matches!(path.as_slice(), [table, name, ..] if table == "beans" && self.omitted_beans.contains(name))
             });
         }
+
         let keys = unresolved.iter().map(|(path, _)| path.clone()).collect();
         let reader = ConfigReader::new(&tree, &self.files, &self.environment, keys, problems);
         for (path, error) in unresolved {
@@ -223,6 +235,7 @@ impl Document {
                 reason: error.reason,
             });
         }
+
         reader.check_keys();
         let configuration = Configuration::read(&reader.root());
         let output = then(&reader, &configuration);
@@ -252,12 +265,13 @@ where
         self
     }
 
-    /// Sets the key at `path`, unless a file, the environment or [`Document::set`] does.
+    /// Sets a default for the key at `path`. A value from a file, the environment or
+    /// [`Document::set`] takes precedence.
     fn set_default(&mut self, path: &[&str], value: &str) {
         key_path::put(&mut self.defaults, path, Value::new(Some(&origin::code()), value));
     }
 
-    /// Returns a warning for each environment variable that resembles a setting, but is none.
+    /// Returns a warning for each environment variable that looks like a setting but is ignored.
     fn ignored_variables(&self, listeners: &[&str]) -> Vec<String> {
         environment::ignored_variables(&self.merge_sources(listeners).0, &self.environment, listeners)
     }
@@ -341,9 +355,11 @@ impl fmt::Debug for Document {
             collect_keys(&file.tree, &mut Vec::new(), &mut keys);
         }
         keys.dedup();
+
         let mut variables: Vec<_> = self.environment.keys().collect();
         variables.sort_unstable();
         let set: Vec<_> = self.overrides.iter().map(|(key, _)| key).collect();
+
         f.debug_struct("Document")
             .field("files", &self.files.iter().map(|file| &file.named.name).collect::<Vec<_>>())
             .field("keys", &keys)

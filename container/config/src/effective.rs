@@ -45,18 +45,21 @@ impl EffectiveConfig {
             else {
                 continue;
             };
+
             let lister = Lister { reader, preset, is_open: table.shape == Shape::Open };
             if table.shape == Shape::Single {
                 let path = vec![table.name];
                 tables.push(lister.table(&path, table.keys, values));
                 continue;
             }
+
             for (name, value) in values {
                 if let ValueKind::Table(values) = &value.kind {
                     tables.push(lister.table(&[table.name, name], table.keys, values));
                 }
             }
         }
+
         Self { files, tables }
     }
 }
@@ -230,6 +233,7 @@ impl fmt::Display for EffectiveConfig {
         if !self.files.is_empty() {
             writeln!(f, "# Merged from {}, the environment and code.", self.files.join(", "))?;
         }
+
         for table in &self.tables {
             writeln!(f, "\n[{}]", table.name)?;
             let assignment = |line: &Line| format!("{} = {}", line.key, line.value);
@@ -239,6 +243,7 @@ impl fmt::Display for EffectiveConfig {
                 writeln!(f, "{:width$}  # {}", assignment(line), line.origin)?;
             }
         }
+
         Ok(())
     }
 }

@@ -14,8 +14,10 @@ use crate::schema::{KeyKind, KeySchema};
 use crate::table::Table;
 use crate::{AckMode, Concurrency, ConfigError, Named, Preset, Setting, value};
 
-/// The type of a key: a single value, a nested [`trait@Table`], or [`Named`] tables. `Option` makes a key optional,
-/// and [`Setting`] adds its location.
+/// A type that a configuration key can have.
+///
+/// A key holds a single value, a nested [`trait@Table`], or [`Named`] tables. Wrap the type in
+/// `Option` to make the key optional, or in [`Setting`] to record where the key was set.
 pub trait Field: Sized {
     const KIND: KeyKind;
     const IS_OPTIONAL: bool = false;
@@ -133,7 +135,8 @@ choice!(AckMode {
     "manual" => Manual,
 });
 
-// A pattern with a key of its own is for topics. Other tables have the keys `queue` and `topic`.
+// A key of type `DestinationPattern` always matches topics. A table that can match queues too has
+// the separate keys `queue` and `topic` instead.
 scalar!(
     DestinationPattern,
     KeyKind::Text("a topic name, optionally with `*` or `>` wildcard segments"),

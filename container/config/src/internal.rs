@@ -1,5 +1,7 @@
-//! The methods of exported types that only Corriere's own crates call. The facade does not export these traits, so an
-//! application cannot name them, and they are exempt from semver.
+//! Extension traits with the methods that only Corriere's own crates call on exported types.
+//!
+//! The `corriere` crate does not export these traits, so an application cannot name them. They are
+//! exempt from semver.
 
 pub use crate::destinations::DestinationsInternals;
 pub use crate::diagnostics::error::ConfigErrorInternals;

@@ -11,6 +11,7 @@ pub(super) fn parse(text: &str) -> Option<Vec<String>> {
 pub(super) fn parse_prefix(text: &str) -> Option<(Vec<String>, &str)> {
     let mut path = Vec::new();
     let mut rest = text.trim_start();
+
     loop {
         let (segment, after) = match rest.chars().next()? {
             quote @ ('"' | '\'') => rest[1..].split_once(quote)?,
@@ -27,6 +28,7 @@ pub(super) fn parse_prefix(text: &str) -> Option<(Vec<String>, &str)> {
             }
         };
         path.push(segment.to_owned());
+
         rest = after.trim_start();
         match rest.strip_prefix('.') {
             Some(next) => rest = next.trim_start(),
@@ -41,6 +43,7 @@ pub(super) fn format<S: AsRef<str>>(path: &[S]) -> String {
         !name.is_empty()
             && name.chars().all(|character| character.is_ascii_alphanumeric() || "_-".contains(character))
     };
+
     path.iter()
         .map(|name| match name.as_ref() {
             name if plain(name) => name.to_owned(),
@@ -58,6 +61,7 @@ pub(super) fn put(table: &mut Map<String, Value>, path: &[&str], value: Value) {
         table.insert((*first).to_owned(), value);
         return;
     }
+
     let origin = value.origin().map(str::to_owned);
     let inner = table
         .entry((*first).to_owned())
@@ -65,6 +69,7 @@ pub(super) fn put(table: &mut Map<String, Value>, path: &[&str], value: Value) {
     if !matches!(inner.kind, ValueKind::Table(_)) {
         *inner = Value::new(origin.as_ref(), Map::<String, Value>::new());
     }
+
     if let ValueKind::Table(inner) = &mut inner.kind {
         put(inner, rest, value);
     }

@@ -32,7 +32,9 @@ mod source;
 mod tables;
 mod unsupported;
 
-// What `#[derive(Table)]` needs, also in other crates. Its code names this crate.
+// The code that `#[derive(Table)]` generates uses the following modules, in this crate and in
+// others. That code refers to them through `corriere_config`, so the name must resolve inside this
+// crate too.
 extern crate self as corriere_config;
 #[doc(hidden)]
 pub mod field;
@@ -72,5 +74,5 @@ pub use value::{boolean, parse_duration};
 /// The name of the default template, which is created if the application defines none.
 pub const DEFAULT_TEMPLATE: &str = "jms_template";
 
-/// The name of the container that a listener uses unless it names another.
+/// The name of the container that a listener uses unless it sets the `container` key.
 pub const DEFAULT_CONTAINER: &str = "default";

@@ -1,6 +1,7 @@
 //! Replaces `redelivery = "patient"` with the table that it stands for.
 //!
-//! Each source is expanded before it is merged, so the keys take part in precedence and inheritance like any others.
+//! The name is replaced in each source before the sources are merged. The resulting keys therefore
+//! follow the usual rules of precedence and inheritance.
 
 use config::{Map, Value, ValueKind};
 
@@ -8,7 +9,8 @@ use config::{Map, Value, ValueKind};
 pub(crate) const KEY: &str = "redelivery";
 pub(crate) const PATIENT: &str = "patient";
 
-/// The delays double from 10 s to an hour, and add up to about a day.
+/// The keys of the `"patient"` policy. Its delays double from 10 s to an hour, and add up to about
+/// a day.
 pub(crate) const PATIENT_KEYS: [(&str, &str); 6] = [
     ("maximum_redeliveries", "32"),
     ("initial_delay", "10s"),

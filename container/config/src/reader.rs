@@ -65,6 +65,7 @@ impl<'a> ConfigReader<'a> {
     fn location_of(&self, path: &[&str], is_key: bool) -> Location {
         let key = key_path::format(path);
         let value = self.value(path);
+
         // For a missing key, point at the nearest enclosing table.
         let nearest = value.or_else(|| (1..path.len()).rev().find_map(|length| self.value(&path[..length])));
         let location = match nearest.map(|value| origin::of(value).base) {
@@ -72,7 +73,8 @@ impl<'a> ConfigReader<'a> {
             Some(Base::Definition(location)) => Location::in_attribute(key, location),
             Some(Base::Variable(name)) => {
                 let raw = self.environment.get(name).map(String::as_str).unwrap_or_default();
-                // A table has the origin of the variable that created it, which may hold a password in that table.
+                // A table records the variable that created it as its origin. That variable may set
+                // a password inside the table, so check the variable's name as well as the value.
                 let is_secret = secret::is_secret_name(name)
                     || value.is_some_and(|value| secret::redaction(path, value).is_some());
                 let (source, range) = SourceText::variable(name, raw, is_secret);
@@ -83,6 +85,7 @@ impl<'a> ConfigReader<'a> {
             Some(Base::File(number)) => self.location_in(self.files.get(number), path, key, is_key),
             None => self.location_in(self.files.first(), path, key, is_key),
         };
+
         let Some(value) = value else { return location };
         location.with_redaction(secret::redaction(path, value))
     }
@@ -110,6 +113,7 @@ impl<'a> ConfigReader<'a> {
                 format!("substituted from {}", self.location_of(&path, false))
             }
         };
+
         origin::of(value).substitutions.iter().map(note).collect()
     }
 
@@ -146,6 +150,7 @@ impl<'a> ConfigReader<'a> {
         if let ValueKind::Table(table) = &value.kind {
             return Some(table);
         }
+
         self.report(ConfigError::Value {
             location: self.location(path),
             found: describe(path, value),
@@ -166,6 +171,7 @@ impl<'a> ConfigReader<'a> {
                 continue;
             };
             let ValueKind::Table(values) = &value.kind else { continue };
+
             match table.shape {
                 Shape::Single => self.check_table(&[table.name], values, table.keys),
                 Shape::Named => {
@@ -184,6 +190,7 @@ impl<'a> ConfigReader<'a> {
         for (name, value) in values {
             let mut path = path.to_vec();
             path.push(name);
+
             match keys.iter().find(|key| key.name == name).map(|key| &key.kind) {
                 None => self.report_unknown(&path, &keys.iter().map(|key| key.name).collect::<Vec<_>>()),
                 Some(KeyKind::Tables(keys)) => {
@@ -214,6 +221,7 @@ impl<'a> ConfigReader<'a> {
             let reason = format!("this key is not supported; {advice}");
             return self.report(ConfigError::Invalid { location: self.key_location(path), reason });
         }
+
         let name = path.last().copied().unwrap_or_default();
         let nearest = nearest(name, known.iter().copied());
         // Under `[destinations]`, a misplaced line such as `broker.data_directory = "data"` looks like the definition of a
@@ -223,6 +231,7 @@ impl<'a> ConfigReader<'a> {
             reason.extend(nearest.map(|nearest| format!("; or did you mean `{nearest}`?")));
             return self.report(ConfigError::Invalid { location: self.key_location(path), reason });
         }
+
         self.report(ConfigError::UnknownKey {
             location: self.key_location(path),
             known: known.iter().map(ToString::to_string).collect(),
@@ -260,12 +269,12 @@ impl<'a> TableReader<'a> {
         self.path.last().copied().unwrap_or_default().to_owned()
     }
 
-    /// Returns the value that this table itself has for `key`.
+    /// Returns the value that this table sets for `key`, ignoring inherited values.
     pub fn get(&self, key: &str) -> Option<&'a Value> {
         self.values?.get(key)
     }
 
-    /// Iterates over the keys and values that this table itself has.
+    /// Iterates over the keys and values that this table sets, ignoring inherited values.
     pub fn entries(&self) -> impl Iterator<Item = (&'a String, &'a Value)> {
         self.values.into_iter().flatten()
     }
@@ -282,8 +291,9 @@ impl<'a> TableReader<'a> {
         [self.path.as_slice(), &[key]].concat()
     }
 
-    /// Parses the value of `key`, and reports it if it is invalid or missing. Falls back to the default, even
-    /// after an error, so that validation can continue.
+    /// Parses the value of `key`, and reports an error if the value is invalid or missing.
+    ///
+    /// Falls back to the default even after an error, so that validation can continue.
     pub fn value<T>(&self, key: &KeySchema, parse: impl Fn(&Value) -> Option<T>) -> Option<T> {
         let owner = self.owner(key.name);
         match owner.get(key.name) {
@@ -296,6 +306,7 @@ impl<'a> TableReader<'a> {
             None if key.is_required() => self.report_missing(key),
             None => {}
         }
+
         if key.is_optional {
             return None;
         }
@@ -305,12 +316,14 @@ impl<'a> TableReader<'a> {
     /// Reports that the value of `key` is invalid, with a suggestion if it looks like a misspelling.
     pub fn reject(&self, key: &KeySchema) {
         let Some(value) = self.get(key.name) else { return };
+
         let mut expected = key.expected();
         if let (KeyKind::OneOf(words), Some(found)) = (key.kind, value::string(value))
             && let Some(nearest) = nearest(&found, words.iter().copied())
         {
             expected.push_str(&format!("; did you mean \"{nearest}\"?"));
         }
+
         let found = describe(&self.path_to(key.name), value);
         self.report(ConfigError::Value { location: self.location(key.name), found, expected });
     }
@@ -384,6 +397,7 @@ fn describe(path: &[&str], value: &Value) -> String {
     if !is_empty && let Some(hidden) = secret::redaction(path, value) {
         return hidden;
     }
+
     match &value.kind {
         ValueKind::Nil => "empty".to_owned(),
         ValueKind::String(text) => format!("\"{}\"", printable(&secret::mask_passwords(text))),

@@ -54,7 +54,7 @@ pub fn defaults<T: Table>() -> T {
 }
 
 impl<'a> TableReader<'a> {
-    /// Reads the named tables under `key`, leaving out those that cannot be used.
+    /// Reads the named tables under `key`. A table that cannot be used is left out.
     pub fn named<T: Table>(&self, key: &'a str) -> Named<T> {
         self.tables(key).iter().filter_map(|table| Some((table.name(), T::read(table)?))).collect()
     }
@@ -105,7 +105,8 @@ impl<T> FromIterator<(String, T)> for Named<T> {
     }
 }
 
-/// The keys that a table sets itself, as opposed to those that it inherits or that have their default.
+/// The keys that a table sets explicitly. Inherited keys and keys that are left at their default
+/// are not included.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExplicitKeys(Named<Location>);
 

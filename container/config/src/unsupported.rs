@@ -1,11 +1,16 @@
-//! What to do about an unknown key: a setting of Spring or ActiveMQ that Corriere does not need, or a table that this build
-//! lacks.
+//! Advice for the error message about an unknown key.
+//!
+//! The key may be a Spring or ActiveMQ setting that Corriere does not need. It may also be a table
+//! whose Cargo feature is disabled in this build.
 
 use corriere_core::cargo_feature;
 
 use crate::schema::{self, Shape};
 
-/// Returns what to use instead of the unknown key at a path of an external table. Register it with `inventory::submit!`.
+/// A function that gives advice about the unknown keys of an external table.
+///
+/// The function takes the path of an unknown key, and returns what to use instead. Register a
+/// `KeyAdvice` with `inventory::submit!`.
 #[derive(Debug)]
 pub struct KeyAdvice(pub fn(&[&str]) -> Option<&'static str>);
 
@@ -31,7 +36,8 @@ pub fn misplaced_table(name: &str) -> Option<String> {
     ))
 }
 
-/// Returns the advice for the unknown key at `path`, if it is the name of such a setting.
+/// Returns advice for the unknown key at `path`, if the key is a Spring or ActiveMQ setting that
+/// Corriere does not need.
 pub(crate) fn advice(path: &[&str]) -> Option<&'static str> {
     Some(match path {
         ["listeners" | "listener_containers", _, key] => match *key {
@@ -60,7 +66,8 @@ mod tests {
     use crate::Document;
     use crate::internal::DocumentInternals;
 
-    /// The broker's host is not linked into this test.
+    /// The `[broker]` table is unknown here, because the crate that declares it is not linked into
+    /// this test.
     #[test]
     fn error_for_a_table_whose_crate_is_missing_has_the_line_for_the_manifest() {
         for document in [

@@ -79,6 +79,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     if rest.is_empty() {
         return None;
     }
+
     while !rest.is_empty() {
         let (amount, unit, after) = amount_and_unit(rest)?;
         let unit = match unit {
@@ -92,6 +93,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
         total = total.checked_add(unit.checked_mul(u32::try_from(amount).ok()?)?)?;
         rest = after.trim_start();
     }
+
     Some(total)
 }
 
@@ -100,6 +102,7 @@ fn parse_size(text: &str) -> Option<u64> {
     if let Ok(bytes) = text.parse() {
         return Some(bytes);
     }
+
     let (amount, unit, after) = amount_and_unit(text)?;
     let unit: u64 = match unit {
         "B" => 1,
@@ -112,6 +115,7 @@ fn parse_size(text: &str) -> Option<u64> {
         "GiB" | "gb" => 1 << 30,
         _ => return None,
     };
+
     after.is_empty().then_some(amount)?.checked_mul(unit)
 }
 

@@ -126,8 +126,9 @@ pub struct PreparedTransaction {
     pub acknowledged: Vec<StoredId>,
 }
 
-/// Counts of a queue's persistent messages since the store was created. The counts are persisted atomically
-/// with the messages, so they stay accurate across crashes.
+/// Counts of a queue's persistent messages since the store was created.
+///
+/// The counts are persisted atomically with the messages, so they stay accurate across crashes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LifetimeStats {

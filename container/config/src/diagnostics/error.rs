@@ -17,7 +17,10 @@ use crate::internal::LocationInternals;
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// There is no `config.toml`. This error is reported only beside an error about something that the file could define.
+    /// There is no `config.toml`.
+    ///
+    /// This error never appears alone. It is reported only together with an error about something
+    /// that the file could have defined.
     #[error(
         "there is no configuration file `{}`; if you have one, start the program in its directory or set `CORRIERE_CONFIG`",
         path.display()
@@ -147,7 +150,8 @@ pub enum ConfigError {
         /// A description of the valid values.
         expected: String,
     },
-    /// A setting cannot be used, for example because it conflicts with another or needs a Cargo feature.
+    /// A setting cannot be used, for example because it conflicts with another setting or needs a
+    /// Cargo feature.
     #[error("{location}: {reason}{}", location.excerpt())]
     #[non_exhaustive]
     Invalid {
@@ -435,11 +439,13 @@ impl ConfigError {
             }
             _ => return false,
         };
+
         invalid_key
             .is_none_or(|invalid_key| tables.iter().any(|table| invalid_key.split('.').next() == Some(table)))
     }
 
-    /// Returns the individual errors.
+    /// Returns the individual errors of [`ConfigError::Multiple`]. For any other variant, the slice
+    /// contains only this error.
     #[must_use]
     pub fn errors(&self) -> &[ConfigError] {
         match self {

@@ -19,7 +19,8 @@ const GUTTER_COLUMN: usize = 6;
 pub(crate) struct SourceText {
     text: String,
     has_lines: bool,
-    /// The offset of each newline. Every setting has a location, so finding a line must not scan the text.
+    /// The offset of each newline. A line number is computed for every setting, so scanning the
+    /// text each time would be too slow.
     newlines: Vec<usize>,
     /// The byte range of each secret in the text, sorted by start offset.
     masked: Vec<Range<usize>>,
@@ -47,6 +48,7 @@ impl SourceText {
                 }
             }
         }
+
         // Sort the ranges so that the range of a whole list comes before the ranges of its items.
         masked.sort_unstable_by_key(|range| (range.start, Reverse(range.end)));
         Self::new(text.to_owned(), true, masked)
@@ -59,6 +61,7 @@ impl SourceText {
         // The delimiter of a multi-line string that began on an earlier line.
         let mut open: Option<&str> = None;
         let mut start = 0;
+
         for line in text.split_inclusive('\n') {
             let end = start + line.trim_end().len();
             let mut at = start;
@@ -73,13 +76,16 @@ impl SourceText {
                 open = (closing.is_none() && quotes.len() == 3).then_some(quotes);
                 at = closing.map_or(end, |closing| closing + quotes.len());
             }
+
             if let Some(value) = find_secret(line)
                 && start + value < end
             {
                 masked.push(start + value..end);
             }
+
             start += line.len();
         }
+
         masked.sort_unstable_by_key(|range| (range.start, Reverse(range.end)));
         Self::new(text.to_owned(), true, masked)
     }
@@ -108,17 +114,20 @@ impl SourceText {
         let line_end =
             self.text[line_start..].find(['\n', '\r']).map_or(self.text.len(), |end| line_start + end);
         let end = range.end.clamp(start, line_end.max(start));
+
         // A range that starts inside a secret underlines the whole mask.
         let secret = self.masked.iter().find(|secret| secret.contains(&start));
         let from = secret.map_or(start, |secret| secret.start).clamp(line_start, line_end);
         let column = |offset: usize| self.mask(line_start..offset.min(line_end)).len();
+
         let snippet = Snippet::source(self.mask(line_start..line_end))
             .line_start(self.line_and_column(start).0)
             .line_numbering(self.has_lines)
             .annotation(AnnotationKind::Primary.span(column(from)..column(end)));
         let rendered = Renderer::plain().render(&[Group::with_level(Level::ERROR).element(snippet)]);
 
-        // The error message is the title, so the padding below a title is left out.
+        // The renderer starts with padding that belongs below a title. Skip the padding, because
+        // our own error message serves as the title.
         let indent = GUTTER_COLUMN.saturating_sub(rendered.find('|').unwrap_or_default());
         let lines = rendered.lines().skip_while(|line| line.trim() == "|");
         lines.map(|line| format!("\n{:indent$}{line}", "")).collect()
@@ -138,6 +147,7 @@ impl SourceText {
                 at = end;
             }
         }
+
         text + &self.text[at..part.end]
     }
 }
@@ -158,12 +168,14 @@ fn find_secret(line: &str) -> Option<usize> {
         let key = begin.map_or(key, |begin| {
             key[begin..].trim_start_matches(|character: char| !character.is_alphanumeric())
         });
+
         let value = equals + 1;
         if secret::is_secret_name(key) {
             return Some(value + (line[value..].len() - line[value..].trim_start().len()));
         }
         from = value;
     }
+
     None
 }
 
@@ -172,6 +184,7 @@ pub(crate) fn printable(text: &str) -> Cow<'_, str> {
     if !text.contains(char::is_control) {
         return text.into();
     }
+
     let mut printable = String::with_capacity(text.len());
     for character in text.chars() {
         if character.is_control() {
@@ -180,6 +193,7 @@ pub(crate) fn printable(text: &str) -> Cow<'_, str> {
             printable.push(character);
         }
     }
+
     printable.into()
 }
 
@@ -207,6 +221,7 @@ impl SourceSpan {
             let after = content[at + text.len()..].chars().next().filter(|_| text.ends_with(is_part_of_word));
             !before.is_some_and(is_part_of_word) && !after.is_some_and(is_part_of_word)
         });
+
         // Use the last match, because a URL's host may have the same name as one of its options.
         match found.last().filter(|_| !text.is_empty()) {
             Some(at) => {

@@ -80,6 +80,7 @@ pub(crate) fn with_substitutions(before: Option<&str>, substitutions: &[Substitu
         origin.push(kind);
         origin.push_str(name);
     }
+
     origin
 }
 
@@ -92,6 +93,7 @@ pub(crate) fn of(value: &Value) -> ValueOrigin<'_> {
         (_, Some(number)) => number.parse().map_or(Base::Code, Base::File),
         _ => base.strip_prefix(DEFINITION).map_or(Base::Code, Base::Definition),
     };
+
     let substitutions = parts
         .filter_map(|part| {
             let mut name = part.chars();
@@ -104,6 +106,7 @@ pub(crate) fn of(value: &Value) -> ValueOrigin<'_> {
             }
         })
         .collect();
+
     ValueOrigin { base, substitutions }
 }
 

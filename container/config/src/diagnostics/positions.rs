@@ -33,6 +33,7 @@ impl Positions {
             message: error.message().to_owned(),
         };
         let syntax_errors = errors.into_iter().map(convert).collect();
+
         let mut collector = Collector { positions: HashMap::new(), syntax_errors };
         collector.table(table.get_ref(), &mut Vec::new());
         let Collector { positions, syntax_errors } = collector;
@@ -79,6 +80,7 @@ impl Collector {
     fn value(&mut self, key: &Range<usize>, value: &Spanned<DeValue<'_>>, path: &mut Vec<String>) {
         let is_table = matches!(value.get_ref(), DeValue::Table(_));
         self.positions.insert(path.clone(), Position { key: key.clone(), value: value.span(), is_table });
+
         match value.get_ref() {
             DeValue::Table(inner) => self.table(inner, path),
             DeValue::Array(items) => {

@@ -31,10 +31,13 @@ pub(crate) fn is_secret_name(name: &str) -> bool {
     if WORDS.iter().any(|word| lower.contains(word)) {
         return true;
     }
-    // This policy setting holds the name of a message property.
+
+    // Despite its name, the policy setting `last_value_key` is not secret. It holds the name of a
+    // message property.
     if lower.ends_with("last_value_key") {
         return false;
     }
+
     let words = words(name);
     words.iter().map(String::as_str).any(|word| {
         // `key` alone is too generic: it could be a map key or a message key.
@@ -45,15 +48,17 @@ pub(crate) fn is_secret_name(name: &str) -> bool {
 
 fn is_misspelling(word: &str, known: &str) -> bool {
     let max_typos = if known.len() > 6 { 2 } else { 1 };
-    // Every key is checked, and the edit distance is slow to compute, so two cheap tests come first. They rely on a typo
-    // adding or losing at most one letter.
+    // Every key is checked, and the edit distance is slow to compute, so two cheap tests come
+    // first. Both tests rely on the fact that one typo adds or removes at most one letter.
     word.chars().count().abs_diff(known.len()) <= max_typos
         && known.bytes().filter(|letter| !word.as_bytes().contains(letter)).count() <= max_typos
         && strsim::osa_distance(word, known) <= max_typos
 }
 
-/// Returns whether a string at `path` may be a secret in the wrong place. That is the case if the schema has no such
-/// key, or if it expects a table there that holds a secret, as in `users.ada = "…"`.
+/// Returns whether a string at `path` may be a secret that was written in the wrong place.
+///
+/// This is the case if the schema has no key at `path`. It is also the case if the schema expects a
+/// table with a secret at `path`, as when someone writes `users.ada = "…"`.
 pub(crate) fn may_be_misplaced(path: &[impl AsRef<str>]) -> bool {
     let mut names = path.iter().map(AsRef::as_ref);
     let Some(table) = names.next().and_then(schema::table) else { return true };
@@ -63,6 +68,7 @@ pub(crate) fn may_be_misplaced(path: &[impl AsRef<str>]) -> bool {
         Shape::Named => _ = names.next(),
         Shape::Open => return false,
     }
+
     while let Some(name) = names.next() {
         match keys.iter().find(|key| key.name == name).map(|key| key.kind) {
             None => return true,
@@ -74,6 +80,7 @@ pub(crate) fn may_be_misplaced(path: &[impl AsRef<str>]) -> bool {
             Some(_) => return false,
         }
     }
+
     keys.iter().any(|key| key.name == "password")
 }
 
@@ -92,6 +99,7 @@ fn words(name: &str) -> Vec<String> {
         }
         was_lower = character.is_lowercase() || character.is_numeric();
     }
+
     words.retain(|word| !word.is_empty());
     words
 }
@@ -102,6 +110,7 @@ pub(crate) fn redaction(path: &[&str], value: &Value) -> Option<String> {
     if matches!(value.kind, ValueKind::Table(_)) {
         return None;
     }
+
     let sources = external(value);
     let origin = origin::of(value);
     let is_variable_secret = |name: &str| is_bean_setting(path) || is_secret_name(name);
@@ -117,6 +126,7 @@ pub(crate) fn redaction(path: &[&str], value: &Value) -> Option<String> {
             Base::Code | Base::Definition(_) | Base::File(_) => false,
         }
         || has_secret_item(path, value);
+
     is_secret.then(|| describe_sources(value, &sources).unwrap_or_else(|| format!("`{MASK}` (secret)")))
 }
 
@@ -154,6 +164,7 @@ pub fn mask_passwords(text: &str) -> Cow<'_, str> {
     if passwords.is_empty() {
         return text.into();
     }
+
     let mut masked = String::with_capacity(text.len());
     let mut at = 0;
     for password in passwords {
@@ -172,6 +183,7 @@ pub(crate) fn passwords(text: &str) -> Vec<Range<usize>> {
     if authorities.is_empty() {
         authorities.extend(text.find(':').map(|at| at + 1));
     }
+
     for (number, start) in authorities.iter().enumerate() {
         // A composite URL separates its addresses with commas.
         let until =
@@ -184,6 +196,7 @@ pub(crate) fn passwords(text: &str) -> Vec<Range<usize>> {
             found.push(start + colon + 1..start + end);
         }
     }
+
     for (equals, _) in text.match_indices('=') {
         let is_delimiter = |character: char| !(character.is_alphanumeric() || "_-.".contains(character));
         let name = text[..equals].rsplit(is_delimiter).next().unwrap_or_default();
@@ -195,6 +208,7 @@ pub(crate) fn passwords(text: &str) -> Vec<Range<usize>> {
             found.push(start..end);
         }
     }
+
     found.sort_unstable_by_key(|password| password.start);
     found
 }
@@ -241,6 +255,7 @@ fn collect<'a>(value: &'a Value, sources: &mut Vec<External<'a>>) {
         }
         return;
     }
+
     let origin = origin::of(value);
     if let Base::Variable(name) = origin.base {
         sources.push(External::Variable(name.into()));
@@ -252,6 +267,7 @@ fn collect<'a>(value: &'a Value, sources: &mut Vec<External<'a>>) {
             Substitution::Key(_) => {}
         }
     }
+
     if let ValueKind::Array(items) = &value.kind {
         for item in items {
             collect(item, sources);
@@ -265,6 +281,7 @@ fn describe_sources(value: &Value, sources: &[External<'_>]) -> Option<String> {
         External::File(path) => format!("file `{path}`"),
     };
     let is_whole = matches!(origin::of(value).base, Base::Variable(_));
+
     match sources {
         [] => None,
         [only] if is_whole => Some(format!("the value of {}", name(only))),

@@ -106,6 +106,7 @@ fn value_schema(key: &KeySchema) -> Map<String, Value> {
         }
         KeyKind::Table(_) => Value::Object(object_schema(&key.nested_keys())),
     };
+
     match value {
         Value::Object(object) => object,
         _ => Map::new(),

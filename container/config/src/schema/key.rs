@@ -193,7 +193,8 @@ pub enum KeyKind {
 }
 
 impl KeyKind {
-    /// Returns whether `value` is within the bounds of this kind. Only the field's type checks the other kinds.
+    /// Returns whether `value` is within the bounds of this kind. A kind without bounds admits
+    /// every value here, and leaves validation to the parser of the field's type.
     fn admits(self, value: &Value) -> bool {
         match self {
             Self::Integer { min, max } => value::integer(value).is_some_and(|it| (min..=max).contains(&it)),

@@ -16,8 +16,11 @@ use linkme::distributed_slice;
 #[distributed_slice]
 pub static TABLES: [TableSchema];
 
-/// A reference that keeps a schema in [`TABLES`]. The GNU linker for Windows discards the elements that nothing
-/// refers to (<https://github.com/dtolnay/linkme/issues/25>), but keeps the registrations of `inventory`.
+/// A reference that prevents the linker from removing a schema from [`TABLES`].
+///
+/// The GNU linker for Windows discards the elements of the slice that nothing refers to
+/// (<https://github.com/dtolnay/linkme/issues/25>). It keeps values that are registered with
+/// `inventory`, so the reference is registered that way.
 #[cfg(all(windows, target_env = "gnu"))]
 #[derive(Debug)]
 pub struct LinkerRoot {

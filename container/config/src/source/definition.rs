@@ -14,7 +14,8 @@ use crate::key_path;
 use crate::named_policy;
 use crate::schema::{self, KeyKind};
 
-/// Each configured key that also replaces another key of the definition, with that key.
+/// Pairs of keys that exclude each other. If the configuration sets the first key of a pair, the
+/// second key is ignored in the listener's definition.
 const REPLACEMENTS: [(&str, &str); 5] =
     [("queue", "topic"), ("topic", "queue"), ("cron", "every"), ("every", "cron"), ("every", "zone")];
 
@@ -34,7 +35,9 @@ impl ListenerDefaults {
     /// Merges these defaults into the configuration `tree` without overwriting existing values.
     pub(crate) fn apply_to(&self, tree: &mut Map<String, Value>) {
         let origin = origin::definition(self.location);
-        // Even a listener without settings needs a table, through which it inherits those of its container.
+
+        // Even a listener without settings needs a table, because it inherits its container's
+        // settings through that table.
         if !is_set(tree, &["listeners", self.id]) {
             key_path::put(
                 tree,
@@ -42,12 +45,14 @@ impl ListenerDefaults {
                 Value::new(Some(&origin), Map::<String, Value>::new()),
             );
         }
+
         let mut replaced = Vec::new();
         for (configured, other) in REPLACEMENTS {
             if is_set(tree, &["listeners", self.id, configured]) {
                 replaced.push(other);
             }
         }
+
         let mut settings: Vec<(String, &str)> = Vec::new();
         let mut from_policy = Vec::new();
         for (key, text) in &*self.settings {
@@ -58,13 +63,16 @@ impl ListenerDefaults {
                 settings.push(((*key).to_owned(), text));
             }
         }
-        // The definition's own keys come first, so that they override those of a named policy.
+
+        // The first value for a key wins. The definition's own keys therefore come first, so that
+        // they override the keys of a named policy.
         for (key, text) in settings.into_iter().chain(from_policy) {
             let key = key.as_str();
             let path: Vec<&str> = ["listeners", self.id].into_iter().chain(key.split('.')).collect();
             if is_set(tree, &path) || replaced.contains(&key) {
                 continue;
             }
+
             let kind = if is_list(key) { environment::list(&origin, text) } else { text.into() };
             key_path::put(tree, &path, Value::new(Some(&origin), kind));
         }

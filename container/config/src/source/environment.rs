@@ -43,6 +43,7 @@ pub(crate) fn profiles(environment: &HashMap<String, String>) -> Option<(&str, &
 pub(crate) fn is_check_requested(environment: &HashMap<String, String>) -> Result<bool, ConfigError> {
     let found = environment.iter().find(|(variable, _)| variable.eq_ignore_ascii_case(CHECK));
     let Some((variable, value)) = found else { return Ok(false) };
+
     match value.trim().to_lowercase().as_str() {
         "1" | "true" | "yes" | "on" => Ok(true),
         "" | "0" | "false" | "no" | "off" => Ok(false),
@@ -72,6 +73,7 @@ pub(crate) fn overlay(
 ) {
     let mut variables: Vec<_> = environment.iter().collect();
     variables.sort_unstable();
+
     let mut set: HashMap<Vec<String>, &str> = HashMap::new();
     for (variable, value) in variables {
         // Convert ASCII only, so that byte offsets match the original name.
@@ -85,6 +87,7 @@ pub(crate) fn overlay(
                         let variables = [other.to_owned(), variable.clone()];
                         problems.push(ConfigError::DuplicateVariable { key, variables });
                     }
+
                     let origin = origin::variable(variable);
                     let kind = if target.is_list { list(&origin, value) } else { value.clone().into() };
                     let path: Vec<&str> = target.path.iter().map(String::as_str).collect();
@@ -100,20 +103,26 @@ pub(crate) fn overlay(
     }
 }
 
-/// Returns a warning for each variable that begins with `CORRIERE_` and has no meaning. These are no errors, because other
-/// tools may use the prefix. `named` is as for [`overlay`].
+/// Returns a warning for each variable that begins with `CORRIERE_` but that Corriere does not
+/// read.
+///
+/// Such a variable is not an error, because other tools may use the same prefix. See [`overlay`]
+/// for the meaning of `named`.
 pub(crate) fn ignored_variables(
     named: &Map<String, Value>,
     environment: &HashMap<String, String>,
     listeners: &[&str],
 ) -> Vec<String> {
-    // The prefix is left out of the comparison, because it would make every name similar to the known ones.
+    // Compare the names without their prefix, because the common prefix would make every name look
+    // similar to the known names.
     let suffix = |name: &str| name.trim_start_matches("CORRIERE_").to_owned();
+
     let mut warnings = Vec::new();
     for (variable, value) in environment {
         if !is_ignored(variable) || is_service_link(variable, value) {
             continue;
         }
+
         let upper = variable.to_ascii_uppercase();
         let known = nearest(&suffix(&upper), [PROFILE, CHECK, CONFIG].map(suffix));
         let intended = known
@@ -125,11 +134,13 @@ pub(crate) fn ignored_variables(
         };
         warnings.push(format!("ignoring environment variable {variable}; {advice}"));
     }
+
     warnings.sort_unstable();
     warnings
 }
 
-/// Returns whether Kubernetes has set `variable`, as it does for each service whose name begins with `corriere`.
+/// Returns whether `variable` looks like a variable that Kubernetes generates for a service. Such
+/// variables have Corriere's prefix if the name of the service begins with `corriere`.
 fn is_service_link(variable: &str, value: &str) -> bool {
     let has_part = ["_SERVICE_HOST", "_SERVICE_PORT", "_PORT_"].iter().any(|part| variable.contains(part));
     has_part || (variable.ends_with("_PORT") && value.contains("://"))
@@ -165,6 +176,7 @@ fn known_variables(named: &Map<String, Value>, listeners: &[&str], all: &mut Vec
         if table.name == "listeners" {
             names.extend(listeners);
         }
+
         if table.shape == Shape::Single {
             collect_variables(&format!("{PREFIX}{}", table.name), table.keys, all);
         }
@@ -216,6 +228,7 @@ fn target(tree: &Map<String, Value>, parts: &[&str], listeners: &[&str]) -> Resu
     if let Some(reason) = unsupported::missing_feature(&[&first.to_ascii_lowercase()]) {
         return Err(Mismatch { at: 0, reason, nearest: None });
     }
+
     let tables = schema::table_names();
     let table = tables
         .iter()
@@ -234,6 +247,7 @@ fn target(tree: &Map<String, Value>, parts: &[&str], listeners: &[&str]) -> Resu
     if table.name == "listeners" {
         names.extend(listeners.iter().filter(|id| !names.contains(id)).copied().collect::<Vec<_>>());
     }
+
     // The auto-configured components exist without a table, so a variable can refer to them.
     match table.name {
         "connection_factories" if names.is_empty() => names.push("default"),
@@ -241,6 +255,7 @@ fn target(tree: &Map<String, Value>, parts: &[&str], listeners: &[&str]) -> Resu
         "listener_containers" if !names.contains(&DEFAULT_CONTAINER) => names.push(DEFAULT_CONTAINER),
         _ => {}
     }
+
     let Some((name, length)) = match_name(&names, rest) else {
         return Err(if rest.len() < 2 {
             let reason = format!("`{}` must be followed by a name and a key", table.name);
@@ -249,6 +264,7 @@ fn target(tree: &Map<String, Value>, parts: &[&str], listeners: &[&str]) -> Resu
             mismatch(&format!("`{}`", table.name), parts, 1, &names)
         });
     };
+
     let path = vec![table.name.to_owned(), name.to_owned()];
     if table.shape == Shape::Open {
         return Ok(user_defined_key(tree, path, &parts[1 + length..]));
@@ -280,6 +296,7 @@ fn key(
 ) -> Result<Target, Mismatch> {
     let names: Vec<_> = keys.iter().map(|key| key.name).collect();
     let scope = format!("key in `{}`", path.join("."));
+
     let Some(part) = parts.get(at) else {
         let reason = format!("`{}` is a table and must be followed by a key", path.join("."));
         return Err(Mismatch { at: at.saturating_sub(1), reason, nearest: None });
@@ -295,6 +312,7 @@ fn key(
             None => mismatch(&scope, parts, at, &names),
         });
     };
+
     path.push(key_schema.name.to_owned());
     match key_schema.kind {
         KeyKind::Table(keys) => key(tree, path, keys, parts, at + 1),
@@ -306,15 +324,18 @@ fn key(
                 path.push(name.to_owned());
                 return key(tree, path, keys, parts, at + 1 + length);
             }
+
             if rest.len() < 2 || rest[0].is_empty() {
                 let reason = format!("`{}` must be followed by a name and a key", path.join("."));
                 return Err(Mismatch { at, reason, nearest: None });
             }
+
             // The variable defines a new table, unless its name looks like a misspelling of an existing one.
             let misspelling = mismatch(&format!("`{}`", path.join(".")), parts, at + 1, &names);
             if misspelling.nearest.is_some() {
                 return Err(misspelling);
             }
+
             path.push(rest[0].to_lowercase());
             key(tree, path, keys, parts, at + 2)
         }
@@ -368,11 +389,13 @@ fn mismatch(scope: &str, parts: &[&str], at: usize, known: &[&str]) -> Mismatch 
     } else {
         format!("no {scope} named `{}`", part.to_lowercase())
     };
+
     let nearest = nearest(part, known.iter().copied()).map(|name| {
         let mut parts: Vec<_> = parts.iter().map(ToString::to_string).collect();
         parts[at] = name.to_uppercase();
         parts
     });
+
     Mismatch { at, reason, nearest }
 }
 

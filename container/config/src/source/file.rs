@@ -29,6 +29,7 @@ impl ConfigFile {
         // Strip the byte order mark that some editors write.
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         let named = |source| NamedSource { name: name.to_owned(), source: Arc::new(source) };
+
         let positions = match Positions::parse(text) {
             Ok(positions) => positions,
             Err(errors) => {
@@ -44,9 +45,11 @@ impl ConfigFile {
                         problems.push(ConfigError::Syntax { location, message: error.message });
                     }
                 }
+
                 return Err(problems.into_error());
             }
         };
+
         let named = named(SourceText::file(text, &positions));
         let tree = FileFormat::Toml.parse(Some(&origin::file(number)), text).map_err(|error| {
             ConfigError::Syntax { location: named.location(String::new(), None), message: error.to_string() }
@@ -60,6 +63,7 @@ impl ConfigFile {
             path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
             source,
         })?;
+
         let name = path.display().to_string();
         match std::str::from_utf8(&bytes) {
             Ok(text) => Self::from_text(number, &name, text),
@@ -85,6 +89,7 @@ pub(crate) fn read_all(
         Err(error) => problems.push(error),
     };
     read(0, path);
+
     let mut missing = Vec::new();
     if let Some((variable, value)) = environment::profiles(environment) {
         for (number, profile) in value.split(',').map(str::trim).filter(|name| !name.is_empty()).enumerate() {
@@ -94,11 +99,13 @@ pub(crate) fn read_all(
                 let origin = Origin::Environment { variable: variable.to_owned() };
                 Location::new(variable.to_owned(), origin).with_span(Some(part)).narrow_to(profile)
             };
+
             let profile = profile.to_owned();
             if !profile.chars().all(|character| character.is_alphanumeric() || "_-".contains(character)) {
                 missing.push(ConfigError::ProfileName { location: location(), profile });
                 continue;
             }
+
             let file = profile_path(path, &profile);
             if file.exists() {
                 read(number + 1, &file);
@@ -116,6 +123,7 @@ pub(crate) fn read_all(
             }
         }
     }
+
     missing.into_iter().for_each(|error| problems.push(error));
     problems.into_result(files)
 }
@@ -130,6 +138,7 @@ fn available_profiles(path: &Path) -> Vec<String> {
     let (stem, extension) = split_file_name(path);
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let Ok(entries) = std::fs::read_dir(directory) else { return Vec::new() };
+
     let mut profiles: Vec<String> = entries
         .filter_map(|entry| {
             let name = entry.ok()?.file_name().into_string().ok()?;
@@ -137,6 +146,7 @@ fn available_profiles(path: &Path) -> Vec<String> {
             (!rest.is_empty()).then(|| rest.to_owned())
         })
         .collect();
+
     profiles.sort();
     profiles
 }

@@ -44,6 +44,7 @@ pub(crate) fn expand(
 ) -> Vec<(Vec<String>, PlaceholderError)> {
     let original = tree.clone();
     let expander = Expander { tree: &original, environment, directory };
+
     let mut errors = Vec::new();
     for (key, value) in tree.iter_mut() {
         expander.walk(value, &mut vec![key.clone()], &mut errors);
@@ -52,6 +53,7 @@ pub(crate) fn expand(
             unset_empty_defaults(value, &original[key]);
         }
     }
+
     errors
 }
 
@@ -61,6 +63,7 @@ fn unset_empty_defaults(expanded: &mut Value, original: &Value) {
     else {
         return;
     };
+
     expanded.retain(|key, value| {
         unset_empty_defaults(value, &original[key]);
         !matches!(
@@ -155,6 +158,7 @@ impl Expander<'_> {
     ) -> Result<String, PlaceholderError> {
         let mut expanded = String::with_capacity(text.len());
         let mut rest = text;
+
         while let Some(start) = rest.find("${") {
             if let Some(before) = rest[..start].strip_suffix('$') {
                 expanded.push_str(before);
@@ -162,6 +166,7 @@ impl Expander<'_> {
                 rest = &rest[start + 2..];
                 continue;
             }
+
             expanded.push_str(&rest[..start]);
             let inside = &rest[start + 2..];
             let end = closing_brace(inside).ok_or_else(|| PlaceholderError {
@@ -169,6 +174,7 @@ impl Expander<'_> {
                 reason: "has no closing brace".to_owned(),
                 undefined: None,
             })?;
+
             substitutions.count += 1;
             substitutions.depth += 1;
             if substitutions.count > MAX_EXPANSIONS || substitutions.depth > MAX_DEPTH {
@@ -180,10 +186,12 @@ impl Expander<'_> {
                     undefined: None,
                 });
             }
+
             expanded.push_str(&self.placeholder(&inside[..end], stack, substitutions)?);
             substitutions.depth -= 1;
             rest = &inside[end + 1..];
         }
+
         expanded.push_str(rest);
         Ok(expanded)
     }
@@ -203,6 +211,7 @@ impl Expander<'_> {
             reason: error.reason,
             undefined: error.undefined,
         };
+
         match (self.lookup(name, stack, substitutions).map_err(to_error)?, default) {
             // As in a shell, the default also applies if the variable is empty.
             (Some(found), Some(default)) if found.is_empty() && name.starts_with("env:") => {
@@ -229,6 +238,7 @@ impl Expander<'_> {
             }
             return Ok(found);
         }
+
         if let Some(path) = name.strip_prefix("file:") {
             let found = self.file(path)?;
             if found.is_some() {
@@ -236,6 +246,7 @@ impl Expander<'_> {
             }
             return Ok(found);
         }
+
         self.key(name, stack, substitutions)
     }
 
@@ -250,11 +261,13 @@ impl Expander<'_> {
             return format!("has no default, and environment variable `{variable}` is not set{suggestion}")
                 .into();
         }
+
         if let Some(path) = name.strip_prefix("file:") {
             let path = self.directory.join(path);
             let path = std::path::absolute(&path).unwrap_or(path);
             return format!("has no default, and file `{}` does not exist", path.display()).into();
         }
+
         if self.environment.contains_key(name) {
             let reason = format!(
                 "has no default, and key `{name}` is not defined; did you mean the environment \
@@ -262,6 +275,7 @@ impl Expander<'_> {
             );
             return reason.into();
         }
+
         let mut known = Vec::new();
         collect_keys(self.tree, &mut Vec::new(), &mut known);
         let suggestion = did_you_mean(nearest(name, known.iter().map(String::as_str)));
@@ -278,17 +292,20 @@ impl Expander<'_> {
             let path = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
             format!("refers to unreadable file `{}`: {error}", path.display())
         };
+
         let mut text = match std::fs::read(&path) {
             Ok(bytes) => String::from_utf8(bytes).map_err(|_| unreadable(&"invalid UTF-8"))?,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(unreadable(&error)),
         };
+
         if text.ends_with('\n') {
             text.pop();
             if text.ends_with('\r') {
                 text.pop();
             }
         }
+
         Ok(Some(text))
     }
 
@@ -306,11 +323,13 @@ impl Expander<'_> {
             let through: Vec<_> = stack.iter().map(|key| format!("`{}`", key_path::format(key))).collect();
             return Err(format!("refers to itself through {}", through.join(" and ")).into());
         }
+
         substitutions.record(Substitution::Key(key_path::format(&path).into()));
         let variable = origin::variable_of(value);
         if let Some(variable) = variable {
             substitutions.record(Substitution::Variable(variable.to_owned().into()));
         }
+
         match &value.kind {
             ValueKind::Table(_) | ValueKind::Array(_) | ValueKind::Nil => {
                 Err("refers to a value that is not a string or number".to_owned().into())

@@ -28,9 +28,9 @@ pub struct BeanConfig {
     pub settings: UserKeys,
 }
 
-/// A message converter, registered as a bean under this name. The built-in types also accept
-/// `type_id_property`, `type_id_mappings`, `fallback_type_id` and `allowed_type_ids`, and `"composite"` accepts
-/// `converters`.
+/// A message converter, registered as a bean under this name. Besides `type`, the built-in
+/// converters accept the keys `type_id_property`, `type_id_mappings`, `fallback_type_id` and
+/// `allowed_type_ids`. The `"composite"` converter accepts the key `converters`.
 #[derive(Clone, Debug, Table)]
 #[table(name = "message_converters", shape = Open)]
 #[non_exhaustive]
@@ -38,9 +38,11 @@ pub struct MessageConverterConfig {
     /// Where the table is defined.
     #[key(computed = TableReader::table_location)]
     pub location: Location,
-    /// `"json"`, `"text"`, `"bytes"`, `"map"`, `"object"`, `"xml"`, `"soap"`, `"soap12"`, `"msgpack"`, `"composite"`,
-    /// `"schema_registry"`, or the type name of a `#[corriere::bean]` that implements `MessageConverter`. All other keys
-    /// are passed to that bean's constructor.
+    /// The type of the converter. Corriere provides `"json"`, `"text"`, `"bytes"`, `"map"`,
+    /// `"object"`, `"xml"`, `"soap"`, `"soap12"`, `"msgpack"`, `"composite"` and
+    /// `"schema_registry"`. You can also give the type name of a `#[corriere::bean]` that
+    /// implements `MessageConverter`. All other keys of the table are passed to that bean's
+    /// constructor.
     #[key(name = "type", expects = "the type name of a message converter, such as \"json\"")]
     #[key(equivalent = "`MessageConverter`")]
     pub converter_type: Setting<String>,
@@ -49,7 +51,9 @@ pub struct MessageConverterConfig {
     pub settings: UserKeys,
 }
 
-/// Every key of a bean's table except `type`. Paths are relative to that table. The `Debug` output omits the
+/// Every key of a bean's table except `type`.
+///
+/// The paths that the methods take are relative to the bean's table. The `Debug` output omits the
 /// values, because they may be secret.
 #[derive(Clone, Default)]
 pub struct UserKeys {
@@ -115,6 +119,7 @@ fn collect_locations<'a>(
             owned,
             KeyLocations { key: table.nested_key_location(path), value: table.nested_location(path) },
         );
+
         if let ValueKind::Table(inner) = &value.kind {
             collect_locations(table, inner, path, locations);
         }

@@ -1,7 +1,7 @@
-//! `[connection_factories.NAME]`
+//! The `[connection_factories.NAME]` tables.
 //!
-//! Settings in a table are added to its `url` as URL options. Specifying the same setting both as a key and
-//! in the URL is an error.
+//! The settings in a table are added to its `url` as URL options. Specifying the same setting both
+//! as a key and in the URL is an error.
 
 use std::borrow::Cow;
 use std::path::PathBuf;
@@ -39,30 +39,35 @@ pub struct ConnectionFactoryConfig {
     /// The password for authentication.
     #[key(non_empty, equivalent = "`spring.activemq.password`, `jms.password`")]
     pub password: Option<Setting<String>>,
-    /// A file with the password or an access token, instead of `password`. It is read again for each connection
-    /// attempt.
+    /// A file that contains the password or an access token. Use this key instead of `password`.
+    /// The file is read again for each connection attempt.
     pub password_file: Option<PathBuf>,
     /// The certificates for an `ssl://` URL.
     pub tls: ClientTlsConfig,
-    /// The JMS client id. The factory's listeners share one connection with this id, and its templates connect
-    /// without it.
+    /// The JMS client id, which identifies a connection to the broker. The listeners that use this
+    /// factory share one connection with this id. The templates that use this factory connect
+    /// without a client id.
     #[key(non_empty, equivalent = "`spring.jms.client-id`, `jms.clientID`")]
     pub client_id: Option<Setting<String>>,
-    /// Whether the application creates missing queues and topics on RabbitMQ, NATS and Kafka. Set it to `false` if
-    /// their owners do. Other brokers decide that themselves, and refuse `false`.
+    /// Whether the application creates missing queues and topics on RabbitMQ, NATS and Kafka. Set
+    /// this key to `false` if whoever owns the queues and topics creates them. Other brokers decide
+    /// for themselves whether to create a destination, so `false` is an error for them.
     #[key(default = true, equivalent = "`spring.rabbitmq.dynamic`, `jms.createDestinations`")]
     pub create_destinations: Option<bool>,
-    /// How long a send blocks on a full broker before it fails. Defaults to the broker's `send_timeout`.
+    /// How long a send waits if the broker is full. After this timeout, the send fails. Defaults to
+    /// the broker's `send_timeout`.
     #[key(positive, equivalent = "`spring.activemq.send-timeout`, `jms.sendTimeout`")]
     pub send_timeout: Option<Duration>,
     /// Limits on how many messages the broker dispatches to a consumer in advance.
     pub prefetch: PrefetchConfig,
-    /// Whether auto-acknowledge sessions send their acks in batches. If the process crashes, messages whose acks
-    /// were not yet sent are redelivered.
+    /// Whether sessions in auto-acknowledge mode send their acknowledgements in batches. If the
+    /// process crashes, the broker redelivers the messages whose acknowledgements had not been sent
+    /// yet.
     #[key(default = false, equivalent = "`jms.optimizeAcknowledge`")]
     pub optimize_acknowledge: Option<bool>,
-    /// Whether a send to a RabbitMQ exchange fails if no queue is bound for it. If unset, the message is dropped and
-    /// counted, with a warning.
+    /// Whether a send to a RabbitMQ exchange fails if the exchange cannot route the message to any
+    /// queue. If this key is unset, such a message is dropped. Corriere counts the dropped message
+    /// and logs a warning.
     #[key(equivalent = "`spring.rabbitmq.template.mandatory`")]
     pub mandatory: Option<bool>,
     /// The RabbitMQ exchanges to declare at startup.
@@ -71,7 +76,7 @@ pub struct ConnectionFactoryConfig {
     pub(crate) queues: Named<Declaration>,
 }
 
-/// `[connection_factories.NAME.tls]`
+/// The `[connection_factories.NAME.tls]` table.
 #[derive(Clone, Debug, Table)]
 #[non_exhaustive]
 pub struct ClientTlsConfig {
@@ -86,7 +91,7 @@ pub struct ClientTlsConfig {
     pub private_key: Option<PathBuf>,
 }
 
-/// `[connection_factories.NAME.prefetch]`
+/// The `[connection_factories.NAME.prefetch]` table.
 #[derive(Clone, Debug, Table)]
 #[non_exhaustive]
 pub struct PrefetchConfig {
@@ -106,8 +111,10 @@ pub struct PrefetchConfig {
     #[key(default = 500, min = 1, max = MAXIMUM_PREFETCH)]
     #[key(equivalent = "`jms.prefetchPolicy.queueBrowserPrefetch`")]
     pub browser: Option<u32>,
-    /// In sessions that acknowledge later, delivered but unacknowledged messages extend the prefetch window. If
-    /// `true`, the extension is limited to half the prefetch size. If `false`, it is unlimited.
+    /// Whether to limit how far a consumer's prefetch window can grow. In a session that
+    /// acknowledges messages some time after their delivery, the delivered but unacknowledged
+    /// messages extend the window. If `true`, this extension is limited to half the prefetch size.
+    /// If `false`, the extension is unlimited.
     #[key(default = true, activemq = false, equivalent = "`usePrefetchExtension` of a `policyEntry`")]
     pub bounded_extension: Option<bool>,
 }
@@ -120,12 +127,14 @@ impl ConnectionFactoryConfig {
         if key_options.is_empty() {
             return Cow::Borrowed(&self.url.value);
         }
+
         let mut url = self.url.value.clone();
         for KeyOption { option, value, .. } in key_options {
             let has_query = split_options(&url).0.len() < url.len();
             url.push(if has_query { '&' } else { '?' });
             url.push_str(&format!("{option}={}", utf8_percent_encode(&value, NON_ALPHANUMERIC)));
         }
+
         Cow::Owned(url)
     }
 
@@ -136,6 +145,7 @@ impl ConnectionFactoryConfig {
         let timeout = self.send_timeout.map(|timeout| timeout.as_millis().to_string());
         let file = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         let flag = |flag: Option<bool>| flag.map(|flag| flag.to_string());
+
         [
             ("user", "jms.userName", text(&self.user)),
             ("password", "jms.password", text(&self.password)),
@@ -169,6 +179,7 @@ impl ConnectionFactoryConfig {
     fn finish(self, table: &TableReader<'_>) -> Option<Self> {
         let (_, query) = split_options(&self.url.value);
         let in_url: Vec<_> = query.split('&').filter_map(|option| option.split('=').next()).collect();
+
         for KeyOption { key, option, .. } in self.key_options() {
             let all = option.ends_with("Prefetch").then_some(ALL_PREFETCH);
             let equivalents = [Some(option), all];
@@ -176,12 +187,14 @@ impl ConnectionFactoryConfig {
             else {
                 continue;
             };
+
             table.report(ConfigError::Value {
                 location: table.nested_location(&key.split('.').collect::<Vec<_>>()),
                 found: format!("also set by option `{option}` of {}", self.url.location),
                 expected: "only one of them".to_owned(),
             });
         }
+
         Some(self)
     }
 }

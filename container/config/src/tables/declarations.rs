@@ -1,4 +1,4 @@
-//! `[connection_factories.NAME.exchanges]` and `[connection_factories.NAME.queues]`
+//! The `[connection_factories.NAME.exchanges]` and `[connection_factories.NAME.queues]` tables.
 
 use config::{Value, ValueKind};
 use serde_json::{Map, json};
@@ -11,11 +11,13 @@ use crate::{Named, value};
 /// A durable exchange or queue on RabbitMQ.
 #[derive(Clone, Debug, Table)]
 pub(crate) struct Declaration {
-    /// RabbitMQ's name for the type. If unset, an exchange is `"topic"` and a queue is `"quorum"`.
+    /// The type of the exchange or queue, as RabbitMQ names it. Defaults to `"topic"` for an
+    /// exchange, and to `"quorum"` for a queue.
     #[key(name = "type", non_empty)]
     kind: Option<String>,
-    /// Where its messages come from, each as `"EXCHANGE/KEY"` with RabbitMQ's wildcards `*` and `#`. For a headers
-    /// exchange, write `"EXCHANGE?x-match=all&NAME=VALUE"`.
+    /// The bindings through which this exchange or queue receives messages. Write each binding as
+    /// `"EXCHANGE/KEY"`. The routing key can contain RabbitMQ's wildcards `*` and `#`. To bind to a
+    /// headers exchange, write `"EXCHANGE?x-match=all&NAME=VALUE"`.
     #[key(equivalent = "`BindingBuilder`")]
     bindings: Option<Vec<String>>,
     /// RabbitMQ's optional arguments, such as `x-dead-letter-exchange` or `alternate-exchange`.
@@ -30,6 +32,7 @@ scalar!(Arguments, KeyKind::Map, arguments);
 
 fn arguments(found: &Value) -> Option<Arguments> {
     let ValueKind::Table(table) = &found.kind else { return None };
+
     let mut arguments = Map::new();
     for (name, value) in table {
         let value = match &value.kind {
@@ -39,14 +42,17 @@ fn arguments(found: &Value) -> Option<Arguments> {
         };
         arguments.insert(name.clone(), value);
     }
+
     Some(Arguments(arguments))
 }
 
-/// Returns the value of the provider's URL option, or `None` if nothing is declared.
+/// Encodes the declarations as JSON for a URL option of the RabbitMQ provider. Returns `None` if
+/// nothing is declared.
 pub(super) fn to_json(declarations: &Named<Declaration>) -> Option<String> {
     if declarations.is_empty() {
         return None;
     }
+
     let list = declarations.iter().map(|(name, declaration)| {
         let Declaration { kind, bindings, arguments } = declaration.clone();
         let bindings = bindings.unwrap_or_default();

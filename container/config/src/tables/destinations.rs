@@ -1,4 +1,4 @@
-//! `[destinations]`
+//! The `[destinations]` table.
 
 use corriere_core::Destination;
 
@@ -12,11 +12,13 @@ use crate::{ConfigError, Destinations, Setting};
 #[derive(Table)]
 #[table(name = "destinations", shape = Named)]
 struct DestinationConfig {
-    /// The physical queue name, optionally followed by `?consumer.prefetchSize=N`.
+    /// The physical name of the queue, which is its name on the broker. You can append
+    /// `?consumer.prefetchSize=N` to set the prefetch.
     #[key(expects = "the physical name of a queue")]
     #[key(equivalent = "`DestinationResolver`, `new ActiveMQQueue(…)`")]
     queue: Option<Setting<String>>,
-    /// The physical topic name, which on RabbitMQ can be `EXCHANGE/KEY`. Set exactly one of `queue` and `topic`.
+    /// The physical name of the topic, which is its name on the broker. On RabbitMQ, the name can
+    /// have the form `EXCHANGE/KEY`. Set exactly one of `queue` and `topic`.
     #[key(expects = "the physical name of a topic")]
     #[key(equivalent = "`spring.jms.pub-sub-domain`, `new ActiveMQTopic(…)`")]
     topic: Option<Setting<String>>,
@@ -38,11 +40,13 @@ fn destination(table: &TableReader<'_>) -> Option<Destination> {
         none: "missing a physical name",
         expected: "{ queue = \"…\" } or { topic = \"…\" }",
     };
+
     let DestinationConfig { queue, topic } = DestinationConfig::read(table)?;
     let (result, location) = match QueueOrTopic::select(table, queue, topic, &messages)? {
         QueueOrTopic::Queue(queue) => (Destination::queue(&queue.value), queue.location),
         QueueOrTopic::Topic(topic) => (Destination::topic(&topic.value), topic.location),
     };
+
     result
         .map_err(|source| {
             let expected = || "the physical name of a queue or a topic".to_owned();

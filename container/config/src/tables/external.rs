@@ -4,12 +4,17 @@ use super::Configuration;
 use crate::EffectiveConfig;
 use crate::reader::TableReader;
 
-/// The hooks of a table that `#[derive(Table)]` declares in another crate. Register it with `inventory::submit!`.
+/// The functions that read and display a table that another crate declares with `#[derive(Table)]`.
+///
+/// Register an `ExternalTable` with `inventory::submit!`.
 #[derive(Debug)]
 pub struct ExternalTable {
-    /// Reads the table from the root, after the built-in tables, and stores it with [`Configuration::set_table`].
+    /// Reads the table from the root of the configuration, and stores it with
+    /// [`Configuration::set_table`]. This function is called after the built-in tables have been
+    /// read.
     pub read: fn(&mut Configuration, &TableReader<'_>),
-    /// Corrects the listed defaults that depend on other keys.
+    /// Corrects the defaults that the effective configuration shows, for keys whose default depends
+    /// on other keys.
     pub list: fn(&Configuration, &mut EffectiveConfig),
 }
 

@@ -1,5 +1,7 @@
-//! `[listener_containers.NAME]`. Each of its keys is also accepted in `[listeners.ID]` and, except for
-//! `reply.topic`, in `#[jms_listener]`.
+//! The `[listener_containers.NAME]` tables.
+//!
+//! `[listeners.ID]` accepts all of these keys too. `#[jms_listener]` accepts all of them except
+//! `reply.topic`.
 
 use std::time::Duration;
 
@@ -18,45 +20,55 @@ pub struct ListenerContainerConfig {
     /// not exist.
     #[key(default = true, equivalent = "`spring.jms.listener.auto-startup`")]
     pub enabled: Setting<bool>,
-    /// The connection factory to use. Optional if only one is defined.
+    /// The connection factory to use. Optional if the application defines only one connection
+    /// factory.
     #[key(refers_to = "a connection factory", equivalent = "`DefaultJmsListenerContainerFactory`")]
     pub connection_factory: Option<Setting<String>>,
     /// Minimum and maximum number of workers per listener, such as `"2-8"`. A single number sets the maximum. A
     /// topic listener that is not `shared` always has one worker.
     #[key(default = "1", equivalent = "`spring.jms.listener.min-concurrency`, `max-concurrency`")]
     pub concurrency: Concurrency,
-    /// Number of messages prefetched by each worker. With `0`, a worker requests each message when it is ready
-    /// for it. By default, each worker adapts its prefetch to the speed of the handler. The destination's
-    /// `consumer.prefetchSize` option overrides a container's value, but not a listener's.
+    /// Number of messages that each worker fetches in advance. With `0`, a worker requests a
+    /// message only when it is ready to handle the message. By default, each worker adapts its
+    /// prefetch to the speed of the handler. The destination's `consumer.prefetchSize` option
+    /// overrides a `prefetch` that is set on a container. It does not override a `prefetch` that is
+    /// set on the listener itself.
     #[key(expects = "a message count, or 0 to request each message", equivalent = "`consumer.prefetchSize`")]
     pub prefetch: Option<u32>,
     /// The converter for payloads and replies: a key of `[message_converters]` or a converter type name.
     #[key(default = "json", refers_to = "a message converter", equivalent = "`MessageConverter`")]
     pub message_converter: Option<Setting<String>>,
-    /// The acknowledge mode. `"auto"` acknowledges when the handler returns `Ok`. `"client"` and `"individual"`
-    /// do the same unless the handler has already acknowledged. `"dups_ok"` is like `"auto"` but batches acks on
-    /// topics. `"transacted"` commits when the handler returns `Ok`. `"manual"` leaves acknowledgement to the
-    /// application.
+    /// The acknowledge mode, which determines when the broker is told that a message has been
+    /// processed. `"auto"` acknowledges the message when the handler returns `Ok`. `"client"` and
+    /// `"individual"` do the same, unless the handler has already acknowledged the message.
+    /// `"dups_ok"` is like `"auto"`, but acknowledges messages from topics in batches.
+    /// `"transacted"` commits a transaction when the handler returns `Ok`. `"manual"` leaves
+    /// acknowledgement to the application.
     #[key(name = "ack", default = "auto")]
     #[key(equivalent = "`spring.jms.listener.session.acknowledge-mode`, `transacted`")]
     pub acknowledge: AckMode,
     /// Settings for the listener's replies.
     pub reply: ReplyConfig,
-    /// How long shutdown waits for running handlers. An aborted handler costs its message no attempt. The longest
-    /// value of any listener, counted from the signal, covers the `run_with` service and all phases together. Settling
-    /// and flushing get 5 s more, so the default deadline is 25 s.
+    /// How long a graceful shutdown waits for running handlers before it aborts them. An aborted
+    /// call does not count as a delivery attempt. The longest `shutdown_timeout` of any listener
+    /// also limits the shutdown as a whole. This limit is counted from the shutdown signal, and
+    /// covers the service passed to `run_with` and all phases together. Corriere then allows 5 s
+    /// more to report the outcome of messages to the broker and to flush. The default deadline is
+    /// therefore 25 s.
     #[key(default = "20s", equivalent = "`spring.lifecycle.timeout-per-shutdown-phase`")]
     pub shutdown_timeout: Duration,
-    /// How long a worker above the minimum concurrency may stay idle before it stops.
+    /// How long a worker may stay idle before it stops. This timeout applies only to the workers
+    /// above the minimum of `concurrency`.
     #[key(default = "10s", positive, equivalent = "`idleReceivesPerTaskLimit`")]
     pub idle_timeout: Duration,
-    /// Delay before the first reconnect attempt. It doubles after each failure, up to `maximum_recovery_interval`.
+    /// Delay before the first attempt to reconnect to the broker. The backoff is exponential: the
+    /// delay doubles after each failure, up to `maximum_recovery_interval`.
     #[key(default = "500ms", positive, equivalent = "`recoveryInterval`, `backOff`")]
     pub recovery_interval: Duration,
     /// Maximum delay between reconnect attempts.
     #[key(default = "2s", positive, equivalent = "`backOff`")]
     pub maximum_recovery_interval: Duration,
-    /// The settings that the listener container uses as they are.
+    /// The settings that are passed to the running listener container unchanged.
     #[key(flatten)]
     pub options: ListenerOptions,
 }

@@ -16,68 +16,83 @@ pub struct ListenerOptions {
     /// Whether the listener starts with the application. If `false`, start it later by its id.
     #[key(default = true, equivalent = "`autoStartup`")]
     pub auto_start: bool,
-    /// At shutdown, a listener keeps running until all listeners with a higher phase have stopped. With a
-    /// negative phase, it also outlasts the `run_with` service.
+    /// The listener's place in the shutdown order. At shutdown, a listener keeps running until all
+    /// listeners with a higher phase have stopped. A listener with a negative phase also keeps
+    /// running until the service passed to `run_with` has stopped.
     #[key(default = 0, equivalent = "`phase`")]
     pub phase: i32,
     /// Whether a topic listener skips messages that were published on its own connection.
     #[key(default = false, equivalent = "`pubSubNoLocal`")]
     pub no_local: bool,
-    /// Whether a returned message gets its input's message group or Kafka key, unless it has its own or answers a
-    /// request.
+    /// Whether a message that the handler returns inherits the message group or Kafka key of the
+    /// incoming message. The returned message inherits nothing if it has its own group or key, or
+    /// if it is the reply to a request.
     #[key(default = true)]
     pub inherit_group: bool,
     /// Number of consecutive failed reconnect attempts after which the listener stops. By default, it retries
     /// indefinitely.
     #[key(positive, equivalent = "`FixedBackOff.maxAttempts`")]
     pub maximum_recovery_attempts: Option<u32>,
-    /// Time after which a handler is cancelled and its delivery fails. `"0s"` means no limit.
+    /// How long a handler may run. After this timeout, the handler is cancelled and the delivery
+    /// counts as failed. `"0s"` means no limit.
     #[key(default = "0s")]
     pub timeout: Option<Duration>,
-    /// Time after which a running handler, or a retry that holds up the queue, causes a warning and degrades the
-    /// listener's health.
+    /// How long a handler may run, or a retry may block the queue, before the listener is
+    /// considered stalled. A stalled listener logs a warning and reports its health as degraded.
     #[key(default = "60s", positive)]
     pub stall_threshold: Duration,
     /// The bean that decides what happens to failed messages. By default, the bean named `error_handler` is used
     /// if it exists.
     #[key(refers_to = "an error handler bean", equivalent = "`errorHandler`, `exceptionListener`")]
     pub error_handler: Option<Setting<String>>,
-    /// The middleware beans around the handler, outermost first. Replaces an inherited list.
+    /// The names of the middleware beans that wrap the handler, outermost first. This list replaces
+    /// an inherited list instead of extending it.
     #[key(expects = "a list of middleware bean names")]
     pub middleware: Option<Setting<Vec<String>>>,
-    /// Overrides the redelivery policy of the connection URL, the destination and the broker. `"patient"` in place of
-    /// the table retries for about a day, without blocking.
+    /// How often a failed message is retried, and with what backoff. Overrides the redelivery
+    /// policy of the connection URL, the destination and the broker. Instead of a table, you can
+    /// write `redelivery = "patient"`. This policy retries for about a day, and enables
+    /// `non_blocking`.
     #[key(inherited)]
     pub redelivery: RedeliveryOverrides,
-    /// The queue for the messages that the listener gives up on, instead of the broker's dead-letter queue.
-    /// `{destination}` and `{listener}` stand for the name of the listener's destination and for its id.
+    /// The queue that receives the messages that the listener gives up on. It replaces the broker's
+    /// dead-letter queue for this listener. In the name, `{destination}` stands for the name of the
+    /// listener's destination, and `{listener}` stands for the listener's id.
     #[key(expects = "a queue name", equivalent = "`DeadLetterPublishingRecoverer`")]
     pub dead_letter_queue: Option<Setting<String>>,
-    /// Whether the listener rejects what it gives up on, so that RabbitMQ passes it to the queue's dead-letter exchange.
-    /// **A queue without one destroys the message.** `dead_letter_queue` then only says where the letters arrive. Other
-    /// brokers refuse it.
+    /// Whether the listener rejects a message that it gives up on, so that RabbitMQ passes the
+    /// message to the queue's dead-letter exchange. **If the queue has no dead-letter exchange,
+    /// RabbitMQ destroys the message.** With this setting, `dead_letter_queue` only tells Corriere
+    /// in which queue the dead letters arrive. On other brokers, this setting is an error.
     #[key(equivalent = "`RejectAndDontRequeueRecoverer`")]
     pub use_dead_letter_exchange: Option<Setting<bool>>,
-    /// Whether nobody else's letters are in the dead-letter queue, so that it may be read although RabbitMQ limits its
-    /// deliveries. If unset, this is assumed if its name adds one word to that of the listener's queue.
+    /// Whether the dead-letter queue contains only this listener's dead letters. RabbitMQ can limit
+    /// how often a message is delivered, so reading a shared queue would use up the deliveries of
+    /// other listeners' dead letters. If the listener owns the queue, Corriere may read the queue
+    /// despite this limit. If this key is unset, the listener is assumed to own a dead-letter queue
+    /// whose name is the name of the listener's queue plus one word.
     pub owns_dead_letter_queue: Option<bool>,
-    /// The Kafka consumer group or the NATS consumer of a queue or a named subscription. It can contain `{destination}`
-    /// and `{listener}`. Other brokers refuse it.
+    /// The name of the Kafka consumer group or NATS consumer with which the listener reads a queue
+    /// or a named subscription. The name can contain `{destination}` and `{listener}`. On other
+    /// brokers, this setting is an error.
     #[key(expects = "a name", equivalent = "`@KafkaListener(groupId)`")]
     pub consumer_group: Option<Setting<String>>,
-    /// Where a new Kafka consumer group or NATS consumer starts: `"earliest"`, `"latest"` or a time such as
-    /// `"2026-01-31T08:00:00Z"`. Other brokers refuse it.
+    /// The offset at which a new Kafka consumer group or NATS consumer starts to read:
+    /// `"earliest"`, `"latest"` or a time such as `"2026-01-31T08:00:00Z"`. On other brokers, this
+    /// setting is an error.
     #[key(expects = "\"earliest\", \"latest\" or a time", equivalent = "`auto.offset.reset`")]
     pub start_position: Option<Setting<String>>,
-    /// The most handlers of the listener that run at once in all instances together. Requires a data source. By default,
-    /// only `concurrency` limits each instance.
+    /// Maximum number of concurrent calls of the listener's handler, across all instances of the
+    /// service. Requires a data source. By default, there is no shared limit, and each instance is
+    /// limited only by its own `concurrency`.
     #[key(positive)]
     pub shared_concurrency: Option<u32>,
     /// Limits the message rate of a listener, across all of its workers.
     pub rate_limit: Option<RateLimitSettings>,
     /// Pauses a listener after consecutive failures.
     pub circuit_breaker: Option<CircuitBreakerSettings>,
-    /// Skips messages whose key the listener has already processed.
+    /// Enables deduplication: the listener skips a message if it has already processed a message
+    /// with the same key.
     pub idempotent: Option<IdempotentSettings>,
     /// Controls the batches of a listener that has a `Batch<T>` argument.
     pub batch: BatchSettings,
@@ -94,13 +109,14 @@ impl ListenerOptions {
 #[derive(Clone, Copy, Debug, Table)]
 #[table(default)]
 pub struct RateLimitSettings {
-    /// Number of messages per period.
+    /// Number of messages that the listener may process in each period.
     #[key(default = 1, positive)]
     pub messages: u32,
-    /// Length of the period.
+    /// Length of the period to which `messages` applies.
     #[key(default = "1s", positive)]
     pub per: Duration,
-    /// Whether the limit is for all instances together, instead of for each. Requires a data source.
+    /// Whether the limit applies to all instances of the service together, instead of to each
+    /// instance separately. A shared limit requires a data source.
     #[key(default = false)]
     pub shared: bool,
     #[key(flatten)]
@@ -111,14 +127,15 @@ pub struct RateLimitSettings {
 #[derive(Clone, Copy, Debug, Table)]
 #[table(default)]
 pub struct CircuitBreakerSettings {
-    /// Number of consecutive failures that open the circuit.
+    /// Number of consecutive failures after which the circuit opens, which pauses the listener.
     #[key(default = 5, positive)]
     pub failures: u32,
-    /// Pause before the next trial message.
+    /// How long the circuit stays open. After this pause, the listener processes a message as a
+    /// trial.
     #[key(default = "30s", positive)]
     pub open_for: Duration,
-    /// Whether a failed trial counts as a delivery attempt. The default is `false` on a queue and `true` on a
-    /// topic.
+    /// Whether a failed trial uses up one of the message's delivery attempts. The default is
+    /// `false` on a queue and `true` on a topic.
     pub count_trials: Option<bool>,
     #[key(flatten)]
     _switch: Switch,
@@ -128,14 +145,16 @@ pub struct CircuitBreakerSettings {
 #[derive(Clone, Debug, Table)]
 #[table(default)]
 pub struct IdempotentSettings {
-    /// The source of the key: `JMSMessageID`, `JMSCorrelationID` or a property name. `JMSMessageID` recognises a
-    /// duplicate as the inbox does, by its id, destination, group and body.
+    /// The header or property that supplies the deduplication key: `JMSMessageID`,
+    /// `JMSCorrelationID` or a property name. With `JMSMessageID`, the listener recognises a
+    /// duplicate by its id, destination, group and body, as the inbox does.
     #[key(default = "JMSMessageID", expects = "a header or property name")]
     pub key: String,
-    /// The bean that stores processed keys. By default, the keys are stored in memory.
+    /// The bean that stores the keys of processed messages. By default, the keys are stored in
+    /// memory.
     #[key(refers_to = "a key store bean")]
     pub store: Option<Setting<String>>,
-    /// Number of keys in the default store.
+    /// Number of keys that the default in-memory store can hold.
     #[key(default = 100_000, positive)]
     pub capacity: u32,
     #[key(flatten)]
@@ -149,16 +168,18 @@ pub struct BatchSettings {
     /// Maximum number of messages in a batch.
     #[key(default = 100, positive)]
     pub size: u32,
-    /// How long to wait for more messages after the first one.
+    /// How long to wait for more messages after the first message of a batch has arrived.
     #[key(default = "50ms")]
     pub linger: Duration,
 }
 
-/// The `enabled` key of an optional feature. A table that is switched off reads as `None`.
+/// The `enabled` key of an optional feature. If the key is `false`, the feature's whole table is
+/// read as `None`.
 #[derive(Clone, Copy, Debug, Table)]
 #[table(finish)]
 struct Switch {
-    /// Setting any key of this table enables the feature. Set `false` to disable an inherited setting.
+    /// Whether the feature is on. Setting any key of this table enables the feature. Set
+    /// `enabled = false` to turn off a feature that the listener would otherwise inherit.
     enabled: Option<bool>,
 }
 

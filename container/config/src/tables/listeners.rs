@@ -1,4 +1,4 @@
-//! `[listeners.ID]`
+//! The `[listeners.ID]` tables.
 
 use std::time::Duration;
 
@@ -28,12 +28,13 @@ pub struct ListenerConfig {
     #[key(refers_to = "a destination")]
     #[key(equivalent = "`@JmsListener(destination)`, `spring.jms.pub-sub-domain`")]
     pub topic: Option<Setting<String>>,
-    /// The condition that messages must meet, such as `region = 'eu'`. An empty string removes the attribute's
-    /// selector.
+    /// A filter such as `region = 'eu'`. The listener receives only the messages that meet this
+    /// condition. An empty string removes the selector that the attribute sets.
     #[key(expects = "a message selector", equivalent = "`@JmsListener(selector)`")]
     pub selector: Option<Setting<String>>,
-    /// Whether the topic subscription is durable. It is durable by default if `subscription` is set. Without
-    /// `subscription`, it is named after the listener id.
+    /// Whether the topic subscription is durable, which means that it retains messages while the
+    /// application is offline. Defaults to `true` if `subscription` is set. If `subscription` is
+    /// not set, a durable subscription is named after the listener's id.
     #[key(equivalent = "`spring.jms.subscription-durable`")]
     pub durable: Option<Setting<bool>>,
     /// Whether all workers and application instances that use the same `subscription` divide the topic's messages
@@ -48,22 +49,26 @@ pub struct ListenerConfig {
     /// with the same client id share a connection.
     #[key(expects = "a name", equivalent = "`DefaultJmsListenerContainerFactory.setClientId`")]
     pub client_id: Option<Setting<String>>,
-    /// The reply destination for requests without `JMSReplyTo`.
+    /// The destination for the listener's replies. It is used if the incoming message has no
+    /// `JMSReplyTo` header.
     #[key(refers_to = "a destination", equivalent = "`@SendTo`")]
     pub send_to: Option<Setting<String>>,
-    /// The times at which a job runs, with five fields, or six if the first is the second. Replaces the attribute's
-    /// `every`.
+    /// The schedule of a recurring job, as a cron expression. The expression has five fields, or
+    /// six fields if it starts with a field for the seconds. Replaces the attribute's `every`.
     #[key(expects = "a cron expression", equivalent = "`@Scheduled(cron)`")]
     pub cron: Option<Setting<String>>,
     /// The time zone of `cron`: `UTC`, `system` or a name such as `Europe/Rome`. It is UTC by default.
     #[key(expects = "a time zone", equivalent = "`@Scheduled(zone)`")]
     pub zone: Option<Setting<String>>,
-    /// The period of a job, counted from 1970 in UTC. Replaces the attribute's `cron` and `zone`.
+    /// The schedule of a recurring job, as a fixed interval. Intervals are counted from the start
+    /// of 1970 in UTC. Replaces the attribute's `cron` and `zone`.
     #[key(positive, equivalent = "`@Scheduled(fixedRate)`")]
     pub every: Option<Duration>,
-    /// Whether a job's runs may overlap. By default they do not, and the occurrences during a run collapse into one.
+    /// Whether the runs of a recurring job may overlap. By default, runs do not overlap, and all
+    /// occurrences that become due during a run are merged into one occurrence.
     pub allow_overlap: Option<bool>,
-    /// The data source through which the instances of a job coordinate. Optional if there is only one.
+    /// The data source through which the instances of the service coordinate a recurring job.
+    /// Optional if the application has only one data source.
     #[key(refers_to = "a data source")]
     pub data_source: Option<Setting<String>>,
     /// The settings of the listener's container, with the listener's own values applied.
@@ -90,7 +95,8 @@ impl ListenerConfig {
     }
 }
 
-/// Reads each listener's table on top of the table of its container.
+/// Reads each listener's table. A key that the listener does not set is inherited from the table of
+/// its container.
 pub(super) fn read(root: &TableReader<'_>) -> Named<ListenerConfig> {
     let containers = root.tables("listener_containers");
     let listeners = root.tables("listeners").into_iter().filter_map(|table| {
@@ -117,8 +123,10 @@ mod tests {
                     [listeners.plain]\n\
                     [listeners.own]\nshutdown_timeout = '8s'\nbatch.size = 9\nrate_limit.enabled = false\n\
                     circuit_breaker.open_for = '1s'\n";
+
         let listeners = Document::from_text("config.toml", text).unwrap().read(&[]).unwrap().listeners;
         let [plain, own] = ["plain", "own"].map(|id| &listeners.get(id).unwrap().settings);
+
         assert_eq!((own.idle_timeout.as_secs(), own.shutdown_timeout.as_secs()), (1, 8));
         assert_eq!((own.options.batch.size, own.options.batch.linger), (9, Duration::from_secs(4)));
         assert!(own.reply.priority.is_some());

@@ -1,4 +1,7 @@
-//! The configuration tables. Each is one struct, whose fields declare its keys. See [`trait@Table`] for the attributes.
+//! The configuration tables.
+//!
+//! Each table is a struct whose fields declare the table's keys. See [`trait@Table`] for the
+//! attributes.
 
 mod application;
 mod beans;
@@ -70,15 +73,17 @@ pub struct Configuration {
 /// What the framework must know about a provider that runs inside the application.
 #[derive(Clone, Debug)]
 pub struct LocalProvider {
-    /// The name in its `vm://NAME` URL, which is the default connection factory's.
+    /// The name in the provider's `vm://NAME` URL. The default connection factory connects to this
+    /// URL.
     pub name: String,
-    /// The defaults of the connection factories that connect to it.
+    /// The preset that supplies the defaults for connection factories that connect to this
+    /// provider.
     pub preset: Option<Preset>,
     /// The directory in which the application keeps its files, if it has one.
     pub data_directory: Option<PathBuf>,
     /// Whether messages survive a restart.
     pub is_persistent: bool,
-    /// The policy of a listener that has none of its own.
+    /// The redelivery policy for listeners that do not set their own policy.
     pub redelivery: RedeliveryPolicy,
 }
 
@@ -98,9 +103,11 @@ impl Configuration {
             management: single(root, "management").unwrap_or_default(),
             external: Vec::new(),
         };
+
         for table in external::tables() {
             (table.read)(&mut configuration, root);
         }
+
         configuration
     }
 
@@ -110,7 +117,7 @@ impl Configuration {
         self.external.iter().find_map(|table| table.downcast_ref())
     }
 
-    /// Stores an external table, in place of any other of its type.
+    /// Stores an external table, replacing any stored table of the same type.
     pub fn set_table<T: Any + Send + Sync>(&mut self, table: T) {
         self.external.retain(|other| !other.is::<T>());
         self.external.push(Box::new(table));

@@ -24,7 +24,8 @@ pub struct ErrorMessages {
 }
 
 impl QueueOrTopic {
-    /// Returns whichever of the two keys is set, or fails unless exactly one is.
+    /// Returns whichever of `queue` and `topic` is set. If both keys or neither key is set, reports
+    /// an error and returns `None`.
     pub fn select(
         table: &TableReader<'_>,
         queue: Option<Setting<String>>,
@@ -39,6 +40,7 @@ impl QueueOrTopic {
             (None, None) if table.get("queue").is_some() || table.get("topic").is_some() => return None,
             (None, None) => (messages.none, messages.expected),
         };
+
         table.report(ConfigError::Value {
             location: table.table_location(),
             found: found.to_owned(),

@@ -11,8 +11,8 @@ use crate::table::Table;
 
 #[derive(Table)]
 struct RedeliveryConfig {
-    /// Number of redeliveries before a message is dead-lettered, not counting the first delivery. `-1` means no
-    /// limit.
+    /// How many times a failed message is retried before it moves to the dead-letter queue. The
+    /// first delivery does not count. `-1` means no limit.
     #[key(default = 6, min = -1, max = u32::MAX as i64)]
     #[key(expects = "a non-negative integer, or -1 for no limit")]
     #[key(equivalent = "`jms.redeliveryPolicy.maximumRedeliveries`")]
@@ -20,8 +20,10 @@ struct RedeliveryConfig {
     /// Delay before the first redelivery.
     #[key(default = "1s", equivalent = "`jms.redeliveryPolicy.initialRedeliveryDelay`")]
     initial_delay: Option<Duration>,
-    /// Delay before each later redelivery, unless `backoff_multiplier` is set. If neither of them is set, the delays
-    /// of a retry that does not block its listener triple from `initial_delay`, up to five minutes.
+    /// Delay before each redelivery after the first, unless `backoff_multiplier` is set. If you set
+    /// neither `delay` nor `backoff_multiplier`, a retry that does not block its listener uses
+    /// exponential backoff. Its delay starts at `initial_delay` and triples each time, up to five
+    /// minutes.
     #[key(default = "1s", equivalent = "`jms.redeliveryPolicy.redeliveryDelay`")]
     delay: Option<Duration>,
     /// Enables exponential backoff: each delay is the previous delay multiplied by this factor.
@@ -35,9 +37,10 @@ struct RedeliveryConfig {
     #[key(default = 0, max = 100)]
     #[key(equivalent = "`jms.redeliveryPolicy.useCollisionAvoidance`, `collisionAvoidancePercent`")]
     jitter_percent: Option<u8>,
-    /// Whether a consumer continues with later messages while a failed message waits for redelivery. In a
-    /// listener, it applies only to ungrouped messages. If no table sets it, it is on for a listener with several
-    /// workers, and otherwise off. It is always on for a job.
+    /// Whether a consumer continues with later messages while a failed message waits for
+    /// redelivery. In a listener, this setting applies only to messages that belong to no message
+    /// group. If no table sets this key, it is `true` for a listener with several workers, and
+    /// `false` otherwise. It is always `true` for a recurring job.
     #[key(equivalent = "`spring.activemq.non-blocking-redelivery`, `jms.nonBlockingRedelivery`")]
     non_blocking: Option<bool>,
 }
@@ -47,6 +50,7 @@ impl Table for RedeliveryOverrides {
 
     fn read(table: &TableReader<'_>) -> Option<Self> {
         let config = RedeliveryConfig::read(table)?;
+
         let mut overrides = RedeliveryOverrides::default();
         overrides.maximum_redeliveries =
             config.maximum_redeliveries.map(|maximum| u32::try_from(maximum).ok());
@@ -56,6 +60,7 @@ impl Table for RedeliveryOverrides {
         overrides.maximum_delay = config.maximum_delay.map(Some);
         overrides.jitter_percent = config.jitter_percent;
         overrides.non_blocking = config.non_blocking;
+
         Some(overrides)
     }
 }

@@ -1,4 +1,4 @@
-//! `[templates.NAME]`
+//! The `[templates.NAME]` tables.
 
 use std::time::Duration;
 
@@ -17,10 +17,11 @@ pub struct TemplateConfig {
     /// Where the table is defined.
     #[key(computed = TableReader::table_location)]
     pub location: Location,
-    /// The connection factory to use. Optional if only one is defined.
+    /// The connection factory to use. Optional if the application defines only one connection
+    /// factory.
     #[key(refers_to = "a connection factory")]
     pub connection_factory: Option<Setting<String>>,
-    /// The destination for sends and receives that do not specify one.
+    /// The destination to use when a send or receive call does not name a destination.
     #[key(refers_to = "a destination", equivalent = "`spring.jms.template.default-destination`")]
     pub default_destination: Option<Setting<String>>,
     /// How long a receive waits for a message. `0` waits forever and `-1` does not wait.
@@ -55,8 +56,8 @@ pub struct TemplateConfig {
     /// Minimum time between the send and the delivery of a message.
     #[key(default = "0s", equivalent = "`spring.jms.template.delivery-delay`")]
     pub delivery_delay: Option<Duration>,
-    /// Whether each call outside a transacted listener runs in its own transaction, which commits if the call
-    /// succeeds.
+    /// Whether each call of the template runs in its own transaction, which commits if the call
+    /// succeeds. This key applies only to calls outside a transacted listener.
     #[key(default = false, equivalent = "`spring.jms.template.session.transacted`")]
     pub transacted: bool,
     /// Maximum number of pooled sessions, which also limits the number of concurrent sends outside handlers.
