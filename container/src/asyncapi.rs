@@ -10,9 +10,9 @@ use serde_json::{Map, Value, json};
 use crate::application::PlannedListener;
 use crate::listener::PayloadType;
 
-/// Returns an AsyncAPI document with a channel for each destination and a `receive` operation for each
-/// listener. A saga also has a `send` operation for each destination constant that it passes to `Saga::send`.
-/// `title` and `version` identify the application's API.
+/// Returns an AsyncAPI document that describes `listeners`.
+///
+/// The document has a channel for each destination, and a `receive` operation for each listener. A saga also has a `send` operation for each destination constant that it passes to `Saga::send`. `title` and `version` identify the application's API.
 ///
 /// The document includes a schema for each payload type that implements `schemars::JsonSchema`. If a
 /// listener's converter is a bean, the content type is included only once the application has started,
@@ -34,11 +34,13 @@ pub fn document(title: &str, version: &str, listeners: &[PlannedListener]) -> Va
     let settings =
         SchemaSettings::draft07().with(|settings| settings.definitions_path = "/components/schemas".into());
     let mut builder = Builder { channels: Map::new(), schemas: settings.into_generator() };
+
     let mut operations = Map::new();
     for planned in listeners {
         operations.insert(key(planned.listener.id), builder.operation(planned));
         operations.extend(builder.saga_sends(planned));
     }
+
     json!({
         "asyncapi": "3.0.0",
         "info": { "title": title, "version": version },
@@ -61,6 +63,7 @@ impl Builder {
         let content_type = content_type(&*settings.converter);
         let mut operation = self.add_channel(channel(&settings.destination), &types.received, content_type);
         operation["action"] = json!("receive");
+
         if let Some(saga) = listener.saga {
             operation["x-saga"] = json!(saga);
         }
@@ -72,6 +75,7 @@ impl Builder {
         {
             operation["x-durable-subscription"] = json!(&**subscription);
         }
+
         if listener.replies {
             let dynamic = || (format!("reply.{}", key(listener.id)), json!({ "address": null }));
             let reply_channel = settings.send_to.as_ref().map_or_else(dynamic, channel);
@@ -80,6 +84,7 @@ impl Builder {
                 operation["reply"]["address"] = json!({ "location": "$message.header#/JMSReplyTo" });
             }
         }
+
         operation
     }
 
@@ -87,12 +92,14 @@ impl Builder {
     fn saga_sends(&mut self, planned: &PlannedListener) -> Vec<(String, Value)> {
         let PlannedListener { listener, settings, .. } = planned;
         let Some(saga) = listener.saga else { return Vec::new() };
+
         let mut operations = Vec::new();
         for (destination, payload) in (listener.payload_types)().sent {
             // An unknown name fails the send, so it is not a part of the application's API.
             let Ok(resolved) = destination.resolve(&*settings.destination_resolver) else { continue };
             let types =
                 if matches!(destination, DestinationRef::Typed(..)) { vec![payload] } else { Vec::new() };
+
             let channel = channel(&resolved);
             let id = format!("{}.send.{}", key(saga), channel.0);
             let mut operation = self.add_channel(channel, &types, content_type(&*settings.converter));
@@ -100,6 +107,7 @@ impl Builder {
             operation["x-saga"] = json!(saga);
             operations.push((id, operation));
         }
+
         operations
     }
 
@@ -113,6 +121,7 @@ impl Builder {
     ) -> Value {
         let path = format!("#/channels/{id}");
         let channel = self.channels.entry(id).or_insert(channel);
+
         let mut messages = Vec::new();
         for payload in types {
             let name = key(&payload.name.replace("::", "."));
@@ -123,17 +132,20 @@ impl Builder {
             if let Some(content_type) = content_type {
                 message["contentType"] = json!(content_type);
             }
+
             if let Some(generate) = payload.schema {
                 let mut schema = generate(&mut self.schemas);
                 // The generator converts only its named definitions to draft 7.
                 self.schemas.transforms_mut().for_each(|transform| transform.transform(&mut schema));
                 message["payload"] = schema.to_value();
             }
+
             let reference = json!({ "$ref": format!("{path}/messages/{name}") });
             if !messages.contains(&reference) {
                 messages.push(reference);
             }
         }
+
         let mut references = json!({ "channel": { "$ref": path } });
         // An empty list would mean that the operation accepts no message at all.
         if !messages.is_empty() {

@@ -1,4 +1,4 @@
-//! What the test kit may do to an application beyond the public API.
+//! The functions through which the test kit controls an application beyond the public API.
 
 use corriere_core::{Destination, Timestamp};
 use tracing::Subscriber;
@@ -52,7 +52,7 @@ pub fn awaited_requests(container: &ListenerContainer) -> Vec<Destination> {
     container.awaited_requests()
 }
 
-/// Claims the due occurrences of a job. Returns whether one must still wait, or `None` if the listener is no job.
+/// Claims the occurrences of a job that are due. Returns whether an occurrence must still wait, or `None` if the listener is not a job.
 pub async fn claim_due_occurrences(container: &ListenerContainer) -> Option<bool> {
     Some(container.settings().job.as_ref()?.tick().await.is_none())
 }

@@ -1,8 +1,11 @@
-//! The lease under which jobs, stored retries, actions on dead letters and permits work in a data source.
+//! Leases, which reserve work in a data source for one instance. Jobs, stored retries, actions on dead letters and permits all use them.
 //!
-//! A lease is renewed in the background for as long as its value exists. A running instance ends another's lease after it has
-//! watched that lease go unrenewed for its whole length, so an outage of the database ends no lease. Any instance may end a
-//! lease whose renewal was missed six lengths ago. The holder chooses at which of these stages its work stops:
+//! A lease is renewed in the background for as long as its Rust value exists. Another instance can end the lease in two cases:
+//!
+//! - A running instance has watched the lease go unrenewed for the lease's whole length. An instance cannot watch during an outage of the database, so an outage ends no lease.
+//! - The lease's renewal was missed six lease lengths ago. Any instance may then end the lease.
+//!
+//! A lease that is not renewed passes through the following stages. Its holder chooses the stage at which its work stops:
 //!
 //! ```text
 //! last renewal ──── in doubt: start nothing ──── expiring: cancel a job ──── lost: the database has confirmed it
@@ -17,7 +20,7 @@ use async_trait::async_trait;
 /// A lease that this process holds. Dropping the value releases the lease within a second.
 #[async_trait]
 pub trait Lease: Debug + Send + Sync {
-    /// Returns a name that no other lease has ever had, with which rows can be marked as held.
+    /// Returns the lease's id, which no other lease has ever had. Use the id to mark rows as held under this lease.
     fn id(&self) -> &str;
 
     /// Returns whether the lease is lost, or its renewals are so late that no new work may start under it.
@@ -39,7 +42,7 @@ pub trait Lease: Debug + Send + Sync {
 /// The leases of a data source. The data source's setting `lease` gives their length.
 #[async_trait]
 pub trait Leases: Debug + Send + Sync {
-    /// Acquires a lease that is tied to no resource, and so excludes no other holder by itself.
+    /// Acquires a lease that is not tied to a resource. By itself, such a lease does not exclude any other holder.
     async fn acquire(&self) -> Result<Arc<dyn Lease>>;
 
     /// Acquires the exclusive lease on `resource`. Returns `None` if the resource is already leased.

@@ -21,8 +21,9 @@ const MIN_TOKEN_CHARS: usize = 16;
 /// The header that the page adds to its requests.
 const PAGE_HEADER: &str = "x-corriere-console";
 
-/// A user whom the application has authenticated. Its middleware lets a request into a [mounted](crate::router) console by
-/// adding this value to the request's extensions.
+/// A user of the console whom the application has authenticated.
+///
+/// To let a request into a [mounted](crate::router) console, add an `Operator` to the request's extensions in your middleware.
 #[derive(Clone, Debug)]
 pub struct Operator {
     name: Arc<str>,
@@ -38,16 +39,17 @@ impl Operator {
         Self { name: name.into(), is_read_only: false, may_send: false }
     }
 
-    /// Lets the operator see everything, also the payloads, but change nothing.
+    /// Makes the operator read-only. The operator can see everything, including payloads, but cannot change anything.
     #[must_use]
     pub fn read_only(self) -> Self {
         Self { is_read_only: true, ..self }
     }
 
-    /// Also lets the operator send any message to a destination that the service listens to, and
-    /// edit dead letters. A handler cannot tell such a message from a genuine one, so this is as
-    /// strong as whatever the handlers do. It has no effect on a [read-only](Self::read_only)
-    /// operator.
+    /// Also lets the operator edit dead letters, and send any message to a destination that the service listens to.
+    ///
+    /// A handler cannot tell such a message from a genuine message. This permission therefore lets the operator trigger anything that the handlers can do.
+    ///
+    /// The method has no effect on a [read-only](Self::read_only) operator.
     #[must_use]
     pub fn may_send(self) -> Self {
         Self { may_send: true, ..self }
@@ -87,7 +89,7 @@ impl Caller {
         self.operator().unwrap_or("(token)")
     }
 
-    /// Guards each request that gives a handler a body or properties of the caller's choice.
+    /// Fails unless the caller may send. Every request that lets the caller choose the body or the properties of a message must pass this check.
     pub(crate) fn check_may_send(&self) -> ApiResult<()> {
         if self.may_send {
             return Ok(());
@@ -110,8 +112,7 @@ impl Caller {
 
 /// The rules of `[management]` for the console.
 ///
-/// A caller's address proves nothing: a proxy on the same machine is on loopback, and so is a handler that calls a URL which a
-/// customer has chosen.
+/// The policy never trusts a caller because of its address, not even on loopback. A proxy on the same machine connects from loopback, and so does a handler that calls a URL which a customer has chosen.
 #[derive(Clone, Debug)]
 pub(crate) struct Policy {
     token: Option<Password>,
@@ -132,6 +133,7 @@ impl Policy {
             );
             problems.push(ConfigError::invalid(token.location.clone(), reason));
         }
+
         if let Some(hosts) = &config.console_hosts
             && hosts.value.iter().any(|name| name.contains([':', '*', '/']))
         {
@@ -170,22 +172,26 @@ impl Policy {
             may_send: !self.is_read_only,
             log: Arc::clone(&self.log),
         };
+
         if let Some(operator) = request.extensions().get::<Operator>() {
             // The application may admit operators by their network, which a hostile page can reach through DNS rebinding.
             if !self.hosts.is_empty() {
                 self.check_host(request)?;
             }
+
             let mut caller = caller(Identity::Operator(Arc::clone(&operator.name)));
             caller.is_read_only |= operator.is_read_only;
             caller.may_send = operator.may_send && !caller.is_read_only;
             return Ok(caller);
         }
+
         let Some(token) = &self.token else {
             return Err(ApiError::forbidden(
                 "the request is not authenticated; add a `corriere::console::Operator` to it in the application's \
                  middleware, or set `management.console_token`",
             ));
         };
+
         let checked = check_token(token, request);
         // A page that has not signed in yet sends no token at all.
         if checked.is_err() && request.headers().contains_key("authorization") {
@@ -220,19 +226,19 @@ fn check_token(token: &Password, request: &Request) -> ApiResult<()> {
     Err(ApiError::new(StatusCode::UNAUTHORIZED, reason))
 }
 
-/// Refuses a request that a browser makes for another site. That site could not read the answer to a GET, but could cause the
-/// work.
+/// Refuses a request that a browser makes on behalf of another site.
+///
+/// This includes GET requests. The other site could not read the response, but it could still make the console do the work.
 fn check_site(caller: &Caller, request: &Request) -> ApiResult<()> {
     let headers = request.headers();
     let is_allowed = match header(headers, "sec-fetch-site") {
         // The user has typed the address.
         Some("none") => request.method().is_safe(),
-        // Over plain HTTP a browser sends only `Origin`, which differs from `Host` behind a proxy that replaces the latter.
-        // Another site can add neither a token nor the page's own header without a preflight request, which the console does
-        // not grant.
+        // Over plain HTTP, a browser sends only `Origin`. That header differs from `Host` if a proxy rewrites `Host`, so a token or the page's own header is accepted instead. Another site cannot add either of them without a preflight request, which the console does not grant.
         None if caller.has_token() || headers.contains_key(PAGE_HEADER) => true,
         _ => !is_cross_origin(headers),
     };
+
     if !is_allowed {
         return Err(ApiError::forbidden("the console does not accept cross-origin requests"));
     }
@@ -245,10 +251,11 @@ pub(crate) fn authorize(caller: &Caller, request: &Request) -> ApiResult<()> {
     if request.method().is_safe() {
         return Ok(());
     }
+
     if caller.is_read_only {
         return Err(ApiError::forbidden("the console is read-only"));
     }
-    // Ignoring a misplaced `?limit=` would turn a small action into a complete one.
+    // If a misplaced `?limit=` were ignored, an action that was meant for a few messages would affect all of them.
     if request.uri().query().is_some() {
         return Err(ApiError::bad_request("only GET requests accept query parameters; use the JSON body"));
     }

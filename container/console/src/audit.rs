@@ -45,13 +45,16 @@ struct Window {
 }
 
 impl AuditLog {
-    /// Writes a line, unless `user` floods the log. Changes and refusals are warnings, so that a quiet log has them too.
+    /// Writes a line, unless `user` floods the log.
+    ///
+    /// Changes and refusals are logged as warnings, so that they also appear in a log that omits the info level.
     pub(crate) fn write(&self, kind: AuditKind, user: &str, peer: Option<SocketAddr>, action: &str) {
         let count = self.count(kind, user);
         let is_flood = count > kind.full_lines();
         if is_flood && !count.is_power_of_two() {
             return;
         }
+
         let user = Escaped(user);
         let peer = peer.map(tracing::field::display);
         let action = Escaped(format!("{action:.2000}"));

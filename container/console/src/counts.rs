@@ -1,7 +1,6 @@
 //! Asks the brokers for the backlog and the dead letters of each listener.
 //!
-//! One task counts for all requests, and only when a request has asked. A closed console therefore costs the broker nothing,
-//! many open consoles cost no more than one, and a broker that does not answer delays no page for long.
+//! A single task does the counting for all requests, and it counts only on demand. A closed console therefore puts no load on the broker, and many open consoles cost no more than one. An unresponsive broker does not delay any page for long.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,16 +19,15 @@ use serde::Serialize;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::timeout;
 
-/// The age of the counts at which a request has them renewed.
+/// A request triggers a new count if the counts are at least this old.
 const RENEWAL_AGE: Duration = Duration::from_millis(1_500);
-/// The age of the counts at which a request waits for new counts, for up to `MAX_WAIT`.
+/// A request waits for the new counts, for up to `MAX_WAIT`, if the current counts are at least this old.
 const STALE_AGE: Duration = Duration::from_secs(10);
 const MAX_WAIT: Duration = Duration::from_millis(600);
 const BROKER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of listeners that are counted at once. Each can take a connection.
 const CONCURRENCY: usize = 8;
-/// The most messages that are browsed to count a backlog. Browsing transfers the messages, and ActiveMQ shows a browser only
-/// one page of them.
+/// The maximum number of messages that are browsed to count a backlog. Browsing transfers the messages, and ActiveMQ shows a browser only one page of them.
 const MAX_BROWSED_MESSAGES: u64 = 200;
 const MAX_BROWSE_TIME: Duration = Duration::from_millis(300);
 /// How long a browsed count is reused.
@@ -90,7 +88,7 @@ impl Count {
     }
 }
 
-/// Returns whether two summaries count the same letters, because the broker cannot tell whose they are.
+/// Returns whether two summaries count the same dead letters. This happens if listeners share a queue on a broker that cannot tell their letters apart.
 fn count_the_same(first: &Causes, second: &Causes) -> bool {
     !first.can_list && !second.can_list && first.queues == second.queues
 }
@@ -177,6 +175,7 @@ impl Counter {
             let started_at = Instant::now();
             let containers = registry.all();
             self.counts.lock().0.retain(|id, _| containers.iter().any(|it| it.listener().id == *id));
+
             let queues =
                 timeout(BROKER_TIMEOUT, service.queues()).await.ok().and_then(Result::ok).unwrap_or_default();
             let mut counting = Vec::new();
@@ -184,6 +183,7 @@ impl Counter {
                 counting.push(self.count(container, service, &queues, &permits));
             }
             join_all(counting).await;
+
             self.counted_at.send_replace(Some(started_at));
         }
     }
@@ -199,15 +199,18 @@ impl Counter {
         let id = container.listener().id;
         let settings = container.settings();
         let mut count = self.counts.lock().of(id);
+
         let causes = async { service.listener(id)?.messages(State::Dead).recent_causes().await };
         let summary = match timeout(BROKER_TIMEOUT, causes).await {
             Ok(summary) => summary.map_err(|error| error.to_string()),
             Err(_) => Err(format!("the broker did not respond within {BROKER_TIMEOUT:?}")),
         };
         count.summary = Some(Arc::new(summary));
+
         let queue = queues.iter().find(|queue| queue.listeners.contains(&id));
         count.queue = queue.map(|queue| queue.name.clone());
         count.retrying = queue.and_then(|queue| Amount::of(queue, &[State::Retrying]));
+
         let unfinished = queue.and_then(Amount::unfinished);
         if unfinished.is_some() {
             count.backlog = unfinished;
@@ -219,6 +222,7 @@ impl Counter {
             let pause = if count.backlog.is_some() { BROWSE_PAUSE } else { FAILED_BROWSE_PAUSE };
             count.browsed_until = Some(Instant::now() + pause);
         }
+
         self.counts.lock().0.insert(id, count);
     }
 }
@@ -242,19 +246,23 @@ async fn browse_backlog(settings: &ContainerSettings) -> Result<Option<Amount>, 
     if queue.is_topic() || !queue.is_physical() {
         return Ok(None);
     }
+
     let connection = settings.factory.clone().without_client_id().create_connection().await?;
     if !connection.capabilities().has(Capability::Browse) {
         return connection.close().await.map(|()| None);
     }
+
     connection.start()?;
     let session = connection.create_session(AcknowledgeMode::Auto).await?;
     let mut browser = session.create_browser(queue).await?;
+
     let started_at = Instant::now();
     let mut amount = Amount::exactly(0);
     while amount.is_complete && browser.next().await?.is_some() {
         amount.count += 1;
         amount.is_complete = amount.count < MAX_BROWSED_MESSAGES && started_at.elapsed() < MAX_BROWSE_TIME;
     }
+
     connection.close().await?;
     Ok(Some(amount))
 }

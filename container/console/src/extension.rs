@@ -1,4 +1,4 @@
-//! Joins the console to an application.
+//! Registers the console as an extension of the application.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;

@@ -15,10 +15,9 @@ use serde::Serialize;
 /// The number of destinations that are drawn for one sender. A sender that exceeds it probably computes the names at run time.
 const MAX_DESTINATIONS: usize = 16;
 
-/// Returns the flow that `listeners` declare, as a [Mermaid](https://mermaid.js.org) flowchart.
+/// Returns a [Mermaid](https://mermaid.js.org) flowchart of the message flow that `listeners` declare.
 ///
-/// The chart has each listener's destination and `send_to`, and the destination constants of sagas. What a handler sends with a
-/// template is learnt at run time, so only the chart of a running console has it.
+/// The chart shows each listener's destination and `send_to`, and the destination constants of sagas. Sends that a handler makes with a template are known only at run time, so they appear only in the chart of a running console.
 ///
 /// ```no_run
 /// // Needs Corriere's `console` feature.
@@ -40,6 +39,7 @@ pub fn mermaid(listeners: &[PlannedListener]) -> String {
             received: Traffic::default(),
         })
         .collect();
+
     let mut graph = Graph::of(&members);
     graph.add_routes();
     graph.to_mermaid()
@@ -141,7 +141,7 @@ pub(crate) struct Graph {
     pub(crate) edges: Vec<Edge>,
     node_positions: HashMap<Node, usize>,
     edge_positions: HashMap<(usize, usize), usize>,
-    /// The owner of each private queue, which is drawn in its place.
+    /// The owner of each private queue. The graph shows the owner instead of the queue.
     owners: HashMap<Destination, Node>,
     /// The destinations that have a listener.
     inputs: Vec<Destination>,
@@ -156,6 +156,7 @@ impl Graph {
         for member in members {
             graph.add_inputs(member);
         }
+
         for member in members {
             let resolver = &*member.settings.destination_resolver;
             let constants = (member.listener.payload_types)().sent;
@@ -165,6 +166,7 @@ impl Graph {
                 graph.add_send(&member.node(), &destination, Traffic::default());
             }
         }
+
         graph
     }
 
@@ -176,6 +178,7 @@ impl Graph {
             self.owners.insert(destination.clone(), node);
             return;
         }
+
         // The counters do not tell from which part of a composite a message came.
         let traffic = if destination.is_composite() { Traffic::default() } else { member.received };
         for input in destination.members() {
@@ -215,8 +218,9 @@ impl Graph {
         );
     }
 
-    /// Connects the destinations that are sent to with the wildcards and the queues of virtual topics that they feed. Call
-    /// this after the last send.
+    /// Adds an edge from each destination to the wildcards and virtual-topic queues that receive its messages.
+    ///
+    /// Call this method after all sends have been added.
     pub(crate) fn add_routes(&mut self) {
         let mut routes = Vec::new();
         for input in &self.inputs {
@@ -231,6 +235,7 @@ impl Graph {
                 }
             }
         }
+
         for (from, to) in routes {
             self.add_edge(&from, &to, EdgeKind::Routes, Traffic::default());
         }
@@ -274,15 +279,17 @@ impl Graph {
             };
             _ = writeln!(chart, "    n{position}{shape}");
         }
+
         for Edge { from, to, kind, .. } in &self.edges {
             let arrow = if matches!(kind, EdgeKind::Receives | EdgeKind::Sends) { "-->" } else { "-.->" };
             _ = writeln!(chart, "    n{from} {arrow} n{to}");
         }
+
         chart
     }
 }
 
-/// Writes whatever Mermaid could take for markup as an entity. Another program can choose a name, through `JMSReplyTo`.
+/// Escapes every character that Mermaid could interpret as markup. Names are untrusted, because another program can choose a name through `JMSReplyTo`.
 fn escape(name: &str) -> String {
     let mut escaped = String::new();
     for character in name.chars() {

@@ -1,7 +1,6 @@
 //! Matches conditions against what an operator sees of a message.
 //!
-//! A value counts as masked if a redactor has changed it in any way. A masked value equals
-//! nothing: its secret must not be confirmed, and its mask can stand for many different secrets.
+//! A value counts as masked if a redactor has changed it in any way. A masked value never equals the value in a condition. Matching the secret would confirm a guess at it, and matching the mask would select many different secrets.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,7 +10,7 @@ use serde_json::value::RawValue;
 
 use crate::redactor::{MASK, text_of};
 
-/// The most fields of one payload that are offered as conditions.
+/// The maximum number of fields of one payload that are offered as conditions.
 const MAX_OFFERED_FIELDS: usize = 5_000;
 /// The size of the largest payload whose fields are offered. The dialog formats no larger payload.
 const MAX_OFFERED_PAYLOAD_BYTES: usize = 200_000;
@@ -41,7 +40,7 @@ impl View {
         }
     }
 
-    /// Returns whether only the unavailable schema could tell if the message meets `conditions`.
+    /// Returns whether the message might meet `conditions`, but cannot be checked because its schema is unavailable.
     pub(crate) fn could_meet_with_schema(&self, conditions: &[Condition]) -> bool {
         let reads_payload = |it: &Condition| matches!(it, Condition::Search(_) | Condition::Field { .. });
         self.lacks_schema && conditions.iter().all(|it| reads_payload(it) || self.meets(it))
@@ -98,6 +97,7 @@ fn unmasked_fields(shown: &str, unredacted: &str) -> Vec<Condition> {
             }
         }
     }
+
     fields
 }
 

@@ -64,6 +64,7 @@ impl ListenerMeter {
         self.handled.record(now, measurement.handled);
         self.failed.record(now, measurement.failed);
         self.last_success = measurement.last_success;
+
         let point = |since: Option<Instant>| {
             let latency = measurement.percentiles(since);
             Point {
@@ -74,6 +75,7 @@ impl ListenerMeter {
                 p99_ms: latency.map(|[_, p99]| millis(p99)),
             }
         };
+
         self.current = point(None);
         self.history.push_back(point(self.recorded_at.or(Some(now))));
         self.recorded_at = Some(now);

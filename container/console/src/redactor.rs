@@ -1,4 +1,4 @@
-//! Keeps the secrets in messages from the console's users.
+//! Hides the secrets in messages from the console's users.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,8 +11,11 @@ use serde_json::value::RawValue;
 
 pub(crate) const MASK: &str = "[redacted]";
 
-/// A bean that changes what the console shows of each message, download and saga state. The stored message stays as it is,
-/// and a retry uses that. The texts of errors are not redacted.
+/// A bean that hides sensitive data from the console's users.
+///
+/// A redactor changes what the console shows of each message, download and saga state. The stored message does not change, and a retry uses the stored message.
+///
+/// Error texts are not redacted.
 ///
 /// ```
 /// // Needs Corriere's `console` feature.
@@ -25,14 +28,16 @@ pub(crate) const MASK: &str = "[redacted]";
 pub struct Redactor(Arc<dyn Fn(&mut Message) + Send + Sync>);
 
 impl Redactor {
-    /// Creates a redactor that calls `redact` with a writable copy of each message. A saga's state is a text message. An Avro
-    /// message is passed as JSON text; if it cannot be decoded, its whole body is masked beforehand.
+    /// Creates a redactor that calls `redact` with a writable copy of each message.
+    ///
+    /// A saga's state is passed as a text message. An Avro message is passed as JSON text. If an Avro message cannot be decoded, its whole body is masked before `redact` is called.
     pub fn new(redact: impl Fn(&mut Message) + Send + Sync + 'static) -> Self {
         Self(Arc::new(redact))
     }
 
-    /// Creates a redactor that masks the properties, and the JSON fields at any depth, that have one of `names` in any
-    /// case. It masks the whole of a body that is not JSON, because it cannot find the fields there.
+    /// Creates a redactor that masks the properties and JSON fields that have one of `names`.
+    ///
+    /// Names are compared case-insensitively, and JSON fields are masked at any depth. The redactor cannot find fields in a body that is not JSON, so it masks such a body completely.
     pub fn fields(names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let names: Vec<String> = names.into_iter().map(Into::into).collect();
         Self::new(move |message| {

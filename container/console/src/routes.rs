@@ -23,10 +23,10 @@ use crate::error::{ApiError, ApiResult};
 use crate::extension::Installed;
 use crate::service::Service;
 
-/// The limit on a request's body, which only a message or the ids of a large selection come near.
+/// The maximum size of a request's body. Only a request with a message, or with the ids of a large selection, comes near this limit.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
 const MAX_REJECTION_BYTES: usize = 16 << 10;
-/// The time after which a broker or a database that does not respond fails the request.
+/// The timeout of a request, in case a broker or a database does not respond.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 const PAGE: &str = include_str!("../assets/index.html");
@@ -54,10 +54,11 @@ const FILES: &[Asset] = embed!(
     ]
 );
 
-/// Returns the console of `application`, for the application's own axum server. Mount it with `nest_service` under any prefix.
+/// Returns the console of `application` as a router for your own axum server.
 ///
-/// The console refuses a request unless it has an [`Operator`](crate::Operator) among its extensions, or carries
-/// `management.console_token`. The router does not keep the application running.
+/// Mount the router with `nest_service` under any prefix.
+///
+/// The console accepts a request only if the request has an [`Operator`](crate::Operator) among its extensions, or carries `management.console_token`. The router does not keep the application running.
 ///
 /// ```no_run
 /// // Needs Corriere's `console` feature, and the crate `axum`.
@@ -107,11 +108,11 @@ impl ServedConsole {
         Ok(Self { guard_state: Arc::new(GuardState { policy, service: OnceLock::new() }), generated_token })
     }
 
-    /// Returns a link to the console at `url`, which signs in if the token is a generated one.
+    /// Returns a link to the console at `url`. If the token was generated, the link contains the token and signs its user in.
     #[must_use]
     pub fn link(&self, url: &str) -> String {
         match &self.generated_token {
-            // A browser sends the fragment to no server, so it appears in no proxy's log.
+            // The token goes in the URL's fragment. A browser never sends the fragment to a server, so it cannot appear in a proxy's log.
             Some(token) => format!("{url}#token={}", token.0),
             None => url.to_owned(),
         }
@@ -159,6 +160,7 @@ async fn guard(State(guard_state): State<Arc<GuardState>>, request: Request, nex
         Ok(caller) => caller,
         Err(error) => return challenge(error),
     };
+
     let method = request.method().clone();
     let uri = request.uri().clone();
     match answer(&guard_state, &caller, request, next).await {
@@ -184,12 +186,14 @@ async fn answer(
     authorize(caller, &request)?;
     let service =
         guard_state.service.get().ok_or_else(|| ApiError::unavailable("the application is starting"))?;
+
     request.extensions_mut().insert(Arc::clone(service));
     request.extensions_mut().insert(caller.clone());
     let Ok(mut response) = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await else {
         let reason = format!("the broker or the database did not respond within {REQUEST_TIMEOUT:?}");
         return Err(ApiError::unavailable(reason));
     };
+
     let status = response.status();
     if status.is_success() {
         return Ok(response);
@@ -197,6 +201,7 @@ async fn answer(
     if let Some(error) = response.extensions_mut().remove::<ApiError>() {
         return Err(error);
     }
+
     // The extractors of axum explain a malformed request in plain text.
     let text = to_bytes(response.into_body(), MAX_REJECTION_BYTES).await.unwrap_or_default();
     if text.is_empty() {

@@ -64,6 +64,7 @@ impl Service {
         let mut templates =
             Vec::from_iter(beans.all_named::<JmsTemplate>().map(|(name, bean)| (name, bean.into_arc())));
         templates.sort_by_key(|(name, _)| *name != DEFAULT_TEMPLATE);
+
         let service = Arc::new(Self {
             name: program_name(),
             instance: instance_name(),
@@ -87,12 +88,14 @@ impl Service {
             runtime,
             stopping: CancellationToken::new(),
         });
+
         service.sample();
         service.spawn(Arc::clone(&service).keep_sampling());
         let counting = Arc::clone(&service);
         service.spawn(async move {
             counting.counter.run(&counting.registry, &counting.api).await;
         });
+
         service
     }
 
@@ -110,7 +113,7 @@ impl Service {
         self.runtime.spawn(self.stopping.clone().run_until_cancelled_owned(work));
     }
 
-    /// Returns the latest backlogs and dead letters, and has them renewed.
+    /// Returns the latest counts of backlogs and dead letters, and requests new counts if they are old.
     pub(crate) async fn counts(&self) -> Counts {
         self.counter.read().await
     }
@@ -129,7 +132,7 @@ impl Service {
         *self.instances.lock().await = None;
     }
 
-    /// Returns the viewer for the messages of `listener`, or for those that belong to none.
+    /// Returns the viewer for the messages of `listener`. Pass `None` for messages that belong to no listener.
     pub(crate) fn viewer(&self, listener: Option<&str>) -> Viewer<'_> {
         let container = listener.and_then(|id| self.registry.get(id).ok());
         Viewer::new(&self.redactors, container.map(|it| Arc::clone(&it.settings().converter)))

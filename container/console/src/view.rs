@@ -1,4 +1,4 @@
-//! What an operator sees of a message. Every payload passes through here.
+//! Decodes and redacts messages for operators. Every payload that the console shows passes through this module.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +13,7 @@ use crate::matching::View;
 use crate::redactor::{MASK, Redactor, bytes_of};
 
 const PREVIEW_BYTES: usize = 200;
-/// How many bytes of a prefix that several messages share a preview keeps: once at the start, and once before the first
-/// difference.
+/// The number of bytes that a preview keeps at each end of a prefix that several messages share.
 const SHARED_BYTES: usize = 20;
 /// How long one request waits for a schema registry in all.
 const SCHEMA_TIMEOUT: Duration = Duration::from_secs(3);
@@ -99,13 +98,15 @@ fn is_framed(body: &Body) -> bool {
     bytes_of(body).is_some_and(|bytes| bytes.starts_with(&[0]))
 }
 
-/// Returns the beginning of each body, or `None` if it is neither text nor bytes. If a body begins like another, the middle of
-/// what they share is left out, so that they can be told apart.
+/// Returns a preview of each body, or `None` for a body that is neither text nor bytes.
+///
+/// A preview is the beginning of the body. If several bodies share a prefix, the middle of the prefix is left out, so that their previews can be told apart.
 pub(crate) fn previews(views: &[Message]) -> Vec<Option<String>> {
     let bodies = Vec::from_iter(views.iter().map(|view| bytes_of(view.body())));
     let mut sorted = Vec::from_iter(bodies.iter().flatten().copied());
     sorted.sort_unstable();
     sorted.dedup();
+
     let preview = |body: &[u8]| {
         // The bodies that share the longest beginning with this one are its neighbours.
         let place = sorted.partition_point(|other| *other < body);
@@ -123,6 +124,7 @@ pub(crate) fn previews(views: &[Message]) -> Vec<Option<String>> {
             _ => text(body, PREVIEW_BYTES),
         }
     };
+
     bodies.iter().map(|body| body.map(preview)).collect()
 }
 

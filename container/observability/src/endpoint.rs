@@ -37,6 +37,7 @@ pub(super) async fn serve(socket: TcpListener, health: Health, console: Option<R
     if crate::prometheus::install() {
         health.set_scraped();
     }
+
     let metrics = if cfg!(feature = "prometheus") { "/metrics, " } else { "" };
     let mut paths = format!("{metrics}/health/live, /health/ready, /health/cluster");
     let mut router = router.with_state(health);
@@ -45,6 +46,7 @@ pub(super) async fn serve(socket: TcpListener, health: Health, console: Option<R
         paths = format!("{CONSOLE_PATH}, {paths}");
     }
     let router: Router = router.fallback((StatusCode::NOT_FOUND, format!("available paths: {paths}\n")));
+
     let service = router.into_make_service_with_connect_info::<SocketAddr>();
     if let Err(error) = axum::serve(socket, service).await {
         tracing::error!(%error, "management endpoint failed");

@@ -15,14 +15,15 @@ use crate::endpoint;
 /// The endpoint's address if `management.console` is set and `management.listen` is not.
 const CONSOLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9464);
 
-/// Adds the management endpoint's address to [`Application`]. It is in the prelude.
+/// An extension trait that gives [`Application`] methods for the URLs of the management endpoint. The trait is in the prelude.
 pub trait ManagementAccess {
     /// Returns the URL of the management endpoint, or `None` if neither `management.listen` nor `management.console` is
     /// set. If port 0 was configured, the URL has the assigned port.
     fn management_url(&self) -> Option<String>;
 
-    /// Returns the link to the console, or `None` unless `management.console` is set. Without `management.console_token`, the
-    /// link contains a generated token, and signs in whoever has it until this process ends.
+    /// Returns the link to the console, or `None` if `management.console` is not set.
+    ///
+    /// If `management.console_token` is not set, the link contains a generated token. Anyone who has that link can sign in until this process ends.
     fn console_url(&self) -> Option<String>;
 }
 
@@ -59,6 +60,7 @@ impl Extension for Management {
             Some(_) => invalid(&location, &format!("cannot bind the address: {error}")),
             None => invalid(&location, &format!("cannot bind {address}: {error}; set `management.listen`")),
         })?;
+
         let mut endpoint = Endpoint {
             address,
             task: JoinSet::new(),
@@ -71,8 +73,9 @@ impl Extension for Management {
         let console = None;
         endpoint.task.spawn(endpoint::serve(socket, startup.health.clone(), console));
         tracing::info!("management endpoint is listening on http://{address}");
+
         if let Some(url) = endpoint.console_url() {
-            // Nobody could sign in with a generated token if the level of the log hid it.
+            // If the log level hid the link, nobody could sign in with the generated token.
             if config.console_token.is_none() && !tracing::enabled!(tracing::Level::INFO) {
                 tracing::warn!("the console is at {url}");
             } else {
@@ -84,6 +87,7 @@ impl Extension for Management {
                 );
             }
         }
+
         Ok(Some(Box::new(endpoint)))
     }
 }

@@ -30,6 +30,7 @@ fn layer() -> Result<Option<SpanLayer>, String> {
     if is_disabled {
         return Ok(None);
     }
+
     let Some(endpoint) = exporter_setting("ENDPOINT") else { return Ok(None) };
     if !endpoint.starts_with("http://") && !endpoint.starts_with("https://") {
         return Err("OTEL_EXPORTER_OTLP_ENDPOINT must start with `http://` or `https://`".to_owned());
@@ -37,11 +38,13 @@ fn layer() -> Result<Option<SpanLayer>, String> {
     if let Some(protocol) = exporter_setting("PROTOCOL").filter(|protocol| protocol != "http/protobuf") {
         return Err(format!("OTEL_EXPORTER_OTLP_PROTOCOL is `{protocol}`; expected `http/protobuf`"));
     }
+
     let client = Client::from_environment()?;
     let network_error = Arc::clone(&client.network_error);
     let builder = opentelemetry_otlp::SpanExporter::builder().with_http().with_http_client(client);
     let inner = builder.build().map_err(|error| error.to_string())?;
     let exporter = LoggingExporter { inner, network_error, is_failing: AtomicBool::new(false) };
+
     let provider =
         PROVIDER.get_or_init(|| SdkTracerProvider::builder().with_batch_exporter(exporter).build());
     let layer = tracing_opentelemetry::layer()
@@ -92,13 +95,15 @@ impl Client {
                 "OTEL_EXPORTER_OTLP_CLIENT_KEY requires OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE".to_owned()
             );
         }
+
         let tls = corriere_tls::https_config(&files).map_err(|error| error.to_string())?;
         // The exporter reads the same variable, and also ignores an invalid value.
         let timeout = match exporter_setting("TIMEOUT").and_then(|text| text.parse().ok()) {
             Some(milliseconds) => Duration::from_millis(milliseconds),
             None => OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT,
         };
-        // A redirect could lead to a URL without TLS.
+
+        // Redirects are turned off, because a redirect could lead to a URL without TLS.
         let config = ureq::Agent::config_builder()
             .tls_config(tls)
             .timeout_global(Some(timeout))

@@ -30,6 +30,7 @@ fn install_recorder() -> Result<PrometheusHandle, Box<dyn std::error::Error>> {
     let handle = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), BUCKET_SECONDS)?
         .install_recorder()?;
+
     // A global recorder outlives every application and runtime, so its upkeep needs a thread of its own.
     let recorder = handle.clone();
     std::thread::Builder::new().name("corriere-metrics".to_owned()).spawn(move || {
@@ -51,15 +52,18 @@ pub(crate) async fn scrape(State(health): State<Health>) -> Response {
         Ok(recorder) => recorder,
         Err(reason) => return (StatusCode::NOT_FOUND, reason.as_str()).into_response(),
     };
+
     // A recorder never forgets a series, and queues come and go, so each scrape writes their gauges into a new recorder.
     let queues = PrometheusBuilder::new().build_recorder();
     health.record_gauges(&queues).await;
     let queues = queues.handle();
+
     // Rendering thousands of series would delay the listeners that share this thread.
     let rendered = tokio::task::spawn_blocking(move || {
         health.sample_metrics();
         recorder.render() + &queues.render()
     });
+
     match rendered.await {
         Ok(text) => {
             ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()

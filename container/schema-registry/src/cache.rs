@@ -10,14 +10,14 @@ use tokio::sync::OnceCell;
 
 use crate::client::{Client, Failure, Format};
 
-/// Senders choose the ids, so their number needs a limit. Java's client has the same.
+/// The maximum number of cached schemas. Senders choose the schema ids, so the cache needs a limit. The Java client has the same limit.
 const MAX_ENTRIES: usize = 1000;
-/// The time for which a failed lookup is not repeated. A schema itself never changes.
+/// How long a failed lookup is cached. A successful lookup does not expire, because a schema never changes.
 const FAILURE_LIFETIME: Duration = Duration::from_millis(500);
-/// The time for which health reports a failed lookup. A waiting message repeats it sooner, unless another process takes it.
+/// How long the health check reports a failed lookup. A waiting message repeats the lookup within this time, unless another process takes the message.
 const OUTAGE_LIFETIME: Duration = Duration::from_secs(30);
 
-/// One lookup, which all messages with its id share.
+/// One lookup, which is shared by all messages with the same schema id.
 type Entry = Arc<OnceCell<Lookup>>;
 
 struct Lookup {
@@ -48,8 +48,9 @@ impl Cache {
         entry.get_or_init(|| self.look_up(id)).await.result.clone()
     }
 
-    /// Returns the result of the last lookup. If the registry has not answered, this starts another, for a caller that
-    /// does not fetch, such as a user's converter around this one.
+    /// Returns the result of the last lookup, without waiting.
+    ///
+    /// If the registry has not answered, this method starts another lookup in the background. That helps a caller that never calls `fetch`, such as a user's converter that wraps the registry's converter.
     pub(crate) fn get(self: &Arc<Self>, id: i32) -> Result<Format, Failure> {
         let known = self.entries.lock().get(&id).and_then(|entry| Some(entry.get()?.result.clone()));
         let result =
@@ -79,6 +80,7 @@ impl Cache {
         {
             return Arc::clone(entry);
         }
+
         let entry = Entry::default();
         entries.insert(id, Arc::clone(&entry));
         entry

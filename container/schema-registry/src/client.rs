@@ -24,7 +24,7 @@ const MAX_MESSAGE_CHARS: usize = 500;
 const MEDIA_TYPE: &str = "application/vnd.schemaregistry.v1+json";
 const ESCAPED_IN_PATHS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
-/// What a schema says about the payloads that name it.
+/// The format of the payloads that use a schema.
 #[derive(Clone)]
 pub(crate) enum Format {
     Avro(Arc<AvroSchema>),
@@ -54,7 +54,7 @@ impl Failure {
 struct SchemaResponse {
     id: Option<i32>,
     schema: String,
-    /// Default: `AVRO`.
+    /// The type of the schema. Default: `AVRO`.
     #[serde(rename = "schemaType")]
     schema_type: Option<String>,
     references: Option<Vec<Reference>>,
@@ -114,7 +114,7 @@ impl Client {
 
     pub(crate) fn schema(&self, id: i32) -> Result<Format, Failure> {
         if id < 0 {
-            // The registry would not tell this from a wrong URL.
+            // The registry's answer to a negative id would look like the answer to a wrong URL.
             return Err(Failure::Refused(format!("{id} is not the id of a schema")));
         }
         self.parse(self.call(&format!("/schemas/ids/{id}"), None)?)
@@ -131,7 +131,7 @@ impl Client {
         }
     }
 
-    /// Returns the id of the version of `subject` that is `schema`. With `register`, a missing version is added.
+    /// Returns the id under which `schema` is registered for `subject`. If the schema is missing and `register` is set, registers it as a new version.
     pub(crate) fn id_of(&self, subject: &str, schema: &str, register: bool) -> Result<i32, Failure> {
         let path = path_of(subject);
         let body = json!({ "schema": schema }).to_string();
@@ -157,13 +157,14 @@ impl Client {
                 return Err(Failure::Refused(format!("the schema type {other:?} is not supported")));
             }
         }
+
         let mut referenced = Vec::new();
         self.collect(response.references, &mut Vec::new(), &mut referenced)?;
         let schema = AvroSchema::parse(&response.schema, &referenced).map_err(Failure::Refused)?;
         Ok(Format::Avro(Arc::new(schema)))
     }
 
-    /// Adds the texts of `references` to `texts`, each one after those that it refers to.
+    /// Fetches the schemas in `references`, and adds their texts to `texts`. Each schema comes after the schemas that it depends on.
     fn collect(
         &self,
         references: Option<Vec<Reference>>,
@@ -179,6 +180,7 @@ impl Client {
                     "the schema has more than {MAX_REFERENCES} references"
                 )));
             }
+
             let path = format!("{}/versions/{}?deleted=true", path_of(&reference.subject), reference.version);
             seen.push(reference);
             let response: SchemaResponse = self.call(&path, None)?;
@@ -188,8 +190,9 @@ impl Client {
         Ok(())
     }
 
-    /// Sends a `GET`, or a `POST` of `body`, to one node after the other. A node can lag behind the one that has just
-    /// registered a schema, so even a refusal is not final while other nodes are left.
+    /// Sends a request to the registry's nodes in turn. The request is a `POST` if it has a `body`, and otherwise a `GET`.
+    ///
+    /// A node can lag behind the node that has just registered a schema, so even a refusal is not final while other nodes are left.
     fn call<T: DeserializeOwned>(&self, path: &str, body: Option<&str>) -> Result<T, Failure> {
         let mut reasons = Vec::new();
         let mut refusal = None;
@@ -216,11 +219,13 @@ impl Client {
             }
             _ => Failure::Unreachable(format!("the schema registry `{url}` is unreachable: {error}")),
         };
+
         let mut request =
             Request::builder().method(method).uri(format!("{url}{path}")).header("Accept", MEDIA_TYPE);
         if let Some(authorization) = self.authorization()? {
             request = request.header("Authorization", authorization);
         }
+
         let sent = match body {
             Some(body) => request.header("Content-Type", MEDIA_TYPE).body(body).map(|it| self.agent.run(it)),
             None => request.body(()).map(|it| self.agent.run(it)),
@@ -239,6 +244,7 @@ impl Client {
                 |_| Failure::Unreachable(format!("{}, but not in its JSON format; check `url`", answered()));
             return serde_json::from_slice(&answer).map_err(unreadable);
         }
+
         let error: Value = serde_json::from_slice(&answer).unwrap_or_default();
         Err(match (status.as_u16(), error["error_code"].as_u64()) {
             (401, _) => Failure::Denied(format!("{}; check `user` and `password`, or the token", answered())),

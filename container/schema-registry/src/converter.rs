@@ -1,4 +1,4 @@
-//! The converter.
+//! Converts between values and messages in the Schema Registry's wire format.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,8 +18,9 @@ const FRAMED_BODY: &str = "the framing of the Schema Registry, which is a zero b
 pub(crate) struct RegistryConverter {
     pub(crate) cache: Arc<Cache>,
     pub(crate) writers: Arc<Writers>,
-    /// Whether the application runs under the test kit. A test must not register schemas, and its helpers send and
-    /// expect plain JSON. So the converter checks a value against its schema file, and then writes JSON.
+    /// Whether the application runs under the test kit.
+    ///
+    /// A test must not register schemas, and its helpers send and expect plain JSON. In a test, the converter therefore checks a value against its schema file, and then writes JSON.
     pub(crate) is_test: bool,
 }
 
@@ -45,6 +46,7 @@ impl MessageConverter for RegistryConverter {
             // A tombstone has no schema.
             return Ok(Message::new(Body::Empty));
         }
+
         let writer = self.writers.of_type(name)?;
         if self.is_test {
             if let Some(file) = &writer.file {
@@ -52,6 +54,7 @@ impl MessageConverter for RegistryConverter {
             }
             return JsonConverter::new().to_message(value);
         }
+
         let Some((id, schema)) = writer.version.get() else {
             return Err(ConversionError::unavailable(self.writers.outage().unwrap_or_default()));
         };
@@ -64,6 +67,7 @@ impl MessageConverter for RegistryConverter {
         if matches!(message.body(), Body::Empty) || (self.is_test && Frame::of(message).is_none()) {
             return JsonConverter::new().read(message, visit);
         }
+
         match self.unframe(message)? {
             (frame, Format::Avro(schema)) => schema
                 .read(frame.payload, visit)
@@ -117,6 +121,7 @@ impl SchemaSource for RegistryConverter {
         {
             return Ok(body.as_bytes().clone());
         }
+
         match self.unframe(message)? {
             (frame, Format::Protobuf) => match frame::skip_message_indexes(frame.payload) {
                 Some(body) => Ok(Bytes::copy_from_slice(body)),

@@ -1,4 +1,4 @@
-//! Joins the converter to an application: its type name, its startup and its health.
+//! Integrates the converter into an application: registers its type name, starts it, and reports its health.
 
 use std::sync::{Arc, Weak};
 
@@ -26,7 +26,7 @@ inventory::submit!(&SchemaRegistry as &dyn Extension);
 fn prepare(keys: BeanSettings, is_test: bool) -> Result<BeanConstructor, BeanBuildError> {
     let mut settings = Settings::read(keys)?;
     if is_test {
-        // A developer's machine does not have the files of production.
+        // A developer's machine does not have the TLS files that are used in production.
         settings.tls = TlsSettings::default();
     }
     let client = Client::new(&settings).map_err(|error| invalid(&["tls"], &error.to_string()))?;
@@ -45,6 +45,7 @@ async fn construct(
             .await
             .map_err(|reason| BeanBuildError::Constructor(reason.into()))?;
     }
+
     let bean = Bean::new(RegistryConverter { cache: Arc::new(Cache::new(client)), writers, is_test });
     let upcast = <RegistryConverter as Upcast<dyn MessageConverter>>::upcast;
     Ok(BeanInstance::new(bean.clone()).and_interface::<_, dyn MessageConverter>(&bean, Some(upcast)))
@@ -84,7 +85,7 @@ impl RunningExtension for SchemaRegistry {
 #[derive(Debug)]
 struct RegistryHealth {
     component: String,
-    /// Weak, because the health checks outlive the beans.
+    /// The converter. The reference is weak, because the health checks outlive the beans.
     converter: Weak<RegistryConverter>,
 }
 

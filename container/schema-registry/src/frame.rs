@@ -11,11 +11,11 @@ pub(crate) struct Frame<'a> {
 }
 
 impl<'a> Frame<'a> {
-    /// Returns `None` if the body of `message` is not framed.
+    /// Splits the body of `message` into its schema id and its payload. Returns `None` if the body is not framed.
     pub(crate) fn of(message: &'a Message) -> Option<Self> {
         let body: &[u8] = match message.body() {
             Body::Bytes(body) => body.as_bytes(),
-            // A provider takes a record for text if its content type says JSON.
+            // A provider delivers a record as text if the record's content type is JSON.
             Body::Text(Some(text)) => text.as_bytes(),
             _ => return None,
         };
@@ -24,7 +24,7 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// Returns the start of a body.
+/// Returns the header with which a framed body starts.
 pub(crate) fn header(schema_id: i32) -> Vec<u8> {
     [&[MAGIC][..], &schema_id.to_be_bytes()].concat()
 }
@@ -42,7 +42,7 @@ pub(crate) fn take_long(bytes: &mut &[u8]) -> Option<i64> {
     None
 }
 
-/// Returns what follows the list of indexes with which a Protobuf payload names its message type in the schema.
+/// Skips the list of indexes at the start of a Protobuf payload, and returns the rest. The indexes identify the message type within the schema.
 pub(crate) fn skip_message_indexes(mut payload: &[u8]) -> Option<&[u8]> {
     let count = u64::try_from(take_long(&mut payload)?).ok()?;
     for _ in 0..count {

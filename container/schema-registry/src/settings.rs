@@ -7,7 +7,7 @@ use corriere_container::beans::{BeanBuildError, BeanSettings};
 use corriere_core::provider::TlsFiles;
 use serde::Deserialize;
 
-/// Has no `Debug`, because it holds secrets.
+/// The converter's settings. The type does not implement `Debug`, because it holds secrets.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Settings {
@@ -20,7 +20,7 @@ pub(crate) struct Settings {
     pub(crate) token_file: Option<PathBuf>,
     #[serde(default)]
     pub(crate) tls: TlsSettings,
-    /// Whether a schema file is registered, or must have been registered by someone else. Default: `true`.
+    /// Whether the converter registers its schema files. If this is `false`, someone else must have registered them. Default: `true`.
     pub(crate) register: Option<bool>,
     /// The types that are sent, by their serde names.
     #[serde(default)]
@@ -52,6 +52,7 @@ impl Settings {
                 "expected `https://HOST[:PORT]` or `http://HOST[:PORT]`, without a user or options",
             ));
         }
+
         match (&settings.user, &settings.password) {
             (Some(_), None) => return Err(invalid(&["user"], "it needs a `password`")),
             (None, Some(_)) => return Err(invalid(&["password"], "it needs a `user`")),
@@ -63,6 +64,7 @@ impl Settings {
         if settings.token_file.is_some() && settings.user.is_some() {
             return Err(invalid(&["token_file"], "expected only one of `user`, `token` and `token_file`"));
         }
+
         Ok(settings)
     }
 

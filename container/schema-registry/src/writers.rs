@@ -41,6 +41,7 @@ impl Writers {
             if subject.is_empty() {
                 return Err(invalid(&["write", name, "subject"], "expected a name such as \"orders-value\""));
             }
+
             let mut writer = Writer { subject: subject.clone(), file: None, version: OnceLock::new() };
             if let Some(path) = schema {
                 let unusable = |problem: String| {
@@ -52,11 +53,13 @@ impl Writers {
             }
             by_type.insert(name.clone(), writer);
         }
+
         Ok(Self { by_type, registers: settings.register.unwrap_or(true), outage: Mutex::default() })
     }
 
-    /// Gets the ids. If the registry is unreachable, this continues in the background, because a service must be able to
-    /// start before its registry does.
+    /// Gets the schema id of each writer from the registry.
+    ///
+    /// A service must be able to start before its registry does. If the registry is unreachable, the lookups therefore continue in the background.
     pub(crate) async fn start(self: &Arc<Self>, client: Arc<Client>) -> Result<(), String> {
         match self.resolve(&client).await {
             Ok(()) => Ok(()),
@@ -93,6 +96,7 @@ impl Writers {
             if writer.version.get().is_some() {
                 continue;
             }
+
             let subject = writer.subject.clone();
             let registers = self.registers;
             let file = writer.file.as_ref().map(|file| (file.text.clone(), Arc::clone(&file.schema)));
@@ -100,6 +104,7 @@ impl Writers {
                 Some((text, schema)) => Ok((client.id_of(&subject, &text, registers)?, schema)),
                 None => client.latest(&subject),
             };
+
             match client.run(request).await {
                 Ok(version) => _ = writer.version.set(version),
                 Err(mut failure) => {
@@ -112,12 +117,13 @@ impl Writers {
                 }
             }
         }
+
         *self.outage.lock() = None;
         Ok(())
     }
 }
 
-/// Ends when all writers have their ids, or the converter has been dropped.
+/// Retries the lookups until all writers have their ids, or the converter has been dropped.
 async fn keep_trying(writers: Weak<Writers>, client: Arc<Client>) {
     loop {
         tokio::time::sleep(RETRY_DELAY).await;
@@ -127,6 +133,7 @@ async fn keep_trying(writers: Weak<Writers>, client: Arc<Client>) {
             tracing::info!("the schema registry has answered");
             return;
         };
+
         let reason = failure.into_reason();
         if previous.as_ref() != Some(&reason) {
             tracing::warn!(reason, "the converter's listeners and sends wait for the schema registry");

@@ -27,7 +27,7 @@ impl Ledger {
         self.accounts.values().fold(limit, |free, account| free.saturating_sub(account.held))
     }
 
-    /// Returns how many permits are due to `instance`, whose own account has been taken out.
+    /// Returns the number of permits that `instance` is entitled to. The caller must have removed that instance's own account from the ledger.
     pub(super) fn share(&self, instance: &str, wanted: u32, limit: u32, now: Duration) -> u32 {
         let others = self.accounts.iter().map(|(id, account)| (id.as_str(), account.wanted));
         let mut claims: Vec<_> = others.chain([(instance, wanted)]).collect();

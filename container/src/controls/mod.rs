@@ -22,11 +22,12 @@ use crate::config::ListenerOptions;
 use crate::hold::HoldReason;
 use crate::listener::ListenerDef;
 
-/// How long a worker must wait without any admission in this instance before the limits count as slow.
+/// The limits count as slow if a worker waits this long while no worker of this instance is admitted.
 pub(crate) const SLOW_ADMISSION: Duration = Duration::from_millis(250);
 
-/// Returns the crate that declares `listener`. The crate's name identifies the service, whose roles may be programs with
-/// different names.
+/// Returns the name of the crate that declares `listener`.
+///
+/// The crate's name identifies the service. A program's name would not, because a service can have a separate program for each of its roles.
 pub(crate) fn service_of(listener: &ListenerDef) -> &'static str {
     listener.module.split_once("::").map_or(listener.module, |(name, _)| name)
 }
@@ -56,7 +57,7 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Returns whether a handler may still start. An outage of the store may have cost the permit.
+    /// Returns whether a handler may still start. The permit may have been lost during an outage of the store.
     pub(crate) fn is_valid(&self) -> bool {
         self.permit.as_ref().is_none_or(Permit::is_valid)
     }
@@ -82,6 +83,7 @@ impl Controls {
         let rate = options.rate_limit.filter(|limit| limit.shared);
         let rate = rate
             .map(|limit| SharedRate::new(Arc::clone(store), key.clone(), limit.per / limit.messages.max(1)));
+
         Self {
             key,
             permits,
@@ -94,7 +96,9 @@ impl Controls {
         self.permits.is_some() || self.rate.is_some()
     }
 
-    /// Waits until a handler may start on up to `messages` messages, however long the store is unavailable. Cancel safe.
+    /// Waits until a handler may start on up to `messages` messages.
+    ///
+    /// There is no timeout, even if the store is unavailable. This method is cancel safe.
     pub(crate) async fn admit(&self, messages: u32) -> Admission {
         let asked_at = Instant::now();
         loop {
@@ -102,10 +106,11 @@ impl Controls {
             if let Some(permits) = &self.permits {
                 admission.permit = Some(permits.acquire().await);
             }
-            // The rate comes last, so that the wait for a permit cannot bunch the starts up again.
+            // Wait for the rate limit last. It spaces out the starts of the handlers, and a later wait for a permit could bunch them up again.
             if let Some(rate) = &self.rate {
                 admission.slots = Some(rate.wait(messages).await);
             }
+
             if admission.is_valid() {
                 let is_slow = self.is_stalled(asked_at);
                 *self.latest_admission.lock() = LatestAdmission { admitted_at: Instant::now(), is_slow };

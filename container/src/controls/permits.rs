@@ -1,8 +1,8 @@
 //! Limits the running handlers of a listener across its instances.
 //!
-//! A task keeps this instance's account in the [`Ledger`] in line with what its workers want, so a message costs no statement.
-//! The task lowers the number of allowed handlers before it writes the account, and raises that number only afterwards. An idle
-//! instance has no account.
+//! A background task adjusts this instance's account in the [`Ledger`] to the number of permits that its workers want. Handling a message therefore needs no SQL statement. An idle instance has no account.
+//!
+//! The task lowers the number of allowed handlers before it writes the account, but raises that number only after the write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,7 @@ struct State {
     running: u32,
     allowed: u32,
     has_account: bool,
-    /// The lease of the account. Other instances close the account when it has ended.
+    /// The lease of the account. Other instances close the account when the lease has ended.
     lease: Option<Arc<dyn Lease>>,
 }
 
@@ -102,6 +102,7 @@ impl Permits {
             Permit { local: Arc::clone(&self.local), lease: None }
         };
         self.local.demanded.notify_one();
+
         let _guard = self.queue.lock().await;
         loop {
             let changed = self.local.changed.notified();
@@ -157,8 +158,9 @@ impl LedgerUpdater {
                 self.local.demanded.notified().await;
                 continue;
             }
+
             if let Err(error) = self.round(wanted).await {
-                // The level is low because the data source's health check reports an outage.
+                // The debug level is enough, because the data source's health check reports an outage.
                 tracing::debug!(listener = self.key, %error, "cannot update the permits of `shared_concurrency`");
             }
             self.local.changed.notify_waiters();
@@ -174,6 +176,7 @@ impl LedgerUpdater {
                 reading.content.and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
             let previous = ledger.accounts.remove(lease.id());
             let has_closed = self.close_ended_accounts(&mut ledger).await?;
+
             let allowed =
                 ledger.share(lease.id(), wanted, self.limit, reading.now).min(ledger.free(self.limit));
             let held = {
@@ -181,10 +184,12 @@ impl LedgerUpdater {
                 state.allowed = state.allowed.min(allowed);
                 allowed.max(state.running)
             };
+
             let account = (held > 0 || wanted > 0).then_some(Account { held, wanted });
             if let Some(account) = account {
                 ledger.accounts.insert(lease.id().to_owned(), account);
             }
+
             let is_current = previous == account && !has_closed;
             let content = serde_json::to_string(&ledger)?;
             if is_current || self.store.swap(EntryKind::Permits, &self.key, reading.version, &content).await?
@@ -198,12 +203,13 @@ impl LedgerUpdater {
         }
     }
 
-    /// Returns the account's lease, and begins a new one without any permits if there is none or it is lost.
+    /// Returns the account's lease. If there is no lease or it is lost, acquires a new lease, which starts without permits.
     async fn lease(&self) -> Result<Arc<dyn Lease>> {
         let current = self.local.state.lock().lease.clone();
         if let Some(lease) = current.filter(|lease| !lease.is_lost()) {
             return Ok(lease);
         }
+
         let lease = self.store.acquire().await?;
         let mut state = self.local.state.lock();
         state.allowed = 0;
@@ -217,6 +223,7 @@ impl LedgerUpdater {
         if ledger.accounts.is_empty() || Instant::now() < self.next_closing {
             return Ok(false);
         }
+
         self.next_closing = Instant::now() + CLOSING_INTERVAL;
         let leases = self.store.ids().await?;
         let count = ledger.accounts.len();

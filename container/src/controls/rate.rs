@@ -1,8 +1,8 @@
-//! A rate limit for all instances. Time is divided into one slot for each message, and an instance reserves a few at a time.
+//! A rate limit that all instances share.
 //!
-//! Slots can be reserved only shortly before they begin. If instances raced for that moment, the one that is nearest to the
-//! database would always win. So they stand in line, and each may reserve a little later than the one before it. An instance
-//! that has died misses its moment, and the next one removes it from the line.
+//! Time is divided into slots, and each slot allows one message. An instance reserves a few slots at a time.
+//!
+//! Slots can be reserved only shortly before they begin. If the instances raced for that moment, the instance nearest to the database would always win. The instances therefore wait in line, and each may reserve a little later than the instance ahead of it. An instance that has died misses its turn, and the next instance removes it from the line.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::store::{EntryKind, ServiceStore};
 
-/// How long before its start a slot can be reserved by the first instance in line. A process that stops wastes its reservation.
+/// How far in advance the first instance in line can reserve a slot. The time is short, because a process that stops wastes its reservation.
 const MAX_RESERVE_AHEAD: Duration = Duration::from_millis(500);
 /// How much earlier an instance may reserve than the one behind it.
 const HEAD_START: Duration = Duration::from_millis(250);
 /// The length of a reservation, unless one message or batch needs more. This length bounds the number of SQL statements at a
 /// high rate.
 const RESERVATION_LENGTH: Duration = Duration::from_millis(50);
-/// How far in the past a reservation can begin, so that the time which reserving takes is not lost.
+/// How far in the past a reservation can begin. This makes up for the time that is spent on reserving.
 const CATCH_UP: Duration = Duration::from_millis(20);
 /// How long after its start a slot can still be used.
 const MAX_LATENESS: Duration = Duration::from_millis(100);
@@ -100,12 +100,13 @@ impl SharedRate {
             match self.client.reserve(messages).await {
                 Ok(slots) => *own = slots,
                 Err(error) => {
-                    // The level is low because the data source's health check reports an outage.
+                    // The debug level is enough, because the data source's health check reports an outage.
                     tracing::debug!(listener = self.client.key, %error, "cannot reserve under the shared rate limit");
                     sleep(MAX_PAUSE).await;
                 }
             }
         }
+
         sleep_until(own.next).await;
         SlotGrant { client: Arc::clone(&self.client), own }
     }
@@ -124,6 +125,7 @@ impl SlotGrant {
         if self.own.count == 0 {
             return;
         }
+
         self.own.next += interval * messages;
         // A few remaining slots are not worth a statement to return them. This instance uses them, or they lapse.
         if interval.saturating_mul(self.own.count) > RESERVATION_LENGTH {
@@ -140,17 +142,21 @@ impl ScheduleClient {
     async fn reserve(&self, messages: u32) -> Result<Slots> {
         let calls = RESERVATION_LENGTH.div_duration_f64(self.interval.saturating_mul(messages)) as u32;
         let count = messages.saturating_mul(calls.max(1));
+
         loop {
             let reading = self.store.read(EntryKind::Rate, &self.key).await?;
             let read_at = Instant::now();
             let mut schedule = Schedule::parse(reading.content);
+
             let now = reading.now;
             let end = schedule.latest.end(self.interval);
             let was_clock_set_back = schedule.latest.start > now + 2 * MAX_RESERVE_AHEAD;
             let free_from = if was_clock_set_back { now } else { end };
+
             let place = schedule.line.iter().position(|id| *id == self.id);
             let ahead = place.unwrap_or(schedule.line.len());
             let first_may_reserve_at = free_from.saturating_sub(MAX_RESERVE_AHEAD);
+
             if now >= first_may_reserve_at.saturating_add(HEAD_START * ahead as u32) {
                 let start = if now.saturating_sub(free_from) > CATCH_UP { now } else { free_from };
                 schedule.latest = Reservation { start, count, interval: self.interval };
@@ -182,6 +188,7 @@ impl ScheduleClient {
             if schedule.latest != reservation {
                 return Ok(());
             }
+
             schedule.latest.count -= unused;
             if self.write(reading.version, &schedule).await? {
                 return Ok(());

@@ -1,4 +1,4 @@
-//! The entries through which the instances of a service agree.
+//! The stored entries through which the instances of a service coordinate.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use async_trait::async_trait;
 
 use crate::lease::Leases;
 
-/// What an entry is about.
+/// The kind of an entry in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EntryKind {
     /// The pause of a listener.
@@ -22,7 +22,7 @@ pub enum EntryKind {
     Order,
     /// The progress or the result of an order.
     Reply,
-    /// A count that one instance has made for all.
+    /// A count that one instance has stored for all instances to reuse.
     Count,
     /// The service whose listener has stored retries under a name.
     RetryOwner,
@@ -56,7 +56,9 @@ pub struct Reading {
     pub now: Duration,
 }
 
-/// A small table in a data source. Every method has a time limit, and holds no lock between two statements.
+/// A small table in a data source, through which the instances coordinate.
+///
+/// Every method has a timeout, and holds no lock between two SQL statements.
 #[async_trait]
 pub trait ServiceStore: Leases {
     /// Returns the contents of the entries of these kinds that have not expired.
@@ -69,7 +71,9 @@ pub trait ServiceStore: Leases {
     async fn put(&self, kind: EntryKind, name: &str, content: &str, lifetime: Option<Duration>)
     -> Result<()>;
 
-    /// Writes an entry that does not expire, if it still has `version`. Returns whether the entry was written.
+    /// Writes an entry only if it still has `version` (compare and swap). Returns whether the entry was written.
+    ///
+    /// The written entry does not expire.
     async fn swap(&self, kind: EntryKind, name: &str, version: i64, content: &str) -> Result<bool>;
 
     /// Deletes an entry, if it exists.

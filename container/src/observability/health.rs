@@ -51,8 +51,9 @@ pub trait HealthIndicator: Debug + Send + Sync {
     /// Returns the components that `probe` covers, by name. Does no I/O.
     fn check(&self, probe: HealthProbe<'_>, is_running: bool) -> Vec<(String, ComponentHealth)>;
 
-    /// Returns the components whose readiness takes I/O to judge. The future must complete within `timeout`. It is only
-    /// called while the application is running.
+    /// Checks the components whose readiness check needs I/O.
+    ///
+    /// The future must complete within `timeout`. This method is called only while the application is running.
     fn check_connections(&self, _timeout: Duration) -> BoxFuture<'_, Vec<(String, ComponentHealth)>> {
         Box::pin(std::future::ready(Vec::new()))
     }
@@ -88,7 +89,7 @@ impl GaugeValue {
     }
 }
 
-/// A question to the health checks.
+/// The kind of health check that is requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HealthProbe<'a> {
     /// Whether the process should be restarted.
@@ -152,7 +153,7 @@ impl Health {
     /// Returns the gauges whose values need I/O, including the readiness of each component.
     #[cfg(feature = "metrics")]
     pub(crate) async fn read_gauges(&self) -> Vec<GaugeValue> {
-        // A silent database makes each of these wait for its timeout. The waits must not add up.
+        // An unresponsive database makes each reading wait for its timeout. The readings run concurrently, so that the waits do not add up.
         let indicators = self.indicators.lock().clone();
         let readings = join_all(indicators.iter().map(|indicator| indicator.read_gauges()));
         let (readings, report) = join(readings, self.readiness()).await;
@@ -170,6 +171,7 @@ impl Health {
                 },
             });
         }
+
         gauges
     }
 
@@ -187,10 +189,15 @@ impl Health {
 
     /// Checks whether the application can send and receive messages now.
     ///
-    /// In addition to the conditions of [`Health::liveness`], the status is [`HealthStatus::Down`] during
-    /// startup and shutdown, while a listener cannot subscribe, and while a broker or a database is
-    /// unavailable. If a connection factory has no working connection, the check opens and closes one, and waits at
-    /// most `management.health_timeout` (default: 2 s). Cancel safe.
+    /// The status is [`HealthStatus::Down`] in the same cases as for [`Health::liveness`], and also:
+    ///
+    /// - during startup and shutdown,
+    /// - while a listener cannot subscribe,
+    /// - while a broker or a database is unavailable.
+    ///
+    /// If a connection factory has no working connection, the check opens a connection and closes it again. It waits at most `management.health_timeout` (default: 2 s).
+    ///
+    /// This method is cancel safe.
     pub async fn readiness(&self) -> HealthReport {
         let mut connections = Vec::new();
         if let ApplicationPhase::Running(components) = self.phase() {
@@ -198,11 +205,13 @@ impl Health {
             for (name, factory) in &components.factories {
                 checks.push(check_connection(name, factory, self.timeout));
             }
+
             let indicators = self.indicators.lock().clone();
             let of_extensions = indicators.iter().map(|indicator| indicator.check_connections(self.timeout));
             let (brokers, others) = join(join_all(checks), join_all(of_extensions)).await;
             connections.extend(brokers.into_iter().chain(others.into_iter().flatten()));
         }
+
         let mut checks = local_checks(&self.phase(), HealthStatus::Down);
         checks.extend(connections);
         checks.extend(self.ask_indicators(HealthProbe::Readiness));
@@ -268,6 +277,7 @@ fn local_checks(phase: &ApplicationPhase, unavailable: HealthStatus) -> BTreeMap
         ApplicationPhase::Stopped => ComponentHealth::new(HealthStatus::Down, "stopped"),
     };
     let mut checks = BTreeMap::from([("application".to_owned(), application)]);
+
     let ApplicationPhase::Running(components) = phase else { return checks };
     for container in components.listeners.all() {
         let health = check_listener(&container.status(), unavailable);
@@ -285,6 +295,7 @@ fn local_checks(phase: &ApplicationPhase, unavailable: HealthStatus) -> BTreeMap
             );
         }
     }
+
     checks
 }
 
@@ -292,7 +303,7 @@ fn check_listener(status: &ContainerStatus, unavailable: HealthStatus) -> Compon
     match (status.condition(), &status.hold) {
         (Condition::Failed(error), _) => ComponentHealth::new(HealthStatus::Down, error),
         (Condition::Disconnected(error), _) => ComponentHealth::new(unavailable, error),
-        // Only the hold says when the problem ends.
+        // Report the hold instead of the problem, because only the hold's text says when the problem ends.
         (Condition::Degraded(problem), Some(hold)) if hold.description == problem => {
             ComponentHealth::new(HealthStatus::Degraded, hold.to_string())
         }
@@ -328,10 +339,11 @@ async fn check_connection(
 /// Succeeds if the factory is connected or any of its brokers accepts a connection, and otherwise returns all the errors.
 /// The attempts run concurrently, so that one unresponsive host cannot use up the whole health check timeout.
 async fn reach_any_broker(factory: &ConnectionFactory) -> Result<(), String> {
-    // An open connection monitors its broker itself. A new connection could pick a silent address while the application works.
+    // An open connection already monitors its broker. A new connection could pick an unresponsive address, and fail the check although the application works.
     if factory.is_connected() {
         return Ok(());
     }
+
     let mut brokers = factory.broker_factories().into_iter();
     let mut attempts = FuturesUnordered::new();
     let mut errors = Vec::new();
@@ -339,6 +351,7 @@ async fn reach_any_broker(factory: &ConnectionFactory) -> Result<(), String> {
         if let Some(broker) = brokers.next() {
             attempts.push(async move { broker.create_connection().await?.close().await });
         }
+
         match tokio::time::timeout(NEXT_BROKER_DELAY, attempts.next()).await {
             Ok(Some(Ok(()))) => return Ok(()),
             Ok(Some(Err(error))) => errors.push(error.to_string()),

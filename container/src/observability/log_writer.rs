@@ -18,15 +18,15 @@ const MAX_QUEUED_BYTES: usize = 4 << 20;
 const MAX_WAIT_PER_SECOND: Duration = Duration::from_millis(20);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `None` if the thread could not be started.
+/// The queue of lines for standard error, or `None` if its thread could not be started.
 static STANDARD_ERROR: LazyLock<Option<Arc<LineQueue>>> =
     LazyLock::new(|| LineQueue::start(io::stderr()).ok());
 
-/// A writer to standard error that continues when nobody reads it. The default log uses it.
+/// A writer to standard error that lets the program continue even if nobody reads the output. The default log uses this writer.
 ///
-/// Each write is one line. Up to 4 MiB of lines wait in memory. Further ones are dropped, and counted in
-/// `corriere_log_dropped_lines_total`. [`flush`](Write::flush) waits for the queued lines, and fails after 2 s.
-/// `#[corriere::main]` flushes at its end.
+/// Each write is treated as one line. Up to 4 MiB of lines are queued in memory. Further lines are dropped, and counted in the metric `corriere_log_dropped_lines_total`.
+///
+/// [`flush`](Write::flush) waits until the queued lines are written, and fails after 2 s. `#[corriere::main]` flushes the log when `main` ends.
 ///
 /// ```no_run
 /// // Needs the crate `tracing-subscriber`.
@@ -50,6 +50,7 @@ pub impl LogWriter {
             if backtrace.status() == BacktraceStatus::Captured {
                 text += &format!("stack backtrace:\n{backtrace}");
             }
+
             _ = Self.write_all(text.as_bytes());
             if cfg!(panic = "abort") || thread::current().name() == Some("main") {
                 // The process is probably about to end.
@@ -58,8 +59,9 @@ pub impl LogWriter {
         }));
     }
 
-    /// Flushes the log and calls `report`, which may print the error that ends the program. If standard error blocks
-    /// that too, exits with `failure_code`, so that a service manager can restart the program.
+    /// Flushes the log and calls `report`, which may print the error that ends the program.
+    ///
+    /// If standard error blocks both the flush and `report`, the process exits with `failure_code`, so that a service manager can restart it.
     fn finish<T>(failure_code: i32, report: impl FnOnce() -> T) -> T {
         let (_reporting, reported) = mpsc::channel::<()>();
         if Self.flush().is_err() {
@@ -124,6 +126,7 @@ impl LineQueue {
             DROPPED_LINES.fetch_add(1, Ordering::Relaxed);
             return;
         }
+
         state.queued_bytes += line.len();
         state.lines.push_back(line.to_vec());
         self.line_queued.notify_one();

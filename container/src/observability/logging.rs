@@ -52,11 +52,13 @@ pub(crate) fn finish_bootstrap() {
     if BOOTSTRAP.take().is_none() {
         return;
     }
+
     if !tracing::dispatcher::get_default(tracing::Dispatch::is::<NoSubscriber>) {
         // The cached filter decisions still include those of the bootstrap subscriber.
         tracing::callsite::rebuild_interest_cache();
         return;
     }
+
     let layer = inventory::iter::<SpanExport>().next().map_or(Ok(None), |export| (export.layer)());
     match layer {
         Ok(None) => install(standard_error(Registry::default())),
@@ -116,8 +118,9 @@ pub(crate) fn install(subscriber: impl Subscriber + Send + Sync) {
     }
 }
 
-/// The default field format of `tracing_subscriber`, but with control characters escaped. No message or field can
-/// then forge a line of the log, whichever code has logged it.
+/// The default field format of `tracing_subscriber`, but with control characters escaped.
+///
+/// The escaping prevents log injection: no message or field can forge a line of the log, whichever code has logged it.
 ///
 /// ```no_run
 /// // Needs the crate `tracing-subscriber`.
@@ -154,6 +157,7 @@ where
         SystemTime.format_time(&mut writer)?;
         write!(writer, " {:>5} ", event.metadata().level())?;
         context.format_fields(writer.by_ref(), event)?;
+
         if event.metadata().fields().field("message_id").is_none()
             && let Ok(Some(id)) = HANDLED_MESSAGE.try_with(|delivery| delivery.headers().jms_message_id())
         {
@@ -165,6 +169,7 @@ where
         {
             write!(writer, " trace_id={id:?}")?;
         }
+
         writeln!(writer)
     }
 }

@@ -18,15 +18,14 @@ use super::model::{Operation, Progress, State};
 
 type Report = Box<dyn Fn(Progress) + Send + Sync>;
 
-/// A change to the messages of a [`Selection`](super::Selection), which starts when it is awaited.
+/// An operation on the messages of a [`Selection`](super::Selection), such as a retry or a deletion.
 ///
-/// The output is the final [`Progress`]. Dropping the future ends the action after its current step, or when the running
-/// handlers have returned. After an error, the messages that were not dealt with are still there. The console of every
-/// instance shows the action, and can stop it.
+/// The action starts when it is awaited, and returns its final [`Progress`]. The console of every instance shows the action, and can stop it. Dropping the future ends the action after its current step, or when the running handlers have returned.
 ///
-/// The action fails with [`ServiceError::Refused`] if the broker cannot do this, and with [`ServiceError::NotFound`] if the
-/// selection is one id that does not exist. Each process runs one action at a time on a listener's dead letters. If the letters
-/// are collected in a table or are on PostgreSQL, that limit covers all processes together.
+/// Each process runs only one action at a time on a listener's dead letters. If the dead letters are collected in a table or are on PostgreSQL, only one such action runs across all processes.
+///
+/// # Errors
+/// The action fails with [`ServiceError::Refused`] if the broker does not support the operation. It fails with [`ServiceError::NotFound`] if the selection is a single id that does not exist. After an error, the messages that the action has not processed remain where they were.
 #[must_use = "an action does nothing until it is awaited"]
 pub struct Action {
     components: Weak<ServiceComponents>,
@@ -48,12 +47,14 @@ impl Action {
         Self { components, id, criteria, operation, edit, report: None }
     }
 
-    /// Calls `report` after each dead letter, or after each step of other messages. `report` must not block.
+    /// Sets a callback that receives the action's progress.
+    ///
+    /// For dead letters, `report` is called after each letter. Other messages are processed in batches, and `report` is called after each batch. The callback must not block.
     pub fn on_progress(self, report: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         Self { report: Some(Box::new(report)), ..self }
     }
 
-    /// Returns the number under which the log and the console show the action.
+    /// Returns the id that identifies the action in the log and in the console.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.id
@@ -85,10 +86,12 @@ impl IntoFuture for Action {
             let components = ServiceComponents::of(&self.components)?;
             let stop = components.stopping.child_token();
             let _stop_when_dropped = stop.clone().drop_guard();
+
             let logged = components.member.actions.add(self.summary(), stop.clone());
             let Self { criteria, operation, edit, report, .. } = self;
             let run =
                 RunningAction { components: Arc::clone(&components), criteria, operation, logged, stop };
+
             // The action runs in a task, so that a letter whose handler is running is still removed if the caller goes away.
             let task = components.tasks.spawn(run.execute(edit, report));
             drop(components);
@@ -121,6 +124,7 @@ impl RunningAction {
         let Criteria { scope, state, .. } = &self.criteria;
         tracing::info!(action, operation = %self.operation, %state, of = %scope, "started an action on messages");
         self.components.member.state_changed.notify_one();
+
         let logged = Arc::clone(&self.logged);
         let report = Box::new(move |progress| {
             logged.summary.lock().progress = progress;
@@ -133,23 +137,27 @@ impl RunningAction {
             (State::Dead, Operation::Delete) => self.take_letters(LetterOperation::Delete, report).await,
             _ => self.change_messages(report).await,
         };
+
         if let Ok(progress) = result {
             self.logged.summary.lock().progress = progress;
         }
         if self.stop.is_cancelled() && result.as_ref().is_ok_and(|progress| !progress.is_complete) {
             self.logged.stop();
         }
+
         let error = result.as_ref().err().map(ToString::to_string);
         let Progress { succeeded, failed, skipped, is_complete } = self.logged.summary.lock().progress;
         tracing::info!(action, succeeded, failed, skipped, is_complete, error, "ended an action on messages");
         self.logged.end(error);
         self.components.member.state_changed.notify_one();
+
         result
     }
 
     async fn take_letters(&self, operation: LetterOperation, report: Report) -> Result<Progress> {
         let Self { components, criteria, .. } = self;
         let listener = criteria.listener(components).await?;
+
         let mut ids = criteria.ids.clone();
         let mut has_found_all = true;
         if criteria.needs_reading() {
@@ -158,11 +166,13 @@ impl RunningAction {
             ids = Some(found);
             has_found_all = is_complete;
         }
+
         let mut limit = criteria.limit.unwrap_or(u64::MAX);
         if let Some(ids) = &ids {
             // The limit ends the search as soon as all selected ids have been found.
             limit = limit.min(ids.len() as u64);
         }
+
         let filter = Filter::new(ids.map(HashSet::from_iter), criteria.cause.clone());
         let action =
             LetterAction { listener, operation, selection: LetterSelection { filter, limit }, report };
@@ -174,18 +184,21 @@ impl RunningAction {
     async fn change_messages(&self, report: Report) -> Result<Progress> {
         let Self { components, criteria, operation, .. } = self;
         let sources = criteria.sources(components, *operation).await?;
-        // The messages are found first, so the action ends even beside a sender that never stops.
+
+        // The ids are collected first, so that the action ends even if a sender keeps adding messages.
         let (ids, has_found_all) = match &criteria.ids {
             Some(ids) if !criteria.needs_reading() && criteria.limit.is_none() => (ids.clone(), true),
             _ => criteria.count(components, &sources).await?,
         };
         self.logged.summary.lock().total = Some(ids.len() as u64);
+
         let step_size = sources.values().map(|source| source.step_size()).min().unwrap_or(1);
         let mut progress = Progress::default();
         for step in ids.chunks(step_size) {
             if self.stop.is_cancelled() {
                 return Ok(progress);
             }
+
             let changes = sources.values().map(|source| {
                 let source = Arc::clone(source);
                 let operation = *operation;
@@ -193,10 +206,12 @@ impl RunningAction {
                 components.locks.run(source.backend(), async move { source.apply(operation, &step).await })
             });
             let changed: u64 = try_join_all(changes).await.map_err(unavailable)?.into_iter().sum();
+
             progress.succeeded += changed;
             progress.skipped += (step.len() as u64).saturating_sub(changed);
             report(progress);
         }
+
         if let Some([only]) = criteria.ids.as_deref()
             && !criteria.is_counted
             && progress.succeeded == 0
@@ -218,6 +233,7 @@ impl RunningAction {
                  message that waits for a retry or behind its group, which only the broker's own tools can delete"
             }
         };
+
         match self.criteria.list(&self.components, None).await {
             Ok(page) if page.messages.is_empty() => self.criteria.not_found(id),
             Ok(_) => {

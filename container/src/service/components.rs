@@ -1,4 +1,4 @@
-//! What the handles of one application's service share.
+//! The state that is shared by an application's handles to its service.
 
 use std::sync::{Arc, Weak};
 

@@ -1,4 +1,4 @@
-//! The one predicate that decides whether a message meets a condition, wherever the message waits.
+//! Decides whether a message meets a condition. The same predicate is used wherever the message is stored.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -28,11 +28,11 @@ pub enum Condition {
         /// The value as text, whatever the type of the property.
         text: String,
     },
-    /// The payload is JSON, and has exactly this scalar in one place.
+    /// The payload is JSON, and one of its fields has exactly this scalar value.
     Field {
-        /// The place, as a JSON Pointer (RFC 6901).
+        /// The location of the field, as a JSON Pointer (RFC 6901).
         pointer: String,
-        /// The scalar as JSON text. A parsed number could lose digits.
+        /// The value as JSON text. It is kept as text because parsing a number could lose digits.
         json: String,
     },
 }

@@ -21,7 +21,7 @@ const MAX_PAGE_MESSAGES: usize = 1_000;
 const MAX_LISTING_TIME: Duration = Duration::from_secs(3);
 /// The time limit of a count. The console's requests end after 30 s.
 const MAX_COUNTING_TIME: Duration = Duration::from_secs(20);
-/// The total size of the ids at which a count ends. The console sends the ids back in one request, which can have 16 MiB.
+/// A count stops when its ids reach this total size. The console sends the ids back in one request, and a request is limited to 16 MiB.
 const MAX_COUNTED_ID_BYTES: usize = 12 << 20;
 const COUNTED_PAGE_MESSAGES: usize = 50_000;
 /// The age up to which the queues' counts are reused. A selection needs only the sources of the queues, so old counts do no
@@ -30,7 +30,7 @@ const MAX_COUNT_AGE: Duration = Duration::from_secs(10);
 
 pub(super) type Sources = BTreeMap<String, Arc<dyn Source>>;
 
-/// Whose messages are selected.
+/// The listener or the queue whose messages are selected.
 #[derive(Clone, Debug)]
 pub(super) enum Scope {
     Listener(String),
@@ -57,7 +57,7 @@ impl fmt::Display for Scope {
 pub struct Matches {
     /// The number of messages.
     pub messages: u64,
-    /// `false` if the selection may have more. A count ends after 20 s, or at about a million messages.
+    /// Whether the count has found all selected messages. If this is `false`, there may be more. A count stops after 20 s, or at about a million messages.
     pub is_complete: bool,
     /// The ids of the messages, or `None` for dead letters that [cannot be listed](super::Causes::can_list).
     pub ids: Option<Vec<String>>,
@@ -74,7 +74,7 @@ pub(super) struct Criteria {
     pub(super) cause: Option<String>,
     pub(super) ids: Option<Vec<String>>,
     pub(super) limit: Option<u64>,
-    /// Whether the ids come from a count. A message that has gone since is then skipped, even if it was the only one.
+    /// Whether the ids come from a count. If so, a message that has disappeared since the count is skipped without an error, even if it was the only selected message.
     pub(super) is_counted: bool,
 }
 
@@ -88,6 +88,7 @@ impl Criteria {
         };
         let mut query = Query { limit, ..self.query()? };
         let sources = self.sources(components, Operation::List).await?;
+
         let started_at = Instant::now();
         let mut page = Page::default();
         for (key, source) in sources.iter().filter(|(key, _)| key.as_str() >= first_key) {
@@ -95,6 +96,7 @@ impl Criteria {
                 page.next = Some(format!("0:{key}"));
                 break;
             }
+
             query.after = if key == first_key { after } else { 0 };
             let listing = read(components, source, &query).await?;
             page.examined += listing.examined;
@@ -105,6 +107,7 @@ impl Criteria {
                 break;
             }
         }
+
         Ok(page)
     }
 
@@ -116,10 +119,12 @@ impl Criteria {
     ) -> Result<(Vec<String>, bool)> {
         let limit = self.limit.map_or(usize::MAX, |limit| limit.try_into().unwrap_or(usize::MAX));
         let query = Query { is_count: true, ..self.query()? };
+
         // Each instance takes seconds to answer, so they are asked together.
         let found =
             try_join_all(sources.values().map(|source| find_ids(components, source, query.clone(), limit)))
                 .await?;
+
         let is_complete = found.iter().all(|(_, is_complete)| *is_complete);
         let mut ids = Vec::from_iter(found.into_iter().flat_map(|(ids, _)| ids));
         ids.truncate(limit);
@@ -141,7 +146,7 @@ impl Criteria {
         })
     }
 
-    /// Returns the sources of the state that can do `operation`, or fails if there is none.
+    /// Returns the sources that have messages in the selected state and support `operation`. Fails if there is no such source.
     pub(super) async fn sources(
         &self,
         components: &ServiceComponents,
@@ -151,6 +156,7 @@ impl Criteria {
             let letters = components.letters.listed(&self.listener(components).await?).await??;
             return Ok(Sources::from([(String::new(), letters)]));
         }
+
         let queue = self.queue(components).await?;
         let sources = queue.sources(self.state, operation);
         if sources.is_empty() {
@@ -217,7 +223,7 @@ async fn read(components: &ServiceComponents, source: &Arc<dyn Source>, query: &
     listing.map_err(|error| error.downcast().unwrap_or_else(unavailable))
 }
 
-/// Returns the first `limit` ids that `query` selects, and whether it has found all of those.
+/// Returns the first `limit` ids that `query` selects. The flag is `false` if the search has ended early, so that some of these ids may be missing.
 async fn find_ids(
     components: &ServiceComponents,
     source: &Arc<dyn Source>,
@@ -227,10 +233,12 @@ async fn find_ids(
     let started_at = Instant::now();
     let mut ids = Vec::new();
     let mut bytes = 0;
+
     while ids.len() < limit {
         if started_at.elapsed() >= MAX_COUNTING_TIME || bytes >= MAX_COUNTED_ID_BYTES {
             return Ok((ids, false));
         }
+
         query.limit = COUNTED_PAGE_MESSAGES.min(limit - ids.len());
         let listing = read(components, source, &query).await?;
         // In JSON, an id has two quotes and a comma.
@@ -241,5 +249,6 @@ async fn find_ids(
             None => return Ok((ids, !listing.is_truncated)),
         }
     }
+
     Ok((ids, true))
 }

@@ -1,4 +1,4 @@
-//! The one error of the operators' API.
+//! The error type of the operators' API.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -7,17 +7,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::listener_container::ContainerError;
 
-/// The reason why the service or its messages could not be shown or controlled. Each text names the object and the condition.
+/// An error from inspecting or controlling a service or its messages.
+///
+/// The text of each variant names the affected object and says what is wrong.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ServiceError {
-    /// The listener, the queue or the message does not exist. A message may have been handled, or be in another state.
+    /// The listener, the queue or the message does not exist. A missing message may already have been handled, or may be in another state.
     #[error("{0}")]
     NotFound(String),
     /// A cursor, a search or an edit is not valid.
     #[error("{0}")]
     Invalid(String),
-    /// The broker cannot do this, or it is not possible now. The text says what to do instead.
+    /// The broker does not support the operation, or the operation is not possible now. The text says what to do instead.
     #[error("{0}")]
     Refused(String),
     /// The broker, the data source or another instance has failed or does not answer, or the application has stopped.
@@ -40,7 +42,7 @@ pub(super) fn unavailable(reason: impl Display) -> ServiceError {
     ServiceError::Unavailable(reason.to_string())
 }
 
-/// Fails if a request hangs, as one through `failover:` does during an outage.
+/// Runs `request` with a timeout. A request through a `failover:` URL, for example, would hang during an outage.
 pub(super) async fn in_time<T, E: From<anyhow::Error>>(
     request: impl Future<Output = std::result::Result<T, E>>,
 ) -> std::result::Result<T, E> {

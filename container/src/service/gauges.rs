@@ -69,21 +69,24 @@ impl Gauges {
         let Ok(components) = ServiceComponents::of(&self.components) else {
             return self.latest.lock().clear();
         };
+
         let mut values = Vec::new();
         let results =
             [read_instances(&components, &mut values).await, read_queues(&components, &mut values).await];
+
         let error = results.into_iter().find_map(Result::err);
         if let Some(error) = &error
             && !*has_failed
         {
             tracing::warn!(%error, "cannot count the queues or the instances, so their metrics are missing");
         }
+
         *has_failed = error.is_some();
         *self.latest.lock() = values;
     }
 }
 
-/// Writes the gauges into the application's own recorder, if it has one and no endpoint asks for them.
+/// Periodically writes the gauges to the application's own metrics recorder. Writes nothing if the application has no recorder, or if an endpoint reads the gauges on each scrape.
 pub(super) async fn publish(health: Health) {
     sleep(FIRST_DELAY).await;
     let mut previous = Vec::<GaugeValue>::new();
@@ -97,6 +100,7 @@ pub(super) async fn publish(health: Health) {
                 ended.remove(&(gauge.name, &gauge.labels));
                 gauge.record();
             }
+
             // A recorder cannot be told to remove a series. An ended series is set to NaN once, and then left to the
             // recorder's idle timeout.
             for gauge in ended.into_values() {
@@ -104,6 +108,7 @@ pub(super) async fn publish(health: Health) {
             }
             previous = latest;
         }
+
         sleep(INTERVAL).await;
     }
 }
@@ -136,6 +141,7 @@ async fn read_instances(components: &ServiceComponents, values: &mut Vec<GaugeVa
         if is_left_to_others && components.member.store.is_none() {
             continue;
         }
+
         let receiving =
             instances.iter().filter_map(|it| it.listener(&container)).filter(|it| it.is_receiving).count();
         values.push(value_of(
@@ -159,6 +165,7 @@ async fn read_instances(components: &ServiceComponents, values: &mut Vec<GaugeVa
             values.push(value_of(HELD_INSTANCES, labels, count.into()));
         }
     }
+
     Ok(())
 }
 
@@ -175,6 +182,7 @@ fn describe(queue: &QueueSummary, values: &mut Vec<GaugeValue>) {
         vec![("destination", destination), ("subscription", queue.subscription.clone().unwrap_or_default())];
     let counts =
         Vec::from_iter(State::ALL.into_iter().filter_map(|state| Some((state, queue.count(state)?))));
+
     for &(state, count) in &counts {
         let shown = if queue.is_dead_letter_queue && state == State::Waiting { State::Dead } else { state };
         let mut with_state = labels.clone();
@@ -182,11 +190,13 @@ fn describe(queue: &QueueSummary, values: &mut Vec<GaugeValue>) {
         values.extend(count.oldest.map(|oldest| value_of(OLDEST, with_state.clone(), oldest.as_secs_f64())));
         values.push(value_of(MESSAGES, with_state, count.messages as f64));
     }
+
     if queue.is_unconsumed {
         let stranded = counts.iter().filter(|(state, _)| matches!(state, State::Waiting | State::Retrying));
         let messages: u64 = stranded.map(|(_, count)| count.messages).sum();
         values.push(value_of(UNCONSUMED, labels.clone(), messages as f64));
     }
+
     if queue.is_dead_letter_queue || queue.count(State::Waiting).is_none() {
         return;
     }
@@ -202,6 +212,7 @@ pub(super) async fn publish_dead_letters(components: Arc<ServiceComponents>) {
     loop {
         sleep(DEAD_LETTER_INTERVAL).await;
         describe_gauge!(DEAD_LETTERS.0, DEAD_LETTERS.1);
+
         let mut listeners = Vec::new();
         for container in components.member.listeners.all() {
             let settings = container.settings();
@@ -212,6 +223,7 @@ pub(super) async fn publish_dead_letters(components: Arc<ServiceComponents>) {
                 listeners.push((container.listener().id, controls));
             }
         }
+
         for (listener, controls) in listeners {
             let count = match (&components.member.store, controls) {
                 (Some(store), Some(controls)) => {
@@ -225,8 +237,9 @@ pub(super) async fn publish_dead_letters(components: Arc<ServiceComponents>) {
     }
 }
 
-/// Returns the number of a listener's dead letters that an instance has lately stored. If there is none, or the store is
-/// unavailable, counts the letters and stores the result for the other instances.
+/// Returns the number of a listener's dead letters, and shares that number among the instances.
+///
+/// A count that any instance has recently stored is reused. If there is no such count, or the store is unavailable, this function counts the letters and stores the result.
 async fn count_for_all(
     store: &dyn ServiceStore,
     key: &str,

@@ -25,11 +25,11 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_COUNT_AGE: Duration = Duration::from_secs(1);
 
-/// A cloneable handle to all instances that share the application's data source, and to their messages. Without a data
-/// source, it covers only this process. It does not keep the application running.
+/// A cloneable handle for inspecting and controlling a service and its messages.
 ///
-/// This process must declare the listeners that it names, but need not start them. If a future is dropped, its change may
-/// still take effect.
+/// The handle covers all instances that share the application's data source. Without a data source, it covers only this process. The handle does not keep the application running.
+///
+/// To refer to a listener, this process must declare that listener, but it does not have to start it. If you drop the future of a method that makes a change, the change may still take effect.
 ///
 /// ```
 /// use corriere::service::{Service, ServiceError, State};
@@ -37,6 +37,7 @@ const MAX_COUNT_AGE: Duration = Duration::from_secs(1);
 /// async fn after_an_outage(service: &Service) -> Result<(), ServiceError> {
 ///     let emails = service.listener("on_email")?;
 ///     emails.resume().await?;
+///
 ///     emails.messages(State::Retrying).run_now().await?;
 ///     emails.messages(State::Dead).cause("the mail server timed out").retry().await?;
 ///     Ok(())
@@ -46,14 +47,17 @@ const MAX_COUNT_AGE: Duration = Duration::from_secs(1);
 pub struct Service(pub(super) Weak<ServiceComponents>);
 
 impl Service {
-    /// Returns whether there is a data source, so that this handle reaches other instances and a pause survives a restart.
+    /// Returns whether the application has a data source.
+    ///
+    /// With a data source, this handle reaches the other instances, and a pause survives a restart.
     #[must_use]
     pub fn is_shared(&self) -> bool {
         self.0.upgrade().is_some_and(|components| components.member.store.is_some())
     }
 
-    /// Returns this instance and those that have a listener in common with it, ordered by name. Their summaries are about a
-    /// second old. An instance that has crashed stays listed for up to 15 s.
+    /// Returns the instances of the service, ordered by name.
+    ///
+    /// The list contains this instance, and every instance that has a listener in common with it. The summaries are about a second old. An instance that has crashed stays listed for up to 15 s.
     ///
     /// # Errors
     /// Fails if the data source is unavailable.
@@ -61,8 +65,9 @@ impl Service {
         ServiceComponents::of(&self.0)?.member.instances().await.map_err(unavailable)
     }
 
-    /// Returns the queues and subscriptions of the listeners, and on PostgreSQL all others. It is cheap enough for polling:
-    /// the counts can be a second old, or 20 times as old as counting takes.
+    /// Returns the queues and subscriptions that the listeners consume. On PostgreSQL, the list also includes all other queues and subscriptions.
+    ///
+    /// The counts are cached, so this method is cheap enough for polling. A count can be a second old. If counting is slow, a count can be 20 times as old as the time that counting takes.
     ///
     /// # Errors
     /// Fails if the database does not answer within a minute.
@@ -70,7 +75,7 @@ impl Service {
         ServiceComponents::of(&self.0)?.queues.all(MAX_COUNT_AGE).await.map_err(unavailable)
     }
 
-    /// Returns the handle of the listener with this id, which is by default the name of its function.
+    /// Returns the handle of the listener with this id. By default, a listener's id is the name of its function.
     ///
     /// # Errors
     /// Returns [`ServiceError::NotFound`] if this process declares no such listener.
@@ -79,7 +84,9 @@ impl Service {
         Ok(ListenerHandle { components: Weak::clone(&self.0), id })
     }
 
-    /// Returns the handle of a queue, which needs no listener. `name` is a [`QueueSummary::name`], such as `queue://orders`.
+    /// Returns the handle of a queue. The queue does not need to have a listener.
+    ///
+    /// `name` is a [`QueueSummary::name`], such as `queue://orders`.
     #[must_use]
     pub fn queue(&self, name: &str) -> QueueHandle {
         QueueHandle { components: Weak::clone(&self.0), name: name.to_owned() }
@@ -106,6 +113,7 @@ pub impl Service {
         if member.ask(&member.id, Command::StopAction { id }).await.map_err(unavailable)? == Some(true) {
             return Ok(());
         }
+
         let instances = self.instances().await?;
         let Some(owner) = instances.iter().find(|it| it.actions.iter().any(|action| action.id == id)) else {
             return Err(ServiceError::NotFound(format!("no instance has an action {id}")));
@@ -114,7 +122,7 @@ pub impl Service {
     }
 }
 
-/// A queue or a subscription of the [`Service`].
+/// A handle to a queue or a subscription of the [`Service`].
 #[derive(Clone, Debug)]
 pub struct QueueHandle {
     components: Weak<ServiceComponents>,
@@ -122,13 +130,15 @@ pub struct QueueHandle {
 }
 
 impl QueueHandle {
-    /// Selects the messages in `state`. Dead letters need a queue with exactly one listener.
+    /// Selects the queue's messages in `state`.
+    ///
+    /// Dead letters belong to a listener, so they can be selected here only if the queue has exactly one listener.
     pub fn messages(&self, state: State) -> Selection {
         Selection::new(Weak::clone(&self.components), Scope::Queue(self.name.clone()), state)
     }
 }
 
-/// A listener in all instances of the [`Service`].
+/// A handle that controls one listener in all instances of the [`Service`].
 #[derive(Clone, Debug)]
 pub struct ListenerHandle {
     components: Weak<ServiceComponents>,
@@ -136,23 +146,28 @@ pub struct ListenerHandle {
 }
 
 impl ListenerHandle {
-    /// Selects the listener's messages in `state`. The selection has only this listener's dead letters, even in a shared queue.
+    /// Selects the listener's messages in `state`.
+    ///
+    /// A selection of dead letters contains only this listener's letters, even if the dead-letter queue is shared.
     pub fn messages(&self, state: State) -> Selection {
         Selection::new(Weak::clone(&self.components), Scope::Listener(self.id.to_owned()), state)
     }
 
-    /// Pauses the listener in every instance, including those that start later. Running handlers finish, and a topic's
-    /// subscription stays open. Returns when the instances have confirmed it, or after 5 s.
+    /// Pauses the listener in every instance, including instances that start later.
     ///
-    /// Without a data source, the pause covers this process until it stops.
+    /// Running handlers finish, and a subscription to a topic stays open. The method returns when the instances have confirmed the pause, or after 5 s.
+    ///
+    /// Without a data source, the pause applies only to this process, and ends when the process stops.
     ///
     /// # Errors
-    /// Fails if the data source is unavailable, or if there is none and this process only sends.
+    /// Fails if the data source is unavailable. Also fails if this process only sends and has no data source.
     pub async fn pause(&self) -> Result<()> {
         self.pause_as(&ServiceComponents::of(&self.components)?.member.name.clone()).await
     }
 
-    /// Like [`Self::pause`], but the console and the listener's status name `author` instead of this instance.
+    /// Like [`Self::pause`], but records `author` as the one who paused the listener.
+    ///
+    /// The console and the listener's status show `author` instead of this instance's name.
     ///
     /// # Errors
     /// See [`Self::pause`].
@@ -160,8 +175,9 @@ impl ListenerHandle {
         self.set_pause(Some(author)).await
     }
 
-    /// Ends a [pause](Self::pause), and this instance's wait after
-    /// [`rate_limited`](crate::listener::ListenerError::rate_limited).
+    /// Resumes the listener after a [pause](Self::pause).
+    ///
+    /// In this instance, the method also ends the wait that follows a [`rate_limited`](crate::listener::ListenerError::rate_limited) error.
     ///
     /// # Errors
     /// See [`Self::pause`].
@@ -179,8 +195,9 @@ impl ListenerHandle {
         Ok(member.listeners.get(self.id)?.service_pause().is_some())
     }
 
-    /// Cancels the handler of a [running message](ListenerSummary::running) at its current `await`, in whichever instance,
-    /// and dead-letters the message.
+    /// Cancels the handler of a [running message](ListenerSummary::running), and dead-letters the message.
+    ///
+    /// The handler is cancelled at its current `await`. It can be running in any instance.
     ///
     /// # Errors
     /// Returns [`ServiceError::Refused`] if the message is not running or is part of a batch, or if the handler is a plain
@@ -188,6 +205,7 @@ impl ListenerHandle {
     pub async fn cancel(&self, message_id: &str) -> Result<()> {
         let member = &ServiceComponents::of(&self.components)?.member;
         let mut result = member.listeners.get(self.id)?.cancel(message_id).map_err(str::to_owned);
+
         let runs_it =
             |it: &ListenerSummary| it.running.iter().any(|running| running.id.as_deref() == Some(message_id));
         if result == Ok(false)
@@ -196,6 +214,7 @@ impl ListenerHandle {
             let command = Command::Cancel { listener: other.listener, message_id: message_id.to_owned() };
             result = member.ask(&other.instance, command).await.map_err(unavailable)?.unwrap_or(Ok(false));
         }
+
         match result {
             Ok(true) => Ok(()),
             Ok(false) => Err(self.refuse(&format!("message `{}` is not running", message_id.escape_debug()))),
@@ -203,11 +222,12 @@ impl ListenerHandle {
         }
     }
 
-    /// Begins a pause of `author`, or ends the pause.
+    /// Pauses the listener on behalf of `author`, or ends the pause if `author` is `None`.
     async fn set_pause(&self, author: Option<&str>) -> Result<()> {
         let member = &ServiceComponents::of(&self.components)?.member;
         let container = member.listeners.get(self.id)?;
         let settings = container.settings();
+
         let (Some(store), Some(controls)) = (&member.store, &settings.controls) else {
             if settings.is_send_only {
                 return Err(
@@ -217,6 +237,7 @@ impl ListenerHandle {
             container.set_service_pause(author.map(|author| Hold::paused_by(author, settings.clock.now())));
             return Ok(());
         };
+
         let written = match author {
             Some(author) => {
                 let pause = stored_pause(member, &container, &controls.key, author);
@@ -226,9 +247,9 @@ impl ListenerHandle {
         };
         written.map_err(unavailable)?;
         member.load_pauses().await.map_err(unavailable)?;
+
         if container.service_pause().is_none() {
-            // A pause from before a second listener shared the destination has the key without the id. It holds back no
-            // listener, but would keep `queue_demand` at zero.
+            // The key includes the listener's id only once a second listener shares the destination, so an older pause can be stored under the key without the id. That pause holds back no listener, but would keep `queue_demand` at zero.
             if let Some(former_key) = controls.key.strip_suffix(&format!(" listener={}", self.id))
                 && member.has_pause(former_key, service_of(container.listener()))
             {
@@ -237,6 +258,7 @@ impl ListenerHandle {
             // Resuming also ends the wait after `rate_limited`. It fails harmlessly if the listener is stopped in this process.
             _ = container.resume();
         }
+
         let former = if author.is_some() { ContainerState::Running } else { ContainerState::Paused };
         let confirmed = async {
             while matches!(member.find_other(self.id, |it| it.state == former).await, Ok(Some(_))) {
@@ -244,6 +266,7 @@ impl ListenerHandle {
             }
         };
         _ = timeout(CONFIRMATION_TIMEOUT, confirmed).await;
+
         Ok(())
     }
 
@@ -261,6 +284,7 @@ fn stored_pause(member: &Member, container: &ListenerContainer, key: &str, autho
     };
     let is_only_consumer = member.listeners.all().iter().filter(consumes_the_same).count() == 1;
     let stops_database_queue = is_only_consumer && CatalogProvider::catalog_of(&settings.factory).is_some();
+
     StoredPause {
         key: key.to_owned(),
         listener: container.listener().id.to_owned(),

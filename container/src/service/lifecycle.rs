@@ -72,8 +72,7 @@ impl Membership {
         settings.pause = self.member.pause_of(&key);
         settings.controls =
             self.member.store.as_ref().map(|store| Arc::new(Controls::new(store, key, &settings.options)));
-        // Only a test has a shared limit and no store. The test is the only instance, so limiting its workers has the same
-        // effect.
+        // Only a test can have a shared limit without a store. The test is the only instance, so limiting its workers has the same effect as the shared limit.
         if let (None, Some(limit)) = (&settings.controls, settings.options.shared_concurrency) {
             let capped = |workers: usize| workers.min(limit as usize);
             settings.concurrency =
@@ -90,12 +89,15 @@ impl Membership {
         }
     }
 
-    /// Answers the open orders, returns the permits and removes the summary, in about `limit` at most. Call it when the listeners have stopped.
+    /// Leaves the service: answers the open orders, returns the permits, and removes this instance's summary.
+    ///
+    /// This takes roughly `limit` at most. Call it after the listeners have stopped.
     pub(crate) async fn leave(&self, limit: Duration) {
         // An instance that has asked for a retry would otherwise wait in vain for its result.
         self.member.open_orders.close();
         _ = timeout(limit.min(LEAVE_TIMEOUT) / 2, self.member.open_orders.wait()).await;
         self.task.lock().take();
+
         let Some(store) = &self.member.store else { return };
         let left = async {
             for container in self.member.listeners.all() {
@@ -142,6 +144,7 @@ impl RunningService {
             tasks: TaskTracker::new(),
             stopping: CancellationToken::new(),
         });
+
         if let Some(table) = table {
             let letters = Arc::clone(&components.letters);
             components.spawn(async move { collector::collect(&letters, &*table).await });
@@ -151,10 +154,11 @@ impl RunningService {
             tasks: components.tasks.clone(),
             stopping: components.stopping.clone(),
         });
+
         Self { _stop_when_dropped: components.stopping.clone().drop_guard(), components }
     }
 
-    /// Begins to look for deleted retries for which a worker still waits.
+    /// Starts a task that detects when a worker is waiting for a retry that has been deleted.
     pub(crate) fn watch_deleted_retries(&self) {
         self.components.spawn(blockers::forget_deleted(Arc::clone(&self.components.queues)));
     }

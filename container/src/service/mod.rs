@@ -1,4 +1,4 @@
-//! The one API for operators: it shows the instances of a service, pauses its listeners, and lists and changes its messages.
+//! The API for operators, which shows the instances of a service, pauses its listeners, and lists and changes its messages.
 //!
 //! This folder reaches listeners only through their containers, brokers only through the client API, and databases only through
 //! traits. The modules in each row use only those in the rows below.
@@ -6,12 +6,12 @@
 //! | Modules | Responsibility |
 //! | --- | --- |
 //! | `lifecycle`, `gauges` | Start and stop with the application, and publish the counts as metrics |
-//! | `handles`, `selection`, `action` | What a user calls |
-//! | `criteria`, `components` | Find the messages of a selection, in whichever sources |
-//! | `dead_letters` | The sources of the dead messages, and the retry |
-//! | `messages` | The queues, and the sources of the other states |
-//! | `instances` | The pauses, summaries and orders that the instances exchange |
-//! | `source`, `condition`, `query_locks`, `model`, `error` | One predicate, one page, one time limit and one error |
+//! | `handles`, `selection`, `action` | Provide the methods that a user calls |
+//! | `criteria`, `components` | Find the messages of a selection across all sources |
+//! | `dead_letters` | Reads and retries dead letters |
+//! | `messages` | Finds the queues, and the sources of the messages in the other states |
+//! | `instances` | Exchanges pauses, summaries and orders with the other instances |
+//! | `source`, `condition`, `query_locks`, `model`, `error` | Define the filtering, paging, timeout and error type that all sources share |
 
 mod action;
 mod components;

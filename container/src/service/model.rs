@@ -1,4 +1,4 @@
-//! What the operators' API returns.
+//! The types that the operators' API returns.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,11 +7,11 @@ use corriere_core::{Message, Timestamp};
 use easy_ext::ext;
 use serde::{Deserialize, Serialize};
 
-/// What a message that has not been handled is waiting for.
+/// The state of a message that has not been handled yet.
 ///
-/// The end of a delay does not change the state. A reminder stays scheduled and a retry stays retrying until a worker takes
-/// it, so an action on the waiting messages touches neither. Corriere's broker and ActiveMQ list both as waiting once they are
-/// in the queue, but counts and the actions on them spare those too.
+/// A message keeps its state when its delay ends. Until a worker takes it, a message that was sent with a delay stays `Scheduled`, and a retry stays `Retrying`. An action on the `Waiting` messages therefore affects neither of them.
+///
+/// Corriere's broker and ActiveMQ list both kinds of message as `Waiting` once they are in the queue. Even on these brokers, counting a selection leaves them out, and so does an action on the counted messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -32,7 +32,7 @@ impl State {
     /// All states.
     pub const ALL: [Self; 5] = [Self::Waiting, Self::Scheduled, Self::Retrying, Self::Running, Self::Dead];
 
-    /// Returns the name in metrics and URLs, such as `waiting`.
+    /// Returns the name of the state in metrics and URLs, such as `waiting`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -51,7 +51,7 @@ impl fmt::Display for State {
     }
 }
 
-/// Something that a broker may be able to do with the messages in one state.
+/// An operation on the messages in one state. Not every broker supports every operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Operation {
@@ -74,15 +74,15 @@ impl fmt::Display for Operation {
     }
 }
 
-/// The messages of a queue in one state.
+/// The number and the age of a queue's messages in one state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Count {
     /// The number of messages.
     pub messages: u64,
-    /// Whether `messages` is exact, and not only a lower bound. PostgreSQL stops counting at 50,000.
+    /// Whether `messages` is exact. If this is `false`, `messages` is a lower bound. On PostgreSQL, counting stops at 50,000.
     pub is_complete: bool,
-    /// The time since the oldest message was sent, if there is one and it is known.
+    /// The time since the oldest message was sent, or `None` if there is no message or its age is unknown.
     pub oldest: Option<Duration>,
     /// The number of messages that are known to wait only for a worker, and not for a delay.
     pub due: u64,
@@ -90,16 +90,17 @@ pub struct Count {
     pub due_for: Option<Duration>,
 }
 
-/// Some messages, oldest first.
+/// One page of a listing of messages, oldest first.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Page {
-    /// The messages. A search can return none although there is a next page.
+    /// The messages on this page. In a search, a page can be empty even though a next page exists.
     pub messages: Vec<QueuedMessage>,
     /// The number of messages that were examined for this page.
     pub examined: u64,
-    /// The cursor of the next page, or `None` on the last. Start again after an action, which can move the remaining messages
-    /// to earlier pages.
+    /// The cursor of the next page, or `None` if this is the last page.
+    ///
+    /// An action can move the remaining messages to earlier pages, so start again from the first page after an action.
     pub next: Option<String>,
     /// Whether the broker may have more messages than it shows. ActiveMQ shows the first 400.
     pub is_truncated: bool,
@@ -111,17 +112,17 @@ pub struct Page {
 pub struct QueuedMessage {
     /// The id with which to select the message. The id can change with the message's state, and when a retry fails.
     pub id: String,
-    /// The number of failed attempts, unless the broker does not record it.
+    /// The number of failed attempts, or `None` if the broker does not record it.
     pub attempts: Option<u32>,
     /// The error of the last attempt with its chain of causes, up to 4 KiB, if it has been stored.
     pub last_error: Option<String>,
-    /// The time of the send, if it is known.
+    /// The time at which the message was sent, if known.
     pub enqueued_at: Option<Timestamp>,
     /// The end of the message's delay.
     pub due_at: Option<Timestamp>,
-    /// The time at which the message became a dead letter, unless the broker does not record it.
+    /// The time at which the message became a dead letter, if the broker has recorded it.
     pub failed_at: Option<Timestamp>,
-    /// The name of the instance in whose memory the message waits for its retry, if it does.
+    /// The name of the instance that keeps the message in memory until its retry, or `None` if the message waits elsewhere.
     pub instance: Option<String>,
     /// The message as its listener gets it.
     pub message: Message,
@@ -130,7 +131,7 @@ pub struct QueuedMessage {
 /// The methods of [`QueuedMessage`] that only Corriere's own crates call.
 #[ext(QueuedMessageInternals)]
 pub impl QueuedMessage {
-    /// Describes `message` as far as its headers do.
+    /// Creates a description of `message` from the information in its headers.
     fn new(id: String, message: Message) -> Self {
         let headers = message.headers();
         Self {
@@ -146,15 +147,17 @@ pub impl QueuedMessage {
     }
 }
 
-/// What an action has done, so far or in all.
+/// The progress of a running action, or the result of an action that has ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Progress {
-    /// The messages that have been made due, deleted or dead-lettered, or the dead letters that their listener has handled.
+    /// The number of messages that the action has made due, deleted or dead-lettered. For a retry, this is the number of dead letters that the listener has handled successfully.
     pub succeeded: u64,
-    /// The dead letters that have failed again, and are still dead.
+    /// The number of dead letters that have failed again, and therefore remain dead letters.
     pub failed: u64,
-    /// The messages that were left as they are, because they were gone, a consumer had them, or a handler did not settle them.
+    /// The number of messages that the action has left unchanged.
+    ///
+    /// A message is skipped if it is gone, if a consumer has it, or if its handler does not settle it (give it an outcome, such as an acknowledgement).
     pub skipped: u64,
     /// Whether the action has ended, and has reached every selected message.
     pub is_complete: bool,

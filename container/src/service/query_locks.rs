@@ -7,7 +7,7 @@ use tokio::sync::Mutex;
 use super::error::in_time;
 use super::source::{Backend, Listing, Query, Source};
 
-/// The databases and the brokers have a lock each, so that a broker that does not answer delays no query of a database.
+/// One lock for the queries to databases, and one for the queries to brokers. The locks are separate, so that an unresponsive broker does not delay the database queries.
 #[derive(Debug, Default)]
 pub(super) struct QueryLocks {
     database: Arc<Mutex<()>>,
@@ -17,7 +17,7 @@ pub(super) struct QueryLocks {
 impl QueryLocks {
     /// Runs `query` when the earlier queries of `backend` have ended. The time limit includes that wait.
     ///
-    /// A query that has begun keeps its lock although its caller goes away, because the server continues to work on it.
+    /// A query that has begun keeps its lock even if its caller goes away, because the server continues to work on the query.
     pub(super) async fn run<T: Send + 'static, E: From<anyhow::Error> + Send + 'static>(
         &self,
         backend: Backend,
@@ -28,6 +28,7 @@ impl QueryLocks {
             Backend::Broker => &self.broker,
             Backend::Process => return in_time(query).await,
         };
+
         in_time(async {
             let guard = Arc::clone(lock).lock_owned().await;
             let task = tokio::spawn(async move {

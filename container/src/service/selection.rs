@@ -1,4 +1,4 @@
-//! The one way to choose messages, for reading and for every action.
+//! Selects messages, both for reading and for every action.
 
 use std::collections::HashSet;
 use std::sync::Weak;
@@ -14,15 +14,15 @@ use super::dead_letters::{Causes, Edit};
 use super::error::{Result, ServiceError};
 use super::model::{Operation, Page, QueuedMessage, State};
 
-/// Some messages of a listener or a queue in one [`State`].
+/// A selection of the messages that a listener or a queue has in one [`State`].
 ///
 /// A message is selected if it meets every condition, so the order of the conditions does not
 /// matter. The smallest [limit](Self::limit) applies last. A selection without conditions has all
 /// messages in its state.
 ///
-/// Everything works on PostgreSQL. Where another broker cannot do something, the error is [`ServiceError::Refused`] and says
-/// why. So that operators never hold up the service, each process runs one of their queries at a time on its databases,
-/// and one on its brokers.
+/// PostgreSQL supports every operation. If another broker does not support an operation, the operation fails with [`ServiceError::Refused`], which explains why.
+///
+/// Operators' queries must not hold up the service. Each process therefore runs only one such query at a time on its databases, and one at a time on its brokers.
 ///
 /// ```
 /// use corriere::service::{Service, ServiceError, State};
@@ -30,8 +30,10 @@ use super::model::{Operation, Page, QueuedMessage, State};
 /// async fn remove_flood(service: &Service) -> Result<(), ServiceError> {
 ///     let waiting = service.listener("on_email")?.messages(State::Waiting);
 ///     let flood = waiting.field("/customer", "shop-42");
+///
 ///     let counted = flood.count().await?;
 ///     println!("deleting {} messages", counted.messages);
+///
 ///     flood.only(counted).delete().await?;
 ///     Ok(())
 /// }
@@ -93,12 +95,13 @@ impl Selection {
         self.matching(Condition::Search(text.into()))
     }
 
-    /// Keeps the messages whose last error has this [`cause`](super::CauseGroup::cause): its first line, with `#` in the
-    /// place of each number or id.
+    /// Keeps the messages whose last error has this [`cause`](super::CauseGroup::cause).
+    ///
+    /// A cause is the first line of the error, with each number or id replaced by `#`.
     pub fn cause(mut self, cause: impl Into<String>) -> Self {
         let cause = cause.into();
         if self.criteria.cause.as_ref().is_some_and(|earlier| *earlier != cause) {
-            // No message has two causes.
+            // A message has only one cause, so two different causes select nothing.
             self.criteria.ids = Some(Vec::new());
         }
         self.criteria.cause = Some(cause);
@@ -116,12 +119,11 @@ impl Selection {
         self
     }
 
-    /// Keeps only the oldest `limit` of the messages that meet all conditions. Of several limits,
-    /// the smallest applies.
+    /// Keeps at most `limit` messages: the oldest that meet all conditions. If you set several limits, the smallest applies.
     ///
-    /// For [`Self::list`], the limit is the length of a page. By default, a page has 100 messages,
-    /// and it never has more than 1,000. Retries that wait in several places are ordered within the
-    /// broker, the data source and each instance.
+    /// For [`Self::list`], the limit is the page size. By default, a page has 100 messages, and it never has more than 1,000.
+    ///
+    /// Retries can wait in the broker, in the data source and in each instance. They are ordered within each of these places, but not across them.
     pub fn limit(mut self, limit: u64) -> Self {
         self.criteria.limit = Some(self.criteria.limit.map_or(limit, |earlier| earlier.min(limit)));
         self
@@ -129,22 +131,23 @@ impl Selection {
 
     /// Keeps only the messages that [`Self::count`] has found.
     ///
-    /// An action then spares whatever has arrived since the count. That includes a message that has
-    /// replaced a counted one. If dead letters cannot be listed, this keeps the counted number of
-    /// the oldest letters.
+    /// An action then leaves alone any message that has arrived since the count, even if that message has replaced a counted message.
+    ///
+    /// Dead letters that cannot be listed have no ids to select. In that case, the selection keeps the oldest letters, up to the number that was counted.
     pub fn only(mut self, counted: Matches) -> Self {
         let Some(ids) = counted.ids else {
             return self.limit(counted.messages);
         };
 
-        // The count has checked these conditions, so an action need not read a flood a second time.
+        // The count has already checked these conditions. Dropping them saves the action from reading a large backlog a second time.
         self.criteria.conditions.retain(|condition| !counted.conditions.contains(condition));
         self.criteria.is_counted = true;
         self.ids(ids)
     }
 
-    /// Returns the first page. Up to 10,000 messages are examined for a page, or 50,000 in a
-    /// [search](Self::search) on PostgreSQL.
+    /// Returns the first page of the selected messages.
+    ///
+    /// Up to 10,000 messages are examined for a page, or up to 50,000 in a [search](Self::search) on PostgreSQL.
     ///
     /// # Errors
     /// Fails if the listener or the queue is unknown, a condition is invalid, the broker cannot list these messages, or the
@@ -153,10 +156,10 @@ impl Selection {
         self.criteria.list(&*ServiceComponents::of(&self.components)?, None).await
     }
 
-    /// Returns the page whose `cursor` is the [`Page::next`] of the previous one.
+    /// Returns the next page of the selected messages. Pass the [`Page::next`] of the previous page as `cursor`.
     ///
     /// # Errors
-    /// Returns [`ServiceError::Invalid`] for another cursor. See also [`Self::list`].
+    /// Returns [`ServiceError::Invalid`] if `cursor` is not the cursor of a page. For the other errors, see [`Self::list`].
     pub async fn list_after(&self, cursor: &str) -> Result<Page> {
         self.criteria.list(&*ServiceComponents::of(&self.components)?, Some(cursor)).await
     }
@@ -164,7 +167,7 @@ impl Selection {
     /// Returns the message with this [`QueuedMessage::id`].
     ///
     /// # Errors
-    /// Returns [`ServiceError::NotFound`] if it is gone or in another state. See also [`Self::list`].
+    /// Returns [`ServiceError::NotFound`] if the message is gone or is in another state. For the other errors, see [`Self::list`].
     pub async fn get(&self, id: &str) -> Result<QueuedMessage> {
         let one = self.clone().ids([id]);
         let mut page = one.list().await?;
@@ -176,13 +179,16 @@ impl Selection {
         page.messages.pop().ok_or_else(|| self.criteria.not_found(id))
     }
 
-    /// Finds the messages that an action would touch now. Show their number, and pass the result to [`Self::only`].
+    /// Counts the messages that an action would affect now.
+    ///
+    /// Use this method to confirm an action: show the number to the operator, and then pass the result to [`Self::only`].
     ///
     /// # Errors
     /// See [`Self::list`].
     pub async fn count(&self) -> Result<Matches> {
         let components = ServiceComponents::of(&self.components)?;
         let Criteria { state, conditions, cause, ids, limit, .. } = &self.criteria;
+
         if *state == State::Dead && conditions.is_empty() && cause.is_none() && ids.is_none() {
             let listener = self.criteria.listener(&components).await?;
             if components.letters.listed(&listener).await?.is_err() {
@@ -191,6 +197,7 @@ impl Selection {
                 return Ok(Matches { messages, is_complete: true, ids: None, conditions: Vec::new() });
             }
         }
+
         let sources = self.criteria.sources(&components, Operation::List).await?;
         let (ids, is_complete) = self.criteria.count(&components, &sources).await?;
         Ok(Matches {
@@ -203,8 +210,7 @@ impl Selection {
 
     /// Counts all dead letters of the listener, groups them by cause, and says what can be done with them.
     ///
-    /// In a broker's queue, the count examines 20,000 letters, and up to 50,000 within half a second. In a data source, it
-    /// examines up to 200,000.
+    /// In a broker's queue, the count examines the first 20,000 letters. It continues up to 50,000 letters as long as it has taken less than half a second. In a data source, the count examines up to 200,000 letters.
     ///
     /// # Errors
     /// Returns [`ServiceError::Refused`] if the selection has a condition or a limit, or if its
@@ -214,8 +220,9 @@ impl Selection {
         components.letters.causes(&self.listener_of_letters(&components).await?).await
     }
 
-    /// Like [`Self::causes`], but cheap enough for polling. The result can be 2 s old, or up to a minute if there are many
-    /// letters. An action of this process renews it.
+    /// Like [`Self::causes`], but cached, and therefore cheap enough for polling.
+    ///
+    /// The result can be 2 s old, or up to a minute old if there are many dead letters. An action in this process invalidates the cached result.
     ///
     /// # Errors
     /// See [`Self::causes`].
@@ -224,37 +231,43 @@ impl Selection {
         components.letters.recent_causes(&self.listener_of_letters(&components).await?).await
     }
 
-    /// Ends the delays of scheduled or retrying messages. They keep their attempts.
+    /// Ends the delays of scheduled or retrying messages, so that they are due at once.
+    ///
+    /// The number of attempts that each message has used does not change.
     pub fn run_now(self) -> Action {
         self.action(Operation::RunNow, Edit::default())
     }
 
-    /// Gives dead letters to the workers of their listener, oldest first, with fresh attempts. If the listener is stopped in
-    /// this process, another instance does it.
+    /// Retries the selected dead letters, oldest first.
     ///
-    /// A letter is removed when its handler has succeeded, so a crash loses nothing, but can repeat a few letters. A letter
-    /// that runs out of attempts, or would wait more than a minute in all for them, stays dead with its new cause. Letters that
-    /// arrive meanwhile are left for the next retry.
+    /// The letters go to the workers of their listener, and each letter gets a fresh set of attempts. If the listener is stopped in this process, another instance carries out the retry.
     ///
-    /// The action is refused if the listener is paused or runs nowhere, and ends with that error if the listener is paused or
-    /// stopped meanwhile.
+    /// A letter is removed only after its handler has succeeded. A crash therefore loses nothing, but a few letters can be handled twice.
+    ///
+    /// A letter remains a dead letter, with its new cause, if it runs out of attempts or if its retry delays would add up to more than a minute. Letters that arrive during the action are left for the next retry.
+    ///
+    /// The action fails with [`ServiceError::Refused`] if the listener is paused, or is not running in any instance. It ends with the same error if the listener is paused or stopped during the retry.
     pub fn retry(self) -> Action {
         self.action(Operation::Retry, Edit::default())
     }
 
-    /// Like [`Self::retry`], but the listener gets each letter with the changes of `edit`. If a letter fails again, the edited
-    /// letter replaces the original.
+    /// Like [`Self::retry`], but applies `edit` to each letter before the listener gets it.
+    ///
+    /// If a letter fails again, the edited letter replaces the original.
     pub fn retry_edited(self, edit: Edit) -> Action {
         self.action(Operation::Retry, edit)
     }
 
-    /// Deletes the messages for good, except those that a worker is about to run. Their groups continue.
+    /// Deletes the selected messages permanently.
+    ///
+    /// A message that a worker is about to run is not deleted. If a deleted message belongs to a message group, the group continues with its next message.
     pub fn delete(self) -> Action {
         self.action(Operation::Delete, Edit::default())
     }
 
-    /// Gives up on retries that [wait in a process](QueuedMessage::instance), and moves them to their dead-letter queue. Their
-    /// groups continue, and Kafka's offset can pass them.
+    /// Moves retries that [wait in the memory of a process](QueuedMessage::instance) to their dead-letter queue.
+    ///
+    /// The messages get no further attempt, and their message groups continue. On Kafka, the offset can then advance past these messages.
     pub fn dead_letter(self) -> Action {
         self.action(Operation::DeadLetter, Edit::default())
     }
@@ -275,6 +288,7 @@ impl Selection {
                 "`causes` groups all dead letters of {scope}, and takes no condition; use `count`"
             )));
         }
+
         self.criteria.listener(components).await
     }
 }

@@ -1,4 +1,4 @@
-//! The interface of the places in which messages wait, and the one way to search and page them.
+//! The interface of the places in which messages wait, and the searching and paging that all of them share.
 
 use std::collections::HashSet;
 use std::fmt::Debug;
@@ -11,20 +11,21 @@ use serde::{Deserialize, Serialize};
 use super::condition::Condition;
 use super::model::{Operation, QueuedMessage};
 
-/// The size of the messages at which a page ends early.
+/// A page ends early when its messages reach this total size.
 pub const MAX_PAGE_BYTES: usize = 32 << 20;
-/// The most messages that one page examines in this process.
+/// The maximum number of messages that this process examines for one page.
 pub const MAX_EXAMINED_MESSAGES: u64 = 10_000;
-/// The most messages that one page of a count, or of a search for ids, examines. A broker can only be browsed from the start,
-/// so these queries should need few pages.
+/// The maximum number of messages that are examined for one page of a count, or of a search for ids. A broker can only be browsed from the start, so these queries should need few pages.
 const MAX_SCANNED_MESSAGES: u64 = 100_000;
-/// The default of ActiveMQ's `maxBrowsePageSize`, at which it ends a browser without saying so.
+/// The default of ActiveMQ's `maxBrowsePageSize`. ActiveMQ silently ends a browser after this many messages.
 pub(super) const ACTIVEMQ_BROWSE_LIMIT: u64 = 400;
 
-/// Messages of one queue in one state. Only the operations that it lists are called.
+/// A place that has messages of one queue in one state.
+///
+/// Callers use only the operations that the source lists in `operations`.
 #[async_trait]
 pub trait Source: Debug + Send + Sync {
-    /// Returns what answers the source's queries.
+    /// Returns the kind of system that answers the source's queries.
     fn backend(&self) -> Backend;
 
     /// Returns the operations that the source supports.
@@ -33,16 +34,18 @@ pub trait Source: Debug + Send + Sync {
     /// Returns a page of the messages that `query` selects, after examining a bounded number of messages.
     async fn list(&self, query: &Query) -> Result<Listing>;
 
-    /// Applies `operation` to those of `ids` that the source has, and that no consumer is about to run. Returns their number.
+    /// Applies `operation` to the messages with these `ids`, and returns the number of changed messages.
+    ///
+    /// A message is skipped if the source does not have it, or if a consumer is about to run it.
     async fn apply(&self, operation: Operation, ids: &[String]) -> Result<u64>;
 
-    /// Returns the most ids for one call of [`Self::apply`].
+    /// Returns the maximum number of ids for one call of [`Self::apply`].
     fn step_size(&self) -> usize {
         5_000
     }
 }
 
-/// A request for a page. A message must meet all of its conditions.
+/// A request for a page of messages. A message must meet all of the query's conditions.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Query {
@@ -54,9 +57,9 @@ pub struct Query {
     pub ids: Option<HashSet<String>>,
     /// The position of the last message that the previous page has examined, or 0.
     pub after: u64,
-    /// The most messages to return.
+    /// The maximum number of messages to return.
     pub limit: usize,
-    /// Whether the caller needs only the ids, for an action. A browsed queue then leaves out its retries and reminders.
+    /// Whether the caller needs only the ids, for an action. A browsed queue then leaves out retries, and messages that were sent with a delay.
     pub is_count: bool,
 }
 
@@ -83,7 +86,7 @@ impl Query {
     }
 }
 
-/// Returns those of `ids` that can be the ids of rows.
+/// Parses `ids` as row ids, and skips any id that cannot belong to a row.
 pub(super) fn row_ids<'a>(ids: impl IntoIterator<Item = &'a String>) -> Vec<u64> {
     ids.into_iter().filter_map(|id| id.parse::<i64>().ok()?.try_into().ok()).collect()
 }
@@ -128,6 +131,7 @@ impl<'a> ListingBuilder<'a> {
             self.listing.next = Some(self.last_position);
             return false;
         }
+
         self.last_position = position;
         self.listing.examined += 1;
         if self.query.selects(&message) {
@@ -137,6 +141,7 @@ impl<'a> ListingBuilder<'a> {
                 self.listing.messages.push(message);
             }
         }
+
         self.query.ids.as_ref().is_none_or(|ids| self.listing.ids.len() < ids.len())
     }
 
@@ -165,7 +170,7 @@ pub(super) fn selector_literal(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
-/// What answers a query.
+/// The kind of system that answers a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Backend {
     /// A data source, or the queues in PostgreSQL.

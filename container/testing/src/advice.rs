@@ -26,12 +26,14 @@ enum Remedy {
     IfRepeated(&'static str),
 }
 
-/// Returns why the fault matters, and on further lines what to do. `expected` has the affected call's effects in a run
-/// without the fault.
+/// Returns the advice for a report: why the fault matters, followed by lines that say what to do.
+///
+/// `expected` lists the effects that the affected call has in a run without the fault.
 pub(super) fn advice(case: &Case, record: &RunRecord, expected: &[String]) -> String {
     let (reason, remedy) = explain(case, record);
     let lost = find_effect(Ordering::Less, &record.attempts, expected);
     let repeated = find_effect(Ordering::Greater, &record.attempts, expected);
+
     match (remedy, lost, repeated) {
         (Remedy::Always(remedy), ..) | (Remedy::UnlessLost(remedy), None, None) => {
             format!("{reason}\n{remedy}")
@@ -44,8 +46,9 @@ pub(super) fn advice(case: &Case, record: &RunRecord, expected: &[String]) -> St
     }
 }
 
-/// Returns an `expected` effect that all `attempts` together have had too rarely if `ordering` is `Less`, or too often if
-/// it is `Greater`.
+/// Returns an effect from `expected` that was lost or repeated, counted over all `attempts`.
+///
+/// Pass `Less` as the `ordering` to find a lost effect, or `Greater` to find a repeated effect.
 fn find_effect<'a>(
     ordering: Ordering,
     attempts: &[Vec<String>],
@@ -55,6 +58,7 @@ fn find_effect<'a>(
     if attempts.is_empty() {
         return None;
     }
+
     let actual = attempts.concat();
     let count = |effects: &[String], effect: &String| effects.iter().filter(|other| *other == effect).count();
     expected.iter().find(|effect| count(&actual, effect).cmp(&count(expected, effect)) == ordering)
@@ -63,6 +67,7 @@ fn find_effect<'a>(
 fn explain(case: &Case, record: &RunRecord) -> (String, Remedy) {
     const REPEATED_REQUEST: &str =
         "A caller that gets no answer repeats its request, although some or all of the work is done.";
+
     let (reason, remedy) = match case.kind {
         _ if case.late_until.is_some() => (
             "A message can come again long after later ones have been handled, if they take another queue, or if the \
@@ -96,6 +101,7 @@ fn explain(case: &Case, record: &RunRecord) -> (String, Remedy) {
         ),
         FaultKind::Error | FaultKind::Timeout => explain_failed_call(case, record),
     };
+
     (reason.to_owned(), remedy)
 }
 
@@ -109,6 +115,7 @@ fn explain_failed_call(case: &Case, record: &RunRecord) -> (&'static str, Remedy
             ),
         );
     }
+
     if record.attempts.len() <= 1 {
         return (
             "The call has had no effect, but the work that needed it was not retried.",
@@ -118,6 +125,7 @@ fn explain_failed_call(case: &Case, record: &RunRecord) -> (&'static str, Remedy
             ),
         );
     }
+
     (
         "After the error, the handler runs again from its start. What it did before the call stays done.",
         Remedy::IfRepeated(ONCE),
@@ -127,6 +135,7 @@ fn explain_failed_call(case: &Case, record: &RunRecord) -> (&'static str, Remedy
 fn explain_crash(case: &Case) -> (&'static str, Remedy) {
     const RUNS_AGAIN: &str = "After a crash, the handler runs again from its start, even if it is `idempotent` with a durable store.\n\
         It repeats work that it has not recorded yet, or only in memory, and skips work that it has recorded too early.";
+
     let is_settled =
         matches!((case.step.action, case.timing), (StepKind::Acknowledge | StepKind::Commit, Timing::After));
     if is_settled || case.step.owner == BACKGROUND {
@@ -138,6 +147,7 @@ fn explain_crash(case: &Case) -> (&'static str, Remedy) {
             ),
         );
     }
+
     match case.step.action {
         StepKind::Return | StepKind::Committed => (RUNS_AGAIN, Remedy::UnlessLost(ONCE)),
         _ => (RUNS_AGAIN, Remedy::IfRepeated(ONCE)),

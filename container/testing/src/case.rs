@@ -82,8 +82,7 @@ pub(super) struct Case {
     pub(super) step: StepId,
     pub(super) kind: FaultKind,
     pub(super) timing: Timing,
-    /// The stage of the test until whose end a late retry waits. If it is `None`, the affected message is retried in its
-    /// own stage.
+    /// For a late retry, the stage of the test that must end before the affected message is retried. If this is `None`, the message is retried in the stage in which it failed.
     pub(super) late_until: Option<u32>,
 }
 
@@ -155,8 +154,9 @@ impl Timing {
 }
 
 impl Case {
-    /// Returns the kind to turn off for a service that accepts this case's consequence. Turning off [`Self::kind`] would
-    /// also hide the faults that have other consequences.
+    /// Returns the kind of fault that a test should turn off if its service accepts the consequence of this case.
+    ///
+    /// The result can differ from [`Self::kind`], because turning off that kind would also hide faults with other consequences.
     pub(super) fn accepted_as(&self) -> FaultKind {
         let repeats_work = self.kind == FaultKind::Crash || self.timing == Timing::After;
         if self.step.owner == CALLER && repeats_work {
@@ -175,12 +175,14 @@ impl Case {
             Some((rest, stage)) => (rest, Some(stage.parse().ok()?)),
             None => (rest, None),
         };
+
         let [kind, timing, action, number] = Vec::from_iter(rest.split('-'))[..] else { return None };
         let step = StepId {
             owner: owner.to_owned(),
             action: StepKind::WRITES.into_iter().chain(StepKind::POINTS).find(|it| it.name() == action)?,
             number: number.parse().ok()?,
         };
+
         Some(Self {
             step,
             kind: FaultKind::named(kind)?,

@@ -14,8 +14,7 @@ use tokio::runtime::Handle;
 use super::case::{FaultKind, StepKind, Timing};
 use super::run::{CallId, TestRun};
 
-/// The faults of an outside call before its effect. They include a timeout, so a timeout does not prove that the effect has
-/// happened.
+/// The faults that an outside call can get before its effect. The list includes a timeout, so that the application cannot take a timeout as proof that the effect has happened.
 const FAULTS_BEFORE_EFFECT: [(FaultKind, Timing); 3] = [
     (FaultKind::Crash, Timing::Before),
     (FaultKind::Error, Timing::Before),
@@ -24,16 +23,16 @@ const FAULTS_BEFORE_EFFECT: [(FaultKind, Timing); 3] = [
 const FAULTS_AFTER_EFFECT: [(FaultKind, Timing); 2] =
     [(FaultKind::Crash, Timing::After), (FaultKind::Timeout, Timing::After)];
 
-/// Marks what a mock does in place of another service, and returns the result of `effect`.
+/// Runs a mock's side effect as a call to another service, so that a test can inject faults around the call. Returns the result of `effect`.
 ///
-/// A `#[corriere::test(faults)]` lets the call fail, crashes the application just before and just after `effect`, and shows
-/// `name` in its report. Anywhere else, this function only calls `effect`. It works in async and blocking handlers, and in the
-/// tasks that they spawn.
+/// In a `#[corriere::test(faults)]`, some runs make the call fail, and other runs crash the application just before or just after `effect`. The test's report shows the call as `name`. Outside such a test, this function only calls `effect`.
 ///
-/// The crash unwinds the caller's stack, which poisons a locked `std::sync::Mutex`. Take the mock's locks inside `effect`.
+/// The function works in async and blocking handlers, and in the tasks that they spawn.
+///
+/// A simulated crash unwinds the caller's stack, which poisons any `std::sync::Mutex` that the caller has locked. Therefore, take the mock's locks inside `effect`.
 ///
 /// # Errors
-/// Fails only because of a test's fault:
+/// Fails only if the test injects one of these faults:
 ///
 /// | Fault | [`io::ErrorKind`] | `effect` |
 /// | --- | --- | --- |
@@ -69,12 +68,14 @@ const FAULTS_AFTER_EFFECT: [(FaultKind, Timing); 2] =
 pub fn outside_call<T>(name: &str, effect: impl FnOnce() -> T) -> io::Result<T> {
     let Some((run, role)) = TestRun::current() else { return Ok(effect()) };
     let Some(call) = run.begin_outside_call(role, name) else { return Ok(effect()) };
+
     let pass = |action, faults: &[(FaultKind, Timing)]| {
         let fault = run.pass_point(call, action, faults);
         if run.stops(call) {
             // Unlike `panic!`, `resume_unwind` prints nothing.
             resume_unwind(Box::new("the process has crashed"));
         }
+
         let error = match fault {
             Some((FaultKind::Error, _)) => io::Error::new(ConnectionRefused, format!("`{name}` was refused")),
             Some((FaultKind::Timeout, _)) => io::Error::new(TimedOut, format!("`{name}` timed out")),
@@ -83,6 +84,7 @@ pub fn outside_call<T>(name: &str, effect: impl FnOnce() -> T) -> io::Result<T> 
         run.add_event(call, format!("was told that {error}"));
         Err(error)
     };
+
     pass(StepKind::OutsideCall, &FAULTS_BEFORE_EFFECT)?;
     let output = effect();
     run.on_outside_effect(call, name);
@@ -92,8 +94,7 @@ pub fn outside_call<T>(name: &str, effect: impl FnOnce() -> T) -> io::Result<T> 
 
 /// Runs the `code` of `call`, and returns `None` if the process crashes first.
 ///
-/// Each suspension is a crash point while `is_in_scope` holds. The crash comes when the code would resume, so what it has
-/// waited for has taken effect.
+/// While `is_in_scope` returns `true`, the process can crash at each `.await` that suspends. The crash happens when the code would resume, so the awaited operation has already taken effect.
 pub(super) async fn run_until_crash<F: Future>(
     run: &TestRun,
     call: CallId,
@@ -102,6 +103,7 @@ pub(super) async fn run_until_crash<F: Future>(
 ) -> Option<F::Output> {
     let wakeup = Arc::new(Wakeup { task: Mutex::new(Waker::noop().clone()), cause: Mutex::default() });
     let waker = Waker::from(Arc::clone(&wakeup));
+
     poll_fn(|context| {
         wakeup.task.lock().clone_from(context.waker());
         let cause = wakeup.cause.lock().take();
@@ -111,9 +113,11 @@ pub(super) async fn run_until_crash<F: Future>(
         {
             return Poll::Ready(None);
         }
+
         if run.stops(call) {
             return Poll::Ready(None);
         }
+
         let result = catch_unwind(AssertUnwindSafe(|| code.as_mut().poll(&mut Context::from_waker(&waker))));
         match result {
             _ if run.has_crashed(call) => Poll::Ready(None),
@@ -124,8 +128,9 @@ pub(super) async fn run_until_crash<F: Future>(
     .await
 }
 
-/// A waker that records what has woken a handler. It separates the handler's wakeups from those of the worker whose task
-/// the handler shares.
+/// A waker that records what has woken a handler.
+///
+/// A handler runs on its worker's task, so it needs a waker of its own to tell its wakeups from the worker's.
 struct Wakeup {
     task: Mutex<Waker>,
     cause: Mutex<Option<StepKind>>,

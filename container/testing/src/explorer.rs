@@ -15,9 +15,9 @@ use super::report::{self, CASE_VARIABLE};
 use super::run::{Baseline, RunRecord, TestRun, WAIT_TIMEOUT};
 use super::{TestApp, init_logging, new_runtime};
 
-/// The maximum number of runs with each kind of fault, and of runs with a late retry, unless [`CASE_VARIABLE`] asks for all.
+/// The maximum number of runs for each kind of fault. The same limit applies to the runs with a late retry. Setting [`CASE_VARIABLE`] to `all` removes the limit.
 const MAX_CASES: usize = 100;
-/// With a fault, a wait may last this long, plus [`SLOWDOWN`] times as long as the whole test without one.
+/// The base timeout of a wait in a run with a fault. The full timeout adds [`SLOWDOWN`] times the duration of a run without a fault.
 const MIN_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const SLOWDOWN: u32 = 5;
 /// How long a run's remaining tasks get to end, so that they do not change the state of the next run.
@@ -45,6 +45,7 @@ where
             if output.report() == ExitCode::SUCCESS { Ok(()) } else { Err(text) }
         })
     };
+
     init_logging();
     let mut explorer =
         Explorer { name, body: &body, baseline: Baseline::default(), effects: HashMap::new(), passed: 0 };
@@ -53,6 +54,7 @@ where
         "all" => explorer.run_up_to(usize::MAX),
         case => explorer.run_only(case),
     };
+
     if let Err(report) = result {
         panic!("{report}");
     }
@@ -68,11 +70,11 @@ struct Explorer<'a> {
     passed: usize,
 }
 
-/// A method of the explorer that fails returns the test's report as its error.
+/// If one of these methods fails, its error is the report for the test's author.
 impl Explorer<'_> {
     fn run_up_to(&mut self, limit: usize) -> Result<(), String> {
         let start = Instant::now();
-        // The second run shows whether the test can be repeated at all, so that no fault is blamed if it cannot.
+        // The test first runs twice without a fault. Otherwise, a test that cannot be repeated at all would have its failure blamed on a fault.
         let first = self.run(None, None)?;
         let second = self.run(None, None)?;
         let wait_timeout = MIN_WAIT_TIMEOUT + start.elapsed() / 2 * SLOWDOWN;
@@ -105,9 +107,11 @@ impl Explorer<'_> {
                 }
             }
         }
+
         if struck.is_empty() {
             return Err(report::no_fault(self.name, &first));
         }
+
         let mut late_runs = 0;
         while late_runs < limit
             && let Some(case) = late_cases.pop_front()
@@ -121,6 +125,7 @@ impl Explorer<'_> {
         let elapsed = start.elapsed().as_millis();
         println!("`{name}` passed with {} faults at {steps} steps in {elapsed} ms", struck.len() + late_runs);
         println!("{}", report::NOT_EXPLORED);
+
         if unreached > 0 {
             self.announce(&format!("left out {unreached} faults, because only some runs reach their step"));
         }
@@ -156,6 +161,7 @@ impl Explorer<'_> {
                 "{CASE_VARIABLE} is `{text}`; expected `all`, or a case such as `on_email:crash-after-ack-1`"
             )
         })?;
+
         self.run(None, None)?;
         if self.run(Some(case), Some(WAIT_TIMEOUT))?.fault.is_none() {
             self.announce(&format!("had no fault, because it never reached `{text}`"));
@@ -167,6 +173,7 @@ impl Explorer<'_> {
     fn run(&mut self, case: Option<Case>, wait_timeout: Option<Duration>) -> Result<RunRecord, String> {
         let run = TestRun::recording(case, self.baseline.clone(), wait_timeout.unwrap_or(WAIT_TIMEOUT));
         run.enter_test();
+
         // The harness's own waits must time out before the whole test does, because they can say what they were waiting for.
         let limit = wait_timeout.map_or(Duration::MAX, |wait_timeout| wait_timeout * 2);
         let runtime = new_runtime();
@@ -180,6 +187,7 @@ impl Explorer<'_> {
                 never = run.skip_delays_when_quiet() => match never {},
             }
         };
+
         let result = catch_panic_sync(|| runtime.block_on(test)).flatten();
         let record = run.record();
         runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
@@ -224,8 +232,9 @@ impl Explorer<'_> {
     }
 }
 
-/// Returns the fault of `record` with the next late retry to try. The retry that waits longest is tried first, because its
-/// run shows which stages of the test can overtake the message at all.
+/// Returns the next case to try that combines the fault of `record` with a late retry.
+///
+/// The retry that waits longest is tried first, because its run shows which stages of the test can overtake the message at all.
 fn next_late_case(record: &RunRecord) -> Option<Case> {
     let case = record.fault.as_ref()?;
     let stage = record.later_stages.range(..case.late_until.unwrap_or(u32::MAX)).next_back()?;

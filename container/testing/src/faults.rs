@@ -67,7 +67,7 @@ impl Provider for FaultProvider {
     }
 
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
-        // A broker that has stopped is an outage, and says nothing about the message.
+        // If the broker has stopped, the check passes, because an outage says nothing about whether the message is valid.
         self.endpoint.provider().map_or(Ok(()), |broker| broker.check_send(message))
     }
 
@@ -95,6 +95,7 @@ impl Provider for FaultProvider {
         } else {
             provider.connect(options, Arc::clone(&sink) as _).await?
         };
+
         let connection = Arc::new(FaultConnection {
             capabilities: broker.capabilities(),
             broker: Mutex::new(Some(broker)),
@@ -102,6 +103,7 @@ impl Provider for FaultProvider {
             failing_sends: Arc::clone(&self.failing_sends),
             _endpoint: Arc::clone(&self.endpoint),
         });
+
         self.connections.lock().push(Arc::downgrade(&connection));
         Ok(connection)
     }
@@ -123,9 +125,11 @@ impl FaultConnection {
     /// connection or has injected a failure for this send.
     fn route(&self, command: &Command) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
         let broker = self.broker.lock().clone().ok_or(ProviderError::ConnectionLost)?;
+
         let Command::Send(send) = command else { return Ok(broker) };
         let destination = send.message.headers().destination.as_ref();
         let mut failing_sends = self.failing_sends.lock();
+
         let is_hit =
             |failing: &Destination| destination.is_some_and(|to| to == failing || to.includes(failing));
         match failing_sends.iter().position(is_hit) {

@@ -1,6 +1,6 @@
-//! The consumer groups of Kafka and NATS, each of which gets every message of a queue.
+//! Simulates the consumer groups of Kafka and NATS, where each group gets every message of a queue.
 //!
-//! The test broker has no such groups. The first group of a queue consumes the queue itself, and each further one a copy.
+//! The test broker has no consumer groups. Instead, the first group of a queue consumes the queue itself, and each further group consumes its own copy of the queue.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use corriere_core::provider::Subscribe;
 use corriere_core::{Destination, Message, dead_letter};
 use parking_lot::Mutex;
 
-/// Starts the name of each copy, so that no wildcard for the queue matches it.
+/// The prefix of each copy's name. It keeps a wildcard that matches the original queue from also matching the copy.
 const COPY_PREFIX: &str = "corriere-group-";
 
 #[derive(Debug, Default)]
@@ -18,9 +18,9 @@ pub(super) struct Groups(Mutex<Vec<Group>>);
 #[derive(Debug)]
 struct Group {
     queue: Destination,
-    /// `None` for the queue's default group.
+    /// The name of the group, or `None` for the queue's default group.
     name: Option<Arc<str>>,
-    /// The queue in the test broker.
+    /// The queue that the group consumes in the test broker.
     source: Destination,
 }
 
@@ -35,6 +35,7 @@ impl Groups {
         if queue.is_topic() || queue.is_temporary() || !queue.is_physical() {
             return;
         }
+
         let mut groups = self.0.lock();
         let rivals = Vec::from_iter(groups.iter().filter(|group| group.queue == queue));
         let source = match rivals.iter().find(|group| group.name == name) {
@@ -50,6 +51,7 @@ impl Groups {
                 source
             }
         };
+
         if source != queue {
             subscribe.destination = source;
             if redelivery.dead_letter_queue.is_none() {
@@ -78,7 +80,7 @@ impl Groups {
         }
     }
 
-    /// Gives a message from a copy, or its dead letter, the destination that it was sent to.
+    /// Replaces the name of a queue's copy in `message` with the name of the original queue. This also covers the original destination of a dead letter.
     pub(super) fn restore(&self, message: &mut Arc<Message>) {
         for Group { queue, source, .. } in self.0.lock().iter().filter(|group| group.source != group.queue) {
             if message.headers().destination.as_ref() == Some(source) {
@@ -92,7 +94,7 @@ impl Groups {
     }
 }
 
-/// Returns the name that a message was sent to, given the one that [`Groups::spread`] has left.
+/// Removes the copies that [`Groups::spread`] has added to a destination name, which leaves the name that the sender used.
 pub(super) fn without_copies(name: &str) -> &str {
     name.split_once(&format!(",{COPY_PREFIX}")).map_or(name, |(queue, _)| queue)
 }

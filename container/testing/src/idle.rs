@@ -26,14 +26,16 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const STABLE_POLLS: u32 = 10;
 
 impl RunningTestApp {
-    /// Waits until all listeners are idle at the same time, so that every message has passed through the whole
-    /// pipeline. [`RunningTestApp::settled`] describes when a listener is idle.
+    /// Waits until all listeners are idle at the same time.
+    ///
+    /// At that point, every message has passed through the whole pipeline of listeners. [`RunningTestApp::settled`] describes when a listener is idle.
     ///
     /// # Panics
     /// Panics if the listeners are not idle within 30 s.
     pub async fn idle(&self) -> &Self {
         let broker = self.broker();
         let snapshot = || broker.destinations().iter().map(|name| broker.counts(name)).collect::<Vec<_>>();
+
         let wait = || async {
             // A listener can send to another listener that was already idle, so repeat until nothing changes.
             loop {
@@ -42,10 +44,12 @@ impl RunningTestApp {
                 for container in self.application().listener_registry().all() {
                     self.wait_until_idle(&container).await;
                 }
+
                 #[cfg(feature = "sql")]
                 while self.release_due_saga_messages().await {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
+
                 #[cfg(feature = "sql")]
                 for outbox in self.application().beans().all::<corriere_sql::Outbox>().collect::<Vec<_>>() {
                     let start = Instant::now();
@@ -54,11 +58,13 @@ impl RunningTestApp {
                         tokio::time::sleep(busy_interval(start)).await;
                     }
                 }
+
                 if snapshot() == before {
                     return self;
                 }
             }
         };
+
         let wait_timeout = self.run().wait_timeout;
         tokio::time::timeout(wait_timeout, self.outlast_fault(wait)).await.unwrap_or_else(|_| {
             let containers = self.application().listener_registry().all();
@@ -71,11 +77,11 @@ impl RunningTestApp {
 
     /// Waits until the listener is idle and returns its statistics.
     ///
-    /// A listener is idle when it has settled every message that can currently be delivered. This method does
-    /// not wait for messages whose redelivery delay has not elapsed, or for messages that are queued behind
-    /// them. A listener that is stopped, paused, rate limited or behind an open circuit breaker is idle as soon
-    /// as its handlers have returned. A handler also counts as idle while it awaits the reply to a request that no
-    /// listener can take, so that the test can answer the request or advance the clock.
+    /// A listener is idle when it has settled every message that can currently be delivered. To settle a message is to tell the broker its outcome, for example by acknowledging it. This method does not wait for messages whose redelivery delay has not elapsed, or for messages that are queued behind them.
+    ///
+    /// A listener that is stopped, paused, rate limited or behind an open circuit breaker is idle as soon as its handlers have returned.
+    ///
+    /// A handler also counts as idle while it awaits the reply to a request that no listener can take. This lets the test answer the request itself, or advance the clock.
     ///
     /// Before returning, this method waits for pending store writes to complete, so that the listener's acks
     /// survive a simulated crash.
@@ -97,6 +103,7 @@ impl RunningTestApp {
                 container.status()
             );
         };
+
         let tally = self.instance.outcomes.tally(listener.id);
         ListenerStats {
             listener: listener.id,
@@ -121,6 +128,7 @@ impl RunningTestApp {
                 _ = process_state.changed() => continue,
                 output = wait() => output,
             };
+
             if !process_state.has_changed().unwrap_or(false) && run.end_stage() {
                 return output;
             }
@@ -133,9 +141,11 @@ impl RunningTestApp {
         let destination = &self.source_of(container);
         let selector = &container.settings().selector;
         let broker = self.broker();
+
         let start = Instant::now();
         let mut stable_polls = 0;
         let mut previous = (DestinationStats::default(), 0);
+
         loop {
             let is_firing = self.fire_job(container).await || broker.fire_scheduled(destination);
             let counts = broker.counts(destination).unwrap_or_default();
@@ -143,6 +153,7 @@ impl RunningTestApp {
             let status = container.status();
             let waiting =
                 harness::awaited_requests(container).iter().filter(|queue| self.is_unanswered(queue)).count();
+
             // The messages that a waiting worker has prefetched cannot be processed either.
             let is_receiving = container.is_unpaused() && waiting == 0;
             let has_work =
@@ -159,28 +170,32 @@ impl RunningTestApp {
             {
                 return (counts, delayed);
             }
+
             // A blocked message looks like a message about to be dispatched, so wait for the counts to stabilize.
             let is_blocked = is_idle && (delayed > 0 || !is_receiving);
             stable_polls = if is_blocked && previous == (counts, delayed) { stable_polls + 1 } else { 0 };
             if stable_polls == STABLE_POLLS {
                 return (counts, delayed);
             }
+
             previous = (counts, delayed);
             tokio::time::sleep(if is_idle { POLL_INTERVAL } else { busy_interval(start) }).await;
         }
     }
 
-    /// Claims the due occurrence of a job. Returns whether it has yet to reach the broker.
+    /// Claims the occurrence of a job that is due. Returns whether that occurrence has yet to reach the broker.
     async fn fire_job(&self, container: &ListenerContainer) -> bool {
         if !container.is_unpaused() || !harness::awaited_requests(container).is_empty() {
             return false;
         }
+
         // The job's status must be read after its run has ended.
         let is_busy = container.status().busy > 0;
         let Some(must_wait) = harness::claim_due_occurrences(container).await else { return false };
         if must_wait {
             return true;
         }
+
         #[cfg(feature = "sql")]
         for outbox in self.application().beans().all::<corriere_sql::Outbox>().collect::<Vec<_>>() {
             if !outbox.is_idle().await.unwrap_or(false) {
@@ -208,6 +223,7 @@ impl RunningTestApp {
         if queue.is_topic() {
             return false;
         }
+
         for member in self.broker().destinations().into_iter().filter(|it| queue.includes(it)) {
             let mut cursor = self.instance.broker.browse(&member);
             while let Some(message) = cursor.next().await {

@@ -1,4 +1,4 @@
-//! The commands with which the dead-letter API reads the queues of other brokers, and which the test broker lacks.
+//! Emulates the commands that the dead-letter API uses to read the queues of other brokers. The test broker does not have these commands itself.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ pub(super) fn count(broker: &Broker, queue: &Destination) -> Receipt {
     Receipt::ready(Ok(Confirmation::Count(count)))
 }
 
-/// Gives each message that a connection browses a position, by which `Command::RemoveBrowsed` names it.
+/// Assigns a position to each message that a connection browses, because `Command::RemoveBrowsed` identifies a message by its position.
 #[derive(Debug, Default)]
 pub(super) struct Positions {
     browsers: Mutex<HashSet<SubscriptionId>>,
-    /// By position.
+    /// The ids of the browsed messages, indexed by position.
     messages: Mutex<Vec<Option<MessageId>>>,
 }
 
@@ -33,6 +33,7 @@ impl Positions {
         if !self.browsers.lock().contains(&dispatch.subscription) {
             return;
         }
+
         let headers = dispatch.message.headers();
         let mut messages = self.messages.lock();
         let queue = headers.destination.as_ref().map(Destination::shared_name).unwrap_or_default();
@@ -45,6 +46,7 @@ impl Positions {
         let id = self.messages.lock().get(position as usize).cloned().flatten();
         let queue = broker.queue(queue.name());
         let (confirmer, receipt) = Receipt::pending();
+
         tokio::spawn(async move {
             let is_browsed = |message: &Message| message.headers().message_id == id;
             let result = async { queue?.with_limit(1).purge(is_browsed).await }.await;

@@ -1,12 +1,10 @@
 //! The connection of a test with `faults`. It shows each command to the run, and carries out the run's fault.
 //!
-//! A real outage also affects whatever else is under way, differently each time. An injected outage affects only the step
-//! that its case names, so that a run can be repeated, and the rest of the test goes as planned:
+//! A real outage also affects all other work in progress, in a different way each time. An injected outage affects only the step that its case names. This makes a run repeatable, and lets the rest of the test go as planned. An injected outage has four steps:
 //!
 //! 1. The affected worker's commands get no answer. No further handler starts on the connection.
 //! 2. The other workers finish their messages.
-//! 3. The broker takes back the unsettled messages, flagged as redelivered, without a delay or an attempt. Only a late
-//!    retry has both.
+//! 3. The broker takes back the unsettled messages, and flags them as redelivered. They are not delayed and do not use up an attempt, unless the case is a late retry.
 //! 4. The application learns of the loss, and reconnects.
 //!
 //! In a crash, the `supervisor` takes these steps for all connections.
@@ -31,9 +29,9 @@ use super::run::{
     CallId, InjectedFault, Operation, RECOVERY_POLL_INTERVAL, RETRY_DELAY, TestRun, ThreadRole, sent_to,
 };
 
-/// How long the loss of a connection is put off for the other workers, which may be waiting for the affected worker.
+/// How long the loss of a connection waits for the other workers to finish. The wait needs a limit, because they may be waiting for the affected worker.
 const MAX_OTHER_WORKERS_WAIT: Duration = Duration::from_secs(1);
-/// How long the loss of a connection is put off for an answer of the broker, which may be full.
+/// How long the loss of a connection waits for the broker's answer. The wait needs a limit, because the broker may be full.
 const MAX_BROKER_WAIT: Duration = Duration::from_secs(5);
 const CONNECTION_LOST: &str = "the connection was lost";
 
@@ -52,7 +50,7 @@ struct Link {
     ends_with_process: bool,
     /// A lock that each step holds for reading while it is submitted, so that closing the connection can wait for those steps.
     submitting: RwLock<()>,
-    /// The broker may deliver while it takes a command, so never submit one under this lock.
+    /// The state of the connection. The broker may deliver messages while it takes a command, so never submit a command while holding this lock.
     state: Mutex<State>,
 }
 
@@ -65,7 +63,7 @@ struct State {
     /// that call.
     lost_by: Option<CallId>,
     transactions: HashMap<TransactionId, PendingTransaction>,
-    /// The latest delivery of each subscription that the client has said it has taken.
+    /// For each subscription, the number of the latest delivery that the client has reported as taken.
     taken: HashMap<SubscriptionId, u64>,
     /// The receipt of the command that has the fault, if the command reaches the broker before the connection ends.
     last_command: Option<Receipt>,
@@ -101,6 +99,7 @@ impl Interceptor {
         let id = options.connection.clone();
         let inbound = Arc::new(Inbound { client: Mutex::new(Some(client)), deliveries: Mutex::default() });
         let broker = broker.connect(options, Arc::clone(&inbound) as _).await?;
+
         Ok(Self(Arc::new(Link {
             id,
             run,
@@ -113,7 +112,7 @@ impl Interceptor {
         })))
     }
 
-    /// Keeps the commands with which aborted listeners clean up from reaching the broker.
+    /// Cuts the listeners off from the broker, so that their cleanup commands have no effect when they are aborted.
     pub(super) fn cut_off_listeners(&self) {
         if self.0.run.has_listeners(&self.0.id) {
             self.0.state.lock().phase = ConnectionPhase::Closing;
@@ -151,6 +150,7 @@ impl ProviderConnection for Interceptor {
         if let Some(receipt) = link.intercept_if_lost(call) {
             return receipt;
         }
+
         match command {
             Command::Send(send) => link.send(call, send),
             Command::Acknowledge(ack) => link.acknowledge(call, ack, &messages),
@@ -215,12 +215,14 @@ impl Link {
         let Some(destination) = send.message.headers().destination.clone() else {
             return self.broker.submit(Command::Send(send));
         };
+
         if call.is_none()
             && send.transaction.is_none()
             && send.message.properties().get(MESSAGE_KEY).is_some()
         {
             return self.publish(&destination, send);
         }
+
         let call = call.or_else(|| self.run.find_caller());
         let Some(transaction) = &send.transaction else {
             return self.take_step(
@@ -232,6 +234,7 @@ impl Link {
                 Command::Send(send),
             );
         };
+
         if let Some(call) = call {
             self.run.add_event(call, sent_to(&destination));
         }
@@ -240,7 +243,9 @@ impl Link {
         self.broker.submit(Command::Send(send))
     }
 
-    /// Sends an outbox row. A relay that gets no answer sends the row again after a second, so the fault does that at once.
+    /// Sends a row of the outbox.
+    ///
+    /// A relay that gets no answer sends the row again after a second. The fault simulates this without the wait, by sending a second copy at once.
     fn publish(&self, destination: &Destination, send: SendMessage) -> Receipt {
         let Some(copy_id) = self.run.on_publish(destination) else {
             return self.broker.submit(Command::Send(send));
@@ -295,16 +300,19 @@ impl Link {
         if call.is_some() && call == self.state.lock().lost_by {
             return lost();
         }
+
         // The check in `submit` is repeated, because a command is attributed to the test's own call only after that check.
         if let Some(receipt) = self.intercept_if_lost(call) {
             return receipt;
         }
+
         let operation = Operation { action, connection: &self.id, messages, destination };
         // The supervisor wakes when the fault is injected, and must not close the connection before the command is on its way.
         let _submitting = self.submitting.read();
         let Some(injected) = self.run.on_operation(call, &operation) else {
             return self.apply(acks, command);
         };
+
         let InjectedFault { call, kind, timing, ends_connection, is_late } = injected;
         let receipt = match timing {
             Timing::Before if is_late => self.delay(acks, command),
@@ -312,6 +320,7 @@ impl Link {
             Timing::During => Some(self.apply(Vec::new(), command)),
             Timing::After => Some(self.apply(acks, command)),
         };
+
         let (confirmer, answer) = Receipt::pending();
         if kind == FaultKind::Crash || ends_connection {
             let mut state = self.state.lock();
@@ -347,6 +356,7 @@ impl Link {
         if let Command::Acknowledge(ack) = command {
             acks.push(ack);
         }
+
         let mut receipt = None;
         for ack in acks {
             // Like any failure, this redelivery holds back the messages that must be delivered after it.
@@ -365,10 +375,12 @@ impl Link {
 
     async fn lose(self: Arc<Self>) {
         self.finish_last_command().await;
+
         let deadline = Instant::now() + MAX_OTHER_WORKERS_WAIT;
         while self.run.has_other_busy_workers() && Instant::now() < deadline {
             sleep(RECOVERY_POLL_INTERVAL).await;
         }
+
         self.close().await;
         self.announce_loss();
         self.run.complete_loss();
@@ -383,10 +395,12 @@ impl Link {
             state.uninformed = client;
             take(&mut state.taken)
         };
+
         for (subscription, last) in self.inbound.last_deliveries(taken, &self.run.interrupt_calls(&self.id)) {
             let ack = Ack { subscription, first: 1, last, kind: redeliver_at_once(), transaction: None };
             drop(self.broker.submit(Command::Acknowledge(ack)));
         }
+
         // Unlike a dropped connection, a closed one has freed its client id by the time the application reconnects.
         take_effect(Some(self.broker.submit(Command::Close))).await;
     }
@@ -396,6 +410,7 @@ impl Link {
         if let Some(client) = client {
             client.notify(Event::ConnectionLost { error: ProviderError::ConnectionLost });
         }
+
         let unanswered = {
             let mut state = self.state.lock();
             state.phase = ConnectionPhase::Lost;

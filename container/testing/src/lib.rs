@@ -8,11 +8,11 @@
 //!
 //! A command of the application passes these layers on its way to the test broker:
 //!
-//! 1. `rules` refuses what the production broker would, and copies a message for each of the consumer `groups`.
-//! 2. `faults` fails what the test has asked to fail.
-//! 3. `interceptor` exists in a `#[corriere::test(faults)]`, which `explorer` runs once for each `case`. It shows the command to
-//!    the `run`, as the `probe` does each call of a handler, and loses the connection at the chosen step. If the fault is a
-//!    crash, there or at one of the `crash_points` inside a handler, the `supervisor` replaces the application.
+//! 1. `rules` refuses any command that the production broker would refuse. It also copies each message for the consumer `groups`.
+//! 2. `faults` injects the failures that the test has explicitly asked for.
+//! 3. `interceptor` exists only in a `#[corriere::test(faults)]`. It reports the command to the `run`, and drops the connection at the chosen step.
+//!
+//! The `explorer` runs a test with `faults` once for each `case`. The `probe` reports each call of a handler to the `run`. A crash can happen at a command, or at one of the `crash_points` inside a handler. After a crash, the `supervisor` replaces the application.
 
 mod advice;
 mod case;
@@ -78,7 +78,7 @@ const START_TIME: Timestamp = Timestamp(1_767_225_600_000);
 /// Builder for a test application with an isolated broker and a manual clock. Only explicitly added listeners
 /// are started.
 ///
-/// A function with `#[corriere::test]` receives one as its argument. [`TestApp::new`] creates one in any other test.
+/// A function with `#[corriere::test]` receives a `TestApp` as its argument. In any other test, call [`TestApp::new`].
 ///
 /// ```
 /// // Needs Corriere's `testing` feature.
@@ -87,6 +87,7 @@ const START_TIME: Timestamp = Timestamp(1_767_225_600_000);
 /// async fn number_is_doubled(app: TestApp) {
 ///     let double = ListenerDef::new("double", async |number: u64| number * 2).queue("in").set("send_to", "out");
 ///     let app = app.listeners([double]).start().await;
+///
 ///     app.send("in", &21).await;
 ///     assert_eq!(app.take_one::<u64>("out").await, 42);
 /// }
@@ -136,14 +137,13 @@ impl TestApp {
         }
     }
 
-    /// Sets the configuration from a TOML string. All connection factories connect to the test broker,
-    /// which has the [rules of the broker](Self::provider) that each URL names. `data_directory` and environment
-    /// variables are ignored.
+    /// Sets the configuration from a TOML string.
     ///
-    /// The URL of each `[data_sources.NAME]` table is replaced by an empty SQLite database, which survives
-    /// simulated crashes and is deleted after the test. To use another database, name it with
-    /// `.set("data_sources.NAME.url", url)`. In a PostgreSQL database, the test gets a schema of its own, which is dropped
-    /// afterwards, unless the URL sets `postgres.schema`.
+    /// All connection factories connect to the test broker. For each factory, the test broker follows the [rules of the broker](Self::provider) that the factory's URL names. `data_directory` and environment variables are ignored.
+    ///
+    /// The URL of each `[data_sources.NAME]` table is replaced by an empty SQLite database. This database survives simulated crashes, and is deleted after the test.
+    ///
+    /// To use another database, call `.set("data_sources.NAME.url", url)`. In a PostgreSQL database, the test gets a schema of its own unless the URL sets `postgres.schema`. A schema that was created for the test is dropped afterwards.
     ///
     /// # Panics
     /// Panics if `text` is not valid TOML.
@@ -161,8 +161,9 @@ impl TestApp {
         self
     }
 
-    /// Gives the test broker the rules of `kafka`, `nats`, `rabbitmq`, `postgres`, `activemq` or `corriere`, whatever the
-    /// configuration names. By default, each connection factory's URL decides, and a `tcp:` URL means ActiveMQ.
+    /// Makes the test broker follow the rules of the named broker, regardless of the configuration.
+    ///
+    /// `name` is `kafka`, `nats`, `rabbitmq`, `postgres`, `activemq` or `corriere`. By default, the URL of each connection factory decides which rules apply, and a `tcp:` URL means ActiveMQ.
     ///
     /// The rules are the provider's capabilities, its limits for names, and its default limit for a message's size. In a
     /// `#[corriere::test(faults)]`, a commit can also fail between its sends and its acknowledgements, unless the provider
@@ -185,12 +186,12 @@ impl TestApp {
     /// | --- | --- |
     /// | `disconnect` | The connection to the broker or the database is lost |
     /// | `crash` | The process ends, and starts again with an empty memory |
-    /// | `retry` | An attempt fails, so that later messages may overtake it, also those that the test sends after `idle` |
-    /// | `repeat` | The answer to a [`call`](RunningTestApp::call) is lost, and the caller repeats it |
+    /// | `retry` | An attempt fails, so later messages may overtake the failed message. This includes messages that the test sends after `idle` |
+    /// | `repeat` | The answer to a [`call`](RunningTestApp::call) is lost, and the caller repeats the call |
     /// | `error` | An [`outside_call`] is refused |
     /// | `timeout` | An [`outside_call`] times out, before or after its effect |
     ///
-    /// Without `repeat`, a `call` gets no crash either, nor any other fault after a step has taken effect.
+    /// Turning off `repeat` also turns off the other faults that would make a `call` repeat its work: crashes, and any fault after one of the call's steps has taken effect.
     ///
     /// # Panics
     /// Panics if the name is unknown.
@@ -212,8 +213,9 @@ impl TestApp {
         self
     }
 
-    /// Registers a bean under its type name, like [`ApplicationBuilder::bean`]. The same instance is reused
-    /// after a simulated crash, unlike beans declared in the configuration, which are recreated.
+    /// Registers a bean under its type name, like [`ApplicationBuilder::bean`].
+    ///
+    /// The same instance is reused after a simulated crash. In contrast, beans that are declared in the configuration are recreated.
     ///
     /// The bean replaces every `[beans.NAME]` table that has the same type or name. The constructors of the
     /// replaced beans are not called.
@@ -242,9 +244,11 @@ impl TestApp {
         self
     }
 
-    /// Connects the application to the test broker over OpenWire on a free port of 127.0.0.1, as it would connect to
-    /// a server. By default, it connects in process, like `vm://`. The manual clock and the injected faults work
-    /// in both cases. Needs the feature `activemq`.
+    /// Connects the application to the test broker over TCP, as it would connect to a server.
+    ///
+    /// The connection uses the OpenWire protocol on a free port of 127.0.0.1. By default, the application connects in process, as with a `vm://` URL. The manual clock and the injected faults work in both cases.
+    ///
+    /// This method needs the feature `activemq`.
     #[cfg(feature = "openwire")]
     pub fn over_tcp(mut self) -> Self {
         self.transport = Transport::Tcp;
@@ -263,11 +267,13 @@ impl TestApp {
         if self.run.is_recording && self.shares_database(&sources) {
             self.run.on_shared_database();
         }
-        // The outbox relay would publish a real database's rows to the test broker, and then delete them.
+
+        // The configured databases must be replaced. Otherwise the outbox relay would publish a real database's rows to the test broker, and then delete them.
         let databases = use_temporary_databases(&mut self.document, sources);
         for (key, value) in self.overrides {
             self.document.set(key, value);
         }
+
         let default_queues =
             configured_queues.or_else(|| sets_source.then(|| default_queues(&self.document))?);
         if !matches!(self.production, Production::Configured) {
@@ -276,12 +282,14 @@ impl TestApp {
         if self.run.is_recording {
             reconnect_at_once(&mut self.document);
         }
+
         #[cfg(feature = "sql")]
         let schemas = if sets_source {
             corriere_sql::harness::TestSchema::create_for(&mut self.document).await
         } else {
             Ok(Vec::new())
         };
+
         let Self { document, customizers, listeners, transport, production, run, .. } = self;
         let setup = Setup {
             document,
@@ -296,11 +304,11 @@ impl TestApp {
             _schemas: schemas.unwrap_or_else(|error| panic!("{error}")),
             clock: Clock::manual(START_TIME),
         };
+
         RunningTestApp::new(Arc::new(setup).start(SimFileSystem::new(), "").await)
     }
 
-    /// Returns whether queues in PostgreSQL would be in the application's own database. That requires at most one of the
-    /// data `sources`.
+    /// Returns whether queues in PostgreSQL would be in the application's own database. Always returns `false` if there are several data `sources`.
     fn shares_database(&self, sources: &[String]) -> bool {
         match (sources.len(), &self.production) {
             (0, _) | (1, Production::Named(_)) => true,
@@ -372,10 +380,12 @@ where
     init_logging();
     let runtime = new_runtime();
     let run = TestRun::plain();
+
     let output =
         catch_unwind(AssertUnwindSafe(|| runtime.block_on(test(TestApp::for_run(Arc::clone(&run))))));
     // Do not wait for stuck blocking handlers, even if the test failed.
     runtime.shutdown_background();
+
     let notes = report::notes(&run.record());
     match output {
         Ok(output) => {

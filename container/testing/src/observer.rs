@@ -12,7 +12,7 @@ use super::run::{TestRun, Verdict};
 #[derive(Debug)]
 pub(super) struct OutcomeRecorder {
     run: Arc<TestRun>,
-    /// By listener id.
+    /// The tally of each listener, by listener id.
     tallies: Mutex<HashMap<&'static str, Tally>>,
 }
 
@@ -42,6 +42,7 @@ impl OutcomeRecorder {
 impl DeliveryObserver for OutcomeRecorder {
     fn on_delivery(&self, report: &DeliveryReport) {
         let verdict = self.run.on_report(report);
+
         let mut tallies = self.tallies.lock();
         let tally = tallies.entry(report.listener).or_default();
         match (verdict, &report.failure) {

@@ -66,11 +66,13 @@ impl Middleware for CallProbe {
         let is_retriable = self.is_retriable(invocation);
         let BegunCall { id, is_too_late } = run.begin_call(invocation, is_retriable);
         let _running = Running(run, id);
+
         if is_too_late {
             // In a crash, the supervisor aborts this wait, as it aborts the waits for `pending` below.
             run.loss_completed().await;
             return self.retry(invocation, JmsError::Provider(ProviderError::ConnectionLost).into());
         }
+
         // The messages of a failed batch return at once, so nothing would overtake them.
         if is_retriable
             && invocation.deliveries().len() == 1
@@ -79,6 +81,7 @@ impl Middleware for CallProbe {
             run.fail_call(id, format!("failed: {TEMPORARY_FAILURE}"));
             return Outcome::Failed(ListenerError::retry_after(RETRY_DELAY, TEMPORARY_FAILURE));
         }
+
         // Until an inbox or a saga has begun its transaction, a suspension is in the framework's code and not in the handler's.
         let session = invocation.session().clone();
         let has_preamble = self.listener(invocation).is_some_and(begins_transaction);
@@ -90,9 +93,11 @@ impl Middleware for CallProbe {
                 None => pending().await,
             }
         };
+
         if let Outcome::Failed(error) = outcome {
             return self.on_failure(id, invocation, error);
         }
+
         record_return(run, id, invocation, &outcome);
         if run.crashes_at(id, StepKind::Return, Timing::After) {
             return pending().await;
@@ -115,8 +120,9 @@ impl CallProbe {
         self.listeners.iter().find(|listener| listener.id == invocation.listener())
     }
 
-    /// Returns whether the messages can spare an attempt, and would wait for their retry in the broker. A saga's messages
-    /// would not, because the saga stores them and keeps their order by itself.
+    /// Returns whether the messages have an attempt to spare, and would wait for their retry in the broker.
+    ///
+    /// This is `false` for a saga, because a saga stores its failed messages and keeps them in order by itself.
     fn is_retriable(&self, invocation: &Invocation) -> bool {
         let is_saga = self.listener(invocation).is_some_and(|listener| listener.saga.is_some());
         let has_spare_attempt =
@@ -129,6 +135,7 @@ impl CallProbe {
         if !is_interrupted || invocation.delivery().is_settled() {
             return Outcome::Failed(error);
         }
+
         let shortened = match error.disposition() {
             // A batch keeps its error, so that it comes again in parts, as it would in production. That costs no attempt.
             Disposition::Redeliver { .. } if invocation.deliveries().len() > 1 => {
@@ -142,6 +149,7 @@ impl CallProbe {
             // A handler that drops or dead-letters a message because of the fault has a bug, which the test must see.
             _ => return Outcome::Failed(error),
         };
+
         if self.run.delays_retry(call) {
             Outcome::Failed(error.with_disposition(shortened))
         } else {
@@ -153,15 +161,18 @@ impl CallProbe {
         if harness::was_duplicate(invocation) || !has_transaction(invocation) {
             return outcome;
         }
+
         let run = &self.run;
         let fault = run.take_step(call, StepKind::Transaction, &TRANSACTION_FAULTS);
         if fault == Some((FaultKind::Disconnect, Timing::Before)) {
             run.fail_call(call, "could not commit to the database".to_owned());
             return self.retry(invocation, DATABASE_LOST.into());
         }
+
         if fault.is_some() {
             leave_to_broker(invocation);
         }
+
         // Participants commit in the order in which they have joined.
         invocation.join(AfterCommit { run: Arc::clone(run), call, is_answer_lost: fault.is_some() });
         outcome
@@ -192,6 +203,7 @@ impl Participant for AfterCommit {
             }
             return Ok(());
         }
+
         self.run.fail_call(self.call, "committed to the database but got no answer".to_owned());
         self.run.skip_pause(invocation.listener());
         Err(ListenerError::new(RETRY_AT_ONCE, DATABASE_LOST))

@@ -7,7 +7,7 @@ use corriere_container::harness::TEST_SCHEME;
 use corriere_core::provider::{Provider, ProviderError, ProviderScheme, provider_for};
 use parking_lot::Mutex;
 
-/// By address, which is the name of a test broker, or that followed by a slash and a number.
+/// The registered providers, by address. An address is the name of a test broker, optionally followed by a slash and a number.
 static PROVIDERS: Mutex<BTreeMap<String, Weak<dyn Provider>>> = Mutex::new(BTreeMap::new());
 
 inventory::submit! {
@@ -24,7 +24,7 @@ fn open(address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
     }
 }
 
-/// Returns a URL that leads to `provider` for as long as the caller keeps it.
+/// Registers `provider`, and returns its URL. The URL leads to the provider for as long as the caller keeps the provider alive.
 pub(super) fn register(address: &str, provider: &Arc<dyn Provider>) -> String {
     let mut providers = PROVIDERS.lock();
     providers.retain(|_, provider| provider.strong_count() > 0);

@@ -6,13 +6,14 @@ use super::run::{FailedMessage, FailureStatus, Line, Position, RunRecord};
 
 /// The environment variable that selects one case, or all of them.
 pub(super) const CASE_VARIABLE: &str = "CORRIERE_FAULT";
-/// The number of calls that a report shows before the fault, and in all.
+/// The number of calls that a report shows before the fault. `MAX_LINES` limits the total number of calls.
 const LINES_BEFORE_FAULT: usize = 10;
 const MAX_LINES: usize = 30;
 pub(super) const NOT_EXPLORED: &str = "not explored: races between workers or processes, two faults in one run, errors of your own queries and of mocks without `outside_call`";
 
-/// Describes how the test `name` has failed with a fault. The test has reported a `failure`, or has `left_behind` a failing
-/// message, or both. `expected` has the affected call's effects in a run without the fault.
+/// Returns the report for the test `name`, which has failed in a run with a fault.
+///
+/// `failure` is the test's own error, and `left_behind` is a message that the run has left failing. At least one of the two is present. `expected` lists the effects that the affected call has in a run without the fault.
 pub(super) fn with_fault(
     name: &str,
     case: &Case,
@@ -33,10 +34,12 @@ pub(super) fn with_fault(
              A handler must succeed if it finds its work done, and must let a temporary error be retried."
         );
     }
+
     // A message that is left behind has its own advice, unless it has failed because it has overtaken another.
     if left_behind.is_none() || case.accepted_as() == FaultKind::Retry {
         text += &format!("\n{}", advice(case, record, expected));
     }
+
     text += &refusals(record);
     if case.kind == FaultKind::Crash {
         for listener in &record.volatile_listeners {
@@ -45,6 +48,7 @@ pub(super) fn with_fault(
             );
         }
     }
+
     format!(
         "{text}\nTo accept this kind of fault: app.without_fault(\"{}\")\n\
          To run only this case: {CASE_VARIABLE}={case} cargo test {name}",
@@ -65,7 +69,7 @@ pub(super) fn without_fault(name: &str, record: &RunRecord, failure: &str) -> St
     format!("`{name}` fails without a fault\n{}{failure}{}", trace(&record.lines), rules(record))
 }
 
-/// Describes a run without a fault that has failed after `passed` others.
+/// Returns the report for a run that has failed without a fault, although `passed` earlier runs have succeeded.
 pub(super) fn not_repeatable(name: &str, passed: usize, record: &RunRecord, failure: &str) -> String {
     format!(
         "`{name}` passes at first, but fails without a fault in its {} run\n{}{failure}\n\n\
@@ -77,7 +81,7 @@ pub(super) fn not_repeatable(name: &str, passed: usize, record: &RunRecord, fail
     )
 }
 
-/// Returns the notes for a failed test whose broker has the rules of another, each after a line break.
+/// Returns the notes to show if a test fails while the test broker follows another broker's rules. Each note starts with a line break.
 pub(super) fn notes(record: &RunRecord) -> String {
     if record.brokers.is_empty() {
         return String::new();
@@ -124,6 +128,7 @@ fn describe_fault(case: &Case, position: &Position) -> String {
     };
     let nth = ordinal(*number);
     let outside_call = format!("{who} makes its {nth} outside call, `{}`", position.outside_call);
+
     let when = if case.timing == Timing::During { "while" } else { case.timing.name() };
     let fault = match case.kind {
         FaultKind::Disconnect if *action == StepKind::Transaction => "the connection to the database is lost",
@@ -136,6 +141,7 @@ fn describe_fault(case: &Case, position: &Position) -> String {
         FaultKind::Error => return format!("{outside_call}, which is refused"),
         FaultKind::Timeout => return format!("{outside_call}, which times out {when} its effect"),
     };
+
     let step = match action {
         StepKind::Attempt => format!("{who} handles its {nth} message"),
         StepKind::Acknowledge => format!("{who} acknowledges its {nth} message"),
@@ -158,13 +164,14 @@ fn describe_fault(case: &Case, position: &Position) -> String {
     format!("{fault} {when} {step}")
 }
 
-/// Lists the calls around the fault, or else the last ones. Each ends with a line break.
+/// Lists the calls around the fault, or the last calls if the run had no fault. Each line ends with a line break.
 fn trace(lines: &[Line]) -> String {
     let last_page = lines.len().saturating_sub(MAX_LINES);
     let fault = lines.iter().position(|line| line.has_fault);
     let start = fault.map_or(last_page, |fault| fault.saturating_sub(LINES_BEFORE_FAULT).min(last_page));
     let (shown, later) = lines[start..].split_at(MAX_LINES.min(lines.len() - start));
     let width = shown.iter().map(|line| line.owner.chars().count()).max().unwrap_or(0);
+
     let mut text = String::new();
     if start > 0 {
         text += &format!("  ({start} earlier calls)\n");
@@ -175,6 +182,7 @@ fn trace(lines: &[Line]) -> String {
     if !later.is_empty() {
         text += &format!("  ({} later calls)\n", later.len());
     }
+
     text
 }
 

@@ -9,9 +9,9 @@ use super::setup::TestInstance;
 use corriere_container::harness;
 
 impl RunningTestApp {
-    /// Simulates `kill -9` and restarts the application. All written data survives, whether fsynced or not.
-    /// Running handlers are aborted, and their unsettled messages are redelivered with a higher delivery
-    /// count. Pending operations on the old connections fail.
+    /// Simulates `kill -9` and restarts the application.
+    ///
+    /// All written data survives, whether fsynced or not. Running handlers are aborted, and their unsettled messages are redelivered with a higher delivery count. Pending operations on the old connections fail.
     ///
     /// The clock and the beans registered by the test are preserved. Configured beans, listeners and counters
     /// are recreated. A blocking handler cannot be aborted: it keeps running but cannot affect the new
@@ -48,8 +48,9 @@ impl RunningTestApp {
         Self::new(setup.start(files.crash(CrashMode::Process), " after the restart").await)
     }
 
-    /// Stops the application gracefully while its broker and clock continue, as in an outage of a service that uses
-    /// a remote broker. Does nothing if the application is already stopped.
+    /// Stops the application gracefully, but keeps its broker and its clock.
+    ///
+    /// This simulates an outage of a service that uses a remote broker. The method does nothing if the application is already stopped.
     ///
     /// Until [`RunningTestApp::start`], the test can send, receive and advance the clock. Methods that need the
     /// application, such as [`RunningTestApp::idle`], panic.
@@ -76,6 +77,7 @@ impl RunningTestApp {
     async fn crash_and_restart(mut self, mode: CrashMode, context: &str) -> Self {
         let application = self.instance.take_application().await;
         let Self { instance: TestInstance { setup, files, broker, .. }, template, .. } = self;
+
         // Crash the file system first, so that the old instance's cleanup cannot affect the recovered state.
         let surviving_files = files.crash(mode);
         let containers = application.as_ref().map(|app| app.listener_registry().all()).unwrap_or_default();
@@ -84,6 +86,7 @@ impl RunningTestApp {
         for kill in kills {
             kill.await;
         }
+
         drop((containers, application, template));
         Self::new(setup.start(surviving_files, context).await)
     }

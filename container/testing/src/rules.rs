@@ -1,6 +1,6 @@
 //! Makes the test broker follow the rules of the broker that the application uses in production.
 //!
-//! The rules are those of that broker's provider, which is opened but never connects.
+//! The rules come from the production broker's provider, which is opened but never connects.
 
 use std::sync::Arc;
 
@@ -19,8 +19,7 @@ use corriere_core::{Clock, ConnectionFactory, Destination, Message, RedeliveryPo
 use super::inspection::{self, Positions};
 use super::run::TestRun;
 
-/// The property that holds the duplicate id of a forwarded message while the message is in the test broker, if the broker
-/// must not act on the id.
+/// The property under which a forwarded message's duplicate id is hidden while the message is in the test broker. The id is hidden if the test broker must not use it for deduplication.
 const HIDDEN_DUPLICATE_ID: &str = "corriereHiddenDuplicateId";
 
 #[derive(Clone, Debug)]
@@ -31,10 +30,10 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    /// Returns `None` if the factory leads to Corriere's own broker.
+    /// Returns the rules of the broker that `factory` connects to, or `None` for Corriere's own broker.
     pub(super) fn of(factory: &ConnectionFactory) -> Result<Option<Self>, ProviderError> {
         let provider = match factory.broker_urls() {
-            // The brokers of a `failover:` URL are alike.
+            // All brokers of a `failover:` URL are of the same kind, so the first broker stands for all.
             [first, ..] if first != factory.url() => factory.for_broker(first).provider()?,
             _ => factory.provider()?,
         };
@@ -70,14 +69,14 @@ impl Rules {
 #[derive(Clone, Debug)]
 pub(super) struct RuledProvider {
     pub(super) rules: Rules,
-    /// The way to the test broker.
+    /// The provider that connects to the test broker.
     pub(super) route: Arc<dyn Provider>,
     pub(super) broker: Broker,
     pub(super) run: Arc<TestRun>,
 }
 
 impl RuledProvider {
-    /// Keeps a refusal for the report, because a handler's error is otherwise seen only as a missing message.
+    /// Records a refused command for the report. Without this note, the test's author would see a handler's error only as a missing message.
     fn note<T>(
         &self,
         what: &str,
@@ -126,7 +125,7 @@ impl Provider for RuledProvider {
         self.note("a send to", message.headers().destination.as_ref(), self.rules.check_send(message))
     }
 
-    /// A dead-letter queue of the test broker is no log, so its readers need no group.
+    /// Returns `None`. The test broker's dead-letter queues are not logs as on Kafka, so their readers need no consumer group.
     fn consumer_group(
         &self,
         _: &Destination,
@@ -197,6 +196,7 @@ impl ProviderConnection for RuledConnection {
         if let Err(error) = self.provider.check(&command) {
             return Receipt::ready(Err(error));
         }
+
         let RuledProvider { rules, broker, run, .. } = &self.provider;
         match &mut command {
             Command::Send(send) => {
@@ -213,6 +213,7 @@ impl ProviderConnection for RuledConnection {
             Command::Count { queue, .. } => return inspection::count(broker, queue),
             _ => {}
         }
+
         self.broker.submit(command)
     }
 }

@@ -96,9 +96,9 @@ impl RunningTestApp {
 
     /// Calls code that sends outside a listener, such as an HTTP handler, and returns its result.
     ///
-    /// In a `#[corriere::test(faults)]`, it gets faults like a handler. If it fails or crashes because of the fault, or if its
-    /// answer is lost, it is called again, as a client would repeat its request. Other sends outside listeners get no fault,
-    /// because nothing would repeat them.
+    /// In a `#[corriere::test(faults)]`, `code` gets faults just as a handler does. If `code` fails or crashes because of the fault, or if its answer is lost, this method calls `code` again, as a client would repeat its request.
+    ///
+    /// A send that happens neither in a listener nor in `call` gets no fault, because nothing would repeat that send.
     ///
     /// ```
     /// // Needs Corriere's `testing` feature.
@@ -112,6 +112,7 @@ impl RunningTestApp {
     /// async fn main() -> Result<(), Error> {
     ///     let app = TestApp::new().start().await;
     ///     let template = app.application().template()?;
+    ///
     ///     app.call(async || place_order(&template, 7).await).await;
     ///     assert_eq!(app.take_one::<u64>("orders").await, 7);
     ///     Ok(())
@@ -119,16 +120,18 @@ impl RunningTestApp {
     /// ```
     ///
     /// # Panics
-    /// Panics if the code fails for another reason.
+    /// Panics if `code` fails for any reason other than the injected fault.
     pub async fn call<T, E: fmt::Debug>(&self, mut code: impl AsyncFnMut() -> Result<T, E>) -> T {
         let run = self.run();
         if !run.is_recording {
             return code().await.unwrap_or_else(|error| panic!("the call failed: {error:?}"));
         }
+
         loop {
             let mut process_state = run.reach(ProcessState::Up).await;
             let was_struck = run.has_struck_at(CALLER);
             let call = run.begin_caller();
+
             let result = {
                 let request = pin!(code());
                 let request = pin!(catch_panic(|| request));
@@ -139,6 +142,7 @@ impl RunningTestApp {
                 }
             };
             run.end_caller(call);
+
             let has_crashed = process_state.has_changed().unwrap_or(false);
             let is_struck = has_crashed || (run.has_struck_at(CALLER) && !was_struck);
             match result {
@@ -159,6 +163,7 @@ impl RunningTestApp {
                 }
                 None => {}
             }
+
             run.repeat_caller(call);
         }
     }
@@ -190,6 +195,7 @@ impl RunningTestApp {
                 template.from(destination.clone()).receive(),
             )
             .await;
+
         // A fault in the sender's step must have had its effects, such as a second copy, before the test looks further.
         self.run().recovered().await;
         received
@@ -209,20 +215,23 @@ impl RunningTestApp {
         self
     }
 
-    /// Drains a destination's dead-letter queue and returns the messages in order. Those in the `dead_letter_queue` of
-    /// each of its listeners follow, unless the application is stopped.
+    /// Drains a destination's dead-letter queue, and returns the messages in order.
+    ///
+    /// If listeners of the destination have their own `dead_letter_queue`, those queues are drained too, and their messages come last. The listeners' queues are left out while the application is stopped.
     ///
     /// # Panics
     /// Panics if receiving fails.
     pub async fn dead_letters(&self, destination: impl Into<DestinationRef>) -> Vec<Message> {
         let template = self.template.with_receive_timeout(ReceiveTimeout::NoWait);
         let mut messages = Vec::new();
+
         for name in self.dead_letter_queues(&self.resolve(&destination.into())) {
             let mut keys = HashSet::new();
             loop {
                 let received = template.from(format!("queue://{name}")).receive().await;
                 let received = received.unwrap_or_else(|error| panic!("receiving from `{name}`: {error}"));
                 let Some(message) = received else { break };
+
                 let listener = message.properties().get(dead_letter::LISTENER).map(ToString::to_string);
                 // The fault can make the outbox send a message twice, and then both copies fail.
                 if keys.insert((listener, identity::sender_key(&message))) || !self.run().has_struck() {
@@ -230,6 +239,7 @@ impl RunningTestApp {
                 }
             }
         }
+
         messages
     }
 

@@ -10,8 +10,9 @@ use corriere_sql::saga::{SagaSnapshot, SagaState, SagaStore, Sagas};
 use super::running_app::RunningTestApp;
 
 impl RunningTestApp {
-    /// Waits until the application is [idle](Self::idle), and returns the state of the instance `key` of the saga `S`.
-    /// A completed instance keeps its last state. Returns `None` if the instance has not started.
+    /// Returns the state of the saga `S` for the instance `key`, or `None` if that instance has not started.
+    ///
+    /// This method first waits until the application is [idle](Self::idle). A completed instance keeps its last state.
     ///
     /// # Panics
     /// Panics if the test has not started the saga's listeners, or if the state cannot be read.
@@ -19,8 +20,9 @@ impl RunningTestApp {
         Some(self.saga_instance(key.to_string()).await?.state)
     }
 
-    /// Waits until the application is [idle](Self::idle), and returns whether the instance `key` of the saga `S` has
-    /// completed.
+    /// Returns whether the instance `key` of the saga `S` has completed.
+    ///
+    /// This method first waits until the application is [idle](Self::idle).
     ///
     /// # Panics
     /// Panics if the test has not started the saga's listeners.

@@ -72,7 +72,7 @@ pub(super) struct TestInstance {
     pub(super) outcomes: Arc<OutcomeRecorder>,
     pub(super) faults: Arc<FaultProvider>,
     pub(super) stand_ins: Arc<StandIns>,
-    /// The last field, so that the databases outlive the application.
+    /// The setup, which owns the databases. This field is last, so that the databases are dropped after the application.
     pub(super) setup: Arc<Setup>,
 }
 
@@ -111,10 +111,12 @@ impl Setup {
         let configuration = self.document.read(&ids).unwrap_or_else(|error| panic!("{error}"));
         let table = EmbeddedBrokerConfig::of(&configuration).unwrap_or_default();
         let config = broker_settings(&table);
+
         let mut options = journal_options(&table, Path::new(DIRECTORY));
         if table.store.explicit.get("max_file_length").is_none() {
             options.max_file_length = MAX_FILE_LENGTH;
         }
+
         // Use a unique name, so that clients of an earlier instance cannot reach this broker.
         let name = format!("test-{}", NEXT_ID.fetch_add(1, Ordering::Relaxed));
         let store = JournalStore::open(Arc::new(files.clone()), options)
@@ -131,6 +133,7 @@ impl Setup {
             self.default_queues.clone(),
             Arc::clone(&self.run),
         ));
+
         let outcomes = OutcomeRecorder::new(&self.run);
         let mut instance = TestInstance {
             files,
@@ -154,6 +157,7 @@ impl Setup {
         context: &str,
     ) -> Application {
         self.run.on_starting();
+
         let mut builder = Application::from_document(self.document.clone())
             .clock(self.clock.clone())
             .listeners(self.listeners.clone());
@@ -168,6 +172,7 @@ impl Setup {
         let builder = corriere_sql::harness::place_saga_database(builder, || {
             self.databases.get_or_init(super::database_directory).path().to_owned()
         });
+
         let hint = if self.databases.get().is_some() { DATABASE_HINT } else { "" };
         let harness = Harness {
             url: stand_ins.url().to_owned(),
@@ -182,9 +187,11 @@ impl Setup {
         };
         let application =
             started.unwrap_or_else(|error| panic!("the application did not start{context}: {error:?}{hint}"));
+
         #[cfg(feature = "sql")]
         corriere_sql::harness::adopt_factory(&application, stand_ins.factory_for_test());
         self.run.on_started(application.listener_registry(), self.clock.clone());
+
         for container in application.listener_registry().all() {
             if let Err(error) = wait_for_remote_listener(&container, self.run.wait_timeout).await {
                 let listener = container.listener().id;
@@ -193,12 +200,14 @@ impl Setup {
                 );
             }
         }
+
         application
     }
 }
 
-/// Waits until a listener has subscribed to what it takes for a remote broker. The application does not, because such a
-/// broker may be down for a long time.
+/// Waits until a listener has subscribed, if the listener believes that its broker is remote.
+///
+/// The application's startup does not wait for such a listener, because a remote broker may be down for a long time.
 async fn wait_for_remote_listener(
     container: &ListenerContainer,
     wait_timeout: Duration,
@@ -206,12 +215,14 @@ async fn wait_for_remote_listener(
     if vm_name(container.settings().factory.url()).is_some() {
         return Ok(());
     }
+
     let deadline = Instant::now() + wait_timeout;
     loop {
         let status = container.status();
         if let Some(error) = status.connection_error {
             return Err(error);
         }
+
         if !container.is_unpaused() || status.subscribed + status.busy >= status.workers.max(1) {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! Leads each of the application's connection factories to the test broker, under the rules of the one that it replaces.
+//! Redirects the application's connection factories to the test broker. Each factory keeps the rules of the broker that the test broker replaces.
 
 use std::sync::{Arc, OnceLock};
 
@@ -27,7 +27,7 @@ const CORRIERE: &str = "corriere";
 /// Where the rules of the test broker come from.
 #[derive(Clone, Debug, Default)]
 pub(super) enum Production {
-    /// The URL of each connection factory.
+    /// The rules come from the URL of each connection factory.
     #[default]
     Configured,
     Corriere,
@@ -56,7 +56,7 @@ pub(super) struct StandIns {
     broker: Broker,
     /// The URL that stands for an embedded broker.
     url: String,
-    /// The way to the test broker, with its faults.
+    /// The provider that connects to the test broker and injects the faults.
     faults: Arc<dyn Provider>,
     production: Production,
     /// The queues in the application's database, which it would use instead of an embedded broker.
@@ -94,8 +94,9 @@ impl StandIns {
         &self.url
     }
 
-    /// Returns the factory for the test's own sends and receives, which have no faults. The test plays other services on
-    /// the same broker, so the factory has that broker's rules, unless the application uses several kinds of broker.
+    /// Returns the factory for the test's own sends and receives, which get no faults.
+    ///
+    /// The test plays the role of other services on the application's broker. The factory therefore follows that broker's rules, unless the application uses several kinds of broker.
     pub(super) fn factory_for_test(&self) -> &ConnectionFactory {
         self.for_test.get_or_init(|| {
             ConnectionFactory::from_url(&self.url_for_test()).unwrap_or_else(|error| panic!("{error}"))
@@ -118,7 +119,7 @@ impl StandIns {
         Arc::new(RuledProvider { rules, route, broker: self.broker.clone(), run: Arc::clone(&self.run) })
     }
 
-    /// Returns a URL that the application takes for a remote broker.
+    /// Registers `provider` under a URL that looks like a remote broker to the application, and returns the URL.
     fn register(&self, provider: Arc<dyn Provider>) -> String {
         let mut providers = self.providers.lock();
         let url = registry::register(&format!("{}/{}", self.broker.name(), providers.len()), &provider);
@@ -133,6 +134,7 @@ impl StandIn for StandIns {
             Some(queues) if configured.url() == self.url => queues,
             _ => configured,
         };
+
         let is_embedded =
             real.broker_urls().iter().all(|url| vm_name(url).is_some() || url.starts_with("peer:"));
         let own_rules = if is_embedded { Ok(None) } else { Rules::of(real) };
@@ -143,6 +145,7 @@ impl StandIn for StandIns {
             (Production::Named(named), Ok(Some(own))) if own.broker() == named.broker() => Some(own),
             (Production::Named(named), _) => Some(named.clone()),
         };
+
         self.replaced.lock().push(rules.clone());
         let url = match rules {
             Some(rules) => self.register(self.with_rules(rules, Arc::clone(&self.faults))),

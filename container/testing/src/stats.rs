@@ -2,8 +2,9 @@
 
 use std::fmt;
 
-/// A listener's delivery statistics since the test application started. A delivery that fails because of the fault of a
-/// `#[corriere::test(faults)]` is not counted.
+/// A listener's delivery statistics since the test application started.
+///
+/// In a `#[corriere::test(faults)]`, a delivery that fails because of the injected fault is not counted.
 #[derive(Clone, Debug)]
 pub struct ListenerStats {
     pub(super) listener: &'static str,
@@ -14,7 +15,7 @@ pub struct ListenerStats {
     pub(super) failures: Vec<String>,
     /// Whether a fault may have duplicated a message.
     pub(super) may_have_duplicates: bool,
-    /// Whether that fault has struck this listener, which then must not fail a good message.
+    /// Whether the fault was injected into this listener. The fault must not make this listener fail a good message.
     pub(super) had_fault: bool,
 }
 
@@ -72,9 +73,9 @@ impl ListenerStats {
 impl<'a> CountAssertion<'a> {
     /// Asserts that the count equals `expected`.
     ///
-    /// The fault of a `#[corriere::test(faults)]` can duplicate a message, which is no error in itself. After the fault,
-    /// the count may therefore be higher, unless `expected` is 0. For the listener that had the fault, that holds only for
-    /// [`acked`](ListenerStats::acked).
+    /// In a `#[corriere::test(faults)]`, the injected fault can duplicate a message, which is not an error in itself. After the fault, this method therefore also accepts a count above `expected`, unless `expected` is 0.
+    ///
+    /// For the listener that got the fault, only [`acked`](ListenerStats::acked) may be higher. Its other counts must match exactly.
     ///
     /// # Panics
     /// Panics with the listener's full statistics if the count differs.

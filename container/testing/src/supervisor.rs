@@ -2,7 +2,7 @@
 //!
 //! 1. No handler starts or resumes. The messages of handlers that have returned are settled, except in the call with the fault.
 //! 2. The listeners are aborted. Nothing that they do from now on reaches the broker.
-//! 3. The broker takes back the unsettled messages, without a delay or an attempt.
+//! 3. The broker takes back the unsettled messages. They are not delayed, and do not use up an attempt.
 //! 4. Every other task of the application ends. Its beans are not closed.
 //! 5. A new application starts on the same broker and databases.
 
@@ -59,6 +59,7 @@ impl Supervised {
             };
             task.spawn(supervisor.supervise(Box::pin(restart)));
         }
+
         Self { _task: task, first, successor }
     }
 
@@ -99,6 +100,7 @@ impl Supervisor {
         while self.run.is_settling() && Instant::now() < deadline {
             sleep(RECOVERY_POLL_INTERVAL).await;
         }
+
         let mut connections = self.faults.take_interceptors();
         for connection in &connections {
             connection.cut_off_listeners();
@@ -107,17 +109,20 @@ impl Supervisor {
         for kill in kills {
             kill.await;
         }
+
         #[cfg(feature = "sql")]
         for outbox in &self.outboxes {
             let released = corriere_sql::harness::release_leases(outbox).await;
             released
                 .unwrap_or_else(|error| panic!("cannot end the leases of the crashed application: {error}"));
         }
+
         // A relay may have connected for its last batch.
         connections.extend(self.faults.take_interceptors());
         for connection in &connections {
             connection.close_for_crash().await;
         }
+
         let run = Arc::clone(&self.run);
         // Waiting for the blocking task fails only if the test has ended.
         _ = spawn_blocking(move || run.end_process()).await;
@@ -125,6 +130,7 @@ impl Supervisor {
         for outbox in &self.outboxes {
             corriere_sql::harness::replace_connections(outbox);
         }
+
         for connection in &connections {
             connection.announce_crash();
         }

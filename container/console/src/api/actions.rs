@@ -1,4 +1,4 @@
-//! Runs, retries, deletes and dead-letters selected messages. An action outlasts the request that has begun it.
+//! Runs, retries, deletes and dead-letters selected messages. An action continues after the request that started it has ended.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -95,6 +95,7 @@ async fn act(
             "expected either `\"all\": true`, or any of `conditions`, `search`, `cause` and `ids`",
         ));
     }
+
     let selected = Selected::new(&service, &path, filter).await?;
     let (selection, has_searched_all) = selected.resolve().await?;
     if !has_searched_all {
@@ -102,12 +103,14 @@ async fn act(
             "not every message could be searched in this request; count the matches, and pass the `ids`",
         ));
     }
+
     let limit = selected.filter.limit.map(|limit| format!("up to {limit} of ")).unwrap_or_default();
     let message_ids = if operation == Operation::Delete {
         message_ids(&selected.filter, &selection).await
     } else {
         String::new()
     };
+
     let action = action_of(selection);
     caller.audit(format!("{operation} {limit}{selected}{message_ids} (action {})", action.id()));
     begin(&service, caller, action).await
@@ -135,6 +138,7 @@ pub(super) async fn retry_edited(
     let filter =
         Filter { listener: Some(request.listener), ids: Some(vec![request.id.clone()]), ..Filter::default() };
     let selected = Selected::new(&service, &path, filter).await?;
+
     let mut edit = Edit::default();
     if let Some(body) = request.body {
         edit = edit.body(Body::try_from(body).map_err(ApiError::bad_request)?);
@@ -145,16 +149,18 @@ pub(super) async fn retry_edited(
             ));
         }
     }
+
     for name in &request.remove_properties {
         edit = edit.remove_property(name);
     }
     for (name, TypedValue(value)) in request.set_properties {
-        // A send can choose its group too, but has a field for it.
+        // The group is exempt from the check. A send can choose its group too, although it uses a separate field.
         if name != "JMSXGroupID" {
             check_property_name(&name)?;
         }
         edit = edit.set_property(&name, value);
     }
+
     let action = selected.selection.clone().retry_edited(edit);
     caller.audit(format!("edit and retry {selected} (action {})", action.id()));
     begin(&service, caller, action).await
@@ -175,6 +181,7 @@ pub(super) async fn stop(
 ) -> ActionResponse {
     caller.audit(format!("stop action {id}"));
     service.api.stop_action(id).await?;
+
     let stopped_at = Instant::now();
     while stopped_at.elapsed() < ACTION_WAIT && find(&service, id).await?.is_running {
         sleep(STOP_POLL_INTERVAL).await;
@@ -186,6 +193,7 @@ async fn begin(service: &Arc<Service>, caller: Caller, action: Action) -> Action
     if service.is_stopping() {
         return Err(ApiError::unavailable("the application is stopping"));
     }
+
     let id = action.id();
     // The action ends by itself when the application stops, and its result must still be logged.
     let task = service.runtime.spawn(run(Arc::clone(service), caller, action));
@@ -199,6 +207,7 @@ async fn run(service: Arc<Service>, caller: Caller, action: Action) -> ApiResult
     let id = action.id();
     let result = action.await;
     service.counter.invalidate();
+
     let summary = service.api.actions(&[]).into_iter().find(|action| action.id == id);
     let progress =
         result.clone().unwrap_or_else(|_| summary.map(|action| action.progress).unwrap_or_default());
@@ -211,6 +220,7 @@ async fn run(service: Arc<Service>, caller: Caller, action: Action) -> ApiResult
     caller.audit(format!(
         "action {id} {outcome}: {succeeded} succeeded, {failed} failed again, {skipped} skipped"
     ));
+
     Ok(result.map(drop)?)
 }
 

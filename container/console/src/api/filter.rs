@@ -18,7 +18,7 @@ use crate::view::Viewer;
 
 /// The time limit of a count whose search must decode or redact each message.
 const MAX_VIEWING_TIME: Duration = Duration::from_secs(12);
-/// The number of messages that one page examines, if it has to look at their views.
+/// The number of messages that are examined for one page, if each message must first be decoded or redacted.
 const SEARCHED_VIEWS: u64 = 1_000;
 /// Each condition can read every payload again, so their number needs a bound.
 const MAX_CONDITIONS: usize = 16;
@@ -75,11 +75,11 @@ pub(super) struct Selected<'a> {
     pub(super) state: State,
     /// The listener whose converter shows the payloads.
     pub(super) listener: Option<String>,
-    /// The selection without `view_conditions`. If there are any, it also lacks the limit, which
-    /// must apply after them.
+    /// The selection without `view_conditions`. If there are such conditions, the selection also lacks the limit, because the limit must be applied after them.
     pub(super) selection: Selection,
-    /// The conditions that must be matched against the messages as the operator sees them. On the
-    /// stored bytes, they would miss decoded values, and confirm a guess at a redacted value.
+    /// The conditions that must be matched against the messages as the operator sees them.
+    ///
+    /// Matching the stored bytes would miss decoded values. It would also let an operator confirm a guess at a redacted value.
     view_conditions: Vec<Condition>,
 }
 
@@ -90,9 +90,9 @@ pub(super) struct ViewedPage {
     pub(super) views: Vec<Message>,
     pub(super) examined: u64,
     pub(super) next: Option<String>,
-    /// `false` if the broker hides messages, or a condition needed a schema that was unavailable.
+    /// Whether the page is complete. This is `false` if the broker hides messages, or if a condition needed a schema that was unavailable.
     pub(super) is_complete: bool,
-    /// How many of the listed messages must be read to reach each of `messages`.
+    /// The position of each of `messages` in the unfiltered listing, starting at 1.
     positions: Vec<u64>,
 }
 
@@ -102,6 +102,7 @@ impl<'a> Selected<'a> {
             let known = State::ALL.map(State::name).join("`, `");
             ApiError::not_found(format!("unknown state `{}`; expected one of `{known}`", path.state))
         })?;
+
         let (mut selection, listener) = match (&filter.listener, &filter.queue) {
             (Some(listener), None) => {
                 (service.api.listener(listener)?.messages(state), Some(listener.clone()))
@@ -201,10 +202,12 @@ impl<'a> Selected<'a> {
         if self.view_conditions.is_empty() {
             return Ok((self.selection.clone(), true));
         }
+
         let started_at = Instant::now();
         let mut ids = Vec::new();
         let mut cursor = None;
         let mut is_complete = true;
+
         loop {
             let page = self.read(cursor.as_deref(), SEARCHED_VIEWS).await?;
             is_complete &= page.is_complete;

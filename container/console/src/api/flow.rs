@@ -18,6 +18,7 @@ pub(super) async fn flow(Extension(service): WithService) -> Json<Value> {
     let containers = service.registry.all();
     let members = members(&service, &instances, &containers);
     let mut graph = observed_graph(&service, &containers, &members);
+
     // The page takes the figures of a node from its listeners.
     let mut listeners_of: HashMap<Node, Vec<&str>> = HashMap::new();
     for member in &members {
@@ -32,6 +33,7 @@ pub(super) async fn flow(Extension(service): WithService) -> Json<Value> {
         }
         listeners_of.entry(node).or_default().push(id);
     }
+
     let describe = |node: &Node| {
         let listeners = listeners_of.get(node).map(Vec::as_slice).unwrap_or_default();
         json!({ "kind": node.kind(), "name": node.name(), "listeners": listeners })
@@ -76,6 +78,7 @@ fn observed_graph(service: &Service, containers: &[ListenerContainer], members: 
     let mut graph = Graph::of(members);
     let ids = containers.iter().map(|container| container.container_id().number());
     let senders: HashMap<u64, Node> = ids.zip(members.iter().map(Member::node)).collect();
+
     let meters = service.meters.lock();
     for (index, route) in service.sends.routes() {
         let sender = match route.sender {
@@ -88,6 +91,7 @@ fn observed_graph(service: &Service, containers: &[ListenerContainer], members: 
             graph.add_send(sender, &route.destination, traffic);
         }
     }
+
     graph.add_routes();
     graph
 }

@@ -38,6 +38,7 @@ async fn describe(service: &Service, container: &ListenerContainer, job: &Job) -
     let outage = refreshed.ok().and_then(Result::err).map(|error| error.to_string());
     let instances = service.instances().await;
     let status = job.status();
+
     json!({
         "id": container.listener().id,
         "schedule": job.schedule_text(),
@@ -74,6 +75,7 @@ pub(super) async fn run(
     if container.settings().job.is_none() {
         return Err(ApiError::not_found(format!("listener `{id}` is not a job")));
     }
+
     caller.audit(format!("run job `{id}`"));
     match send_trigger(container.settings()).await {
         Ok(()) => Ok(StatusCode::NO_CONTENT),

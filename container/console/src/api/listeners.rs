@@ -62,6 +62,7 @@ impl Totals {
             p50_ms: current.p50_ms,
             p99_ms: current.p99_ms,
         };
+
         for (_, other) in instances.others(container) {
             totals.workers += other.workers;
             totals.busy += other.busy;
@@ -74,6 +75,7 @@ impl Totals {
                 totals.p99_ms = Some(millis(p99).max(totals.p99_ms.unwrap_or(0.0)));
             }
         }
+
         totals
     }
 }
@@ -98,6 +100,7 @@ pub(super) async fn show(
     let container = service.registry.get(&id)?;
     let listener = container.listener();
     let settings = container.settings();
+
     let mut details = summary(&service, &counts, &instances, &container);
     let history = service.meters.lock().listener(&container).map(|meter| meter.history.clone());
     details["history"] = json!(history.unwrap_or_default());
@@ -112,6 +115,7 @@ pub(super) async fn show(
         "concurrency": settings.concurrency.to_string(),
         "timeout_ms": settings.options.timeout.map(millis),
     });
+
     Ok(Json(details))
 }
 
@@ -163,6 +167,7 @@ pub(super) fn summary(
         let history = meters.listener(container).into_iter().flat_map(|meter| meter.history.iter().rev());
         history.take(TREND_POINTS).map(|point| point.handled_per_s as f32).collect()
     };
+
     json!({
         "id": listener.id,
         "saga": listener.saga,
@@ -204,7 +209,9 @@ fn limits(container: &ListenerContainer) -> Value {
     json!({ "rate_limit": rate_limit, "shared_concurrency": options.shared_concurrency, "circuit_breaker": breaker })
 }
 
-/// Returns the listener's pause, or else what holds it back in each instance where anything does.
+/// Returns the reasons why the listener is held back.
+///
+/// If the listener is paused, the pause is the only entry. Otherwise there is one entry for each instance in which the listener is held back.
 pub(super) fn holds(service: &Service, instances: &Instances, container: &ListenerContainer) -> Vec<Value> {
     let own = container.status().hold;
     if let Some(pause) =
@@ -212,6 +219,7 @@ pub(super) fn holds(service: &Service, instances: &Instances, container: &Listen
     {
         return vec![json!(pause)];
     }
+
     let others =
         instances.others(container).into_iter().map(|(instance, listener)| (instance, &listener.hold));
     let mut holds = Vec::new();
@@ -222,11 +230,13 @@ pub(super) fn holds(service: &Service, instances: &Instances, container: &Listen
             holds.push(described);
         }
     }
+
     holds
 }
 
-/// Returns the number of a listener's retries: the `stored` count if that is complete or above zero, and otherwise the number
-/// that this process knows.
+/// Returns the number of a listener's retries.
+///
+/// The `stored` count is used if it is complete or above zero. Otherwise the result is the number of retries that this process knows about.
 fn retrying(stored: Option<Amount>, instances: &Instances, container: &ListenerContainer) -> Amount {
     if let Some(stored) = stored
         && (stored.is_complete || stored.count > 0)
@@ -259,6 +269,7 @@ fn running(service: &Service, instances: &Instances, container: &ListenerContain
             "elapsed_ms": millis(elapsed),
         }));
     };
+
     for it in container.worker_activities().into_iter().filter_map(|worker| worker.message) {
         add(&service.instance, it.id.as_deref(), it.group.as_deref(), it.attempt, it.elapsed);
     }
@@ -267,6 +278,7 @@ fn running(service: &Service, instances: &Instances, container: &ListenerContain
             add(instance, it.id.as_deref(), it.group.as_deref(), it.attempt, it.elapsed);
         }
     }
+
     running
 }
 

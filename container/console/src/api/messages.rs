@@ -54,6 +54,7 @@ pub(super) async fn list(
     if !page.messages.is_empty() {
         caller.audit_as(AuditKind::Read, format!("list {} of {selected}", page.messages.len()));
     }
+
     let mut messages = Vec::new();
     for ((queued, view), preview) in page.messages.iter().zip(&page.views).zip(previews(&page.views)) {
         messages.push(describe_message(queued, view, preview.as_deref()));
@@ -66,8 +67,9 @@ pub(super) async fn list(
     })))
 }
 
-/// Counts the selected messages. The response has their ids, so that a following action can be sent to any instance, and
-/// touches only what was counted.
+/// Counts the selected messages.
+///
+/// The response includes their ids. A client can pass the ids to an action on any instance, and that action then affects only the counted messages.
 pub(super) async fn count(
     Extension(service): WithService,
     Path(path): Path<StatePath>,
@@ -86,6 +88,7 @@ pub(super) async fn show(
     let selected = Selected::new(&service, &path, one.filter()).await?;
     let queued = selected.selection.get(&one.id).await?;
     caller.audit_as(AuditKind::Read, format!("view {selected}"));
+
     let examined = selected.viewer().examine(&queued.message).await;
     let conditions = examined.exact_conditions();
     let view = examined.shown;
@@ -108,12 +111,14 @@ pub(super) async fn file(
     let selected = Selected::new(&service, &path, one.filter()).await?;
     let queued = selected.selection.get(&one.id).await?;
     caller.audit_as(AuditKind::Read, format!("download {selected}"));
+
     let view = selected.viewer().view(&queued.message).await;
     let file = DeadLetterFile {
         listener: selected.listener.unwrap_or_default(),
         cause: queued.last_error.unwrap_or_default(),
         message: MessageData::from(&view),
     };
+
     let text = serde_json::to_string_pretty(&file).map_err(ApiError::unavailable)?;
     let headers = [
         (header::CONTENT_TYPE, "application/json"),
@@ -130,6 +135,7 @@ fn describe_queue(queue: &QueueSummary) -> Value {
         "is_dead_letter_queue": queue.is_dead_letter_queue,
         "advice": queue.advice,
     });
+
     for state in State::ALL.into_iter().filter(|state| *state != State::Dead) {
         let count = queue.count(state);
         described[state.name()] = json!({
@@ -142,6 +148,7 @@ fn describe_queue(queue: &QueueSummary) -> Value {
             "can_delete": queue.allows(state, Operation::Delete),
         });
     }
+
     described
 }
 

@@ -37,6 +37,7 @@ pub(super) async fn list(Extension(service): WithService) -> ApiResult<Json<Vec<
         if status.failing > 0 {
             rows = outbox.failing_rows().await.map_err(ApiError::unavailable)?;
         }
+
         described.push(json!({
             "name": name,
             "pending": status.pending,

@@ -17,6 +17,7 @@ pub(super) async fn overview(Extension(service): WithService, Extension(caller):
     let jobs: Vec<_> =
         containers.iter().filter_map(|it| Some(it.settings().job.as_ref()?.status())).collect();
     let instances = service.instances().await;
+
     let mut problems = problems(&instances, &containers);
     if let Some(problem) = &instances.problem {
         problems.insert(0, format!("The figures of other instances are missing: {problem}"));
@@ -24,6 +25,7 @@ pub(super) async fn overview(Extension(service): WithService, Extension(caller):
     if service.is_stopping() {
         problems.insert(0, "The application is stopping.".to_owned());
     }
+
     #[cfg(feature = "sql")]
     let sagas = super::sagas::summary(&service);
     #[cfg(feature = "sql")]
@@ -32,6 +34,7 @@ pub(super) async fn overview(Extension(service): WithService, Extension(caller):
     let sagas = Vec::<Value>::new();
     #[cfg(not(feature = "sql"))]
     let outboxes = Vec::<Value>::new();
+
     Json(json!({
         "service": service.name,
         "instance": service.instance,

@@ -92,12 +92,14 @@ pub(super) async fn show(
     let Some(instance) = store_of(&service, &saga)?.find(&saga, &key).await.map_err(unavailable)? else {
         return Err(ApiError::not_found(format!("saga `{saga}` has no instance `{key}`")));
     };
+
     let describe = |it: &Event| json!({ "at": it.at, "method": it.method, "outcome": it.kind.name(), "state": it.state, "detail": it.detail });
     let data = Message::from_text(String::from_utf8_lossy(&instance.state));
     let data = service.viewer(None).view(&data).await;
     let record = &instance.record;
     let timeouts: BTreeMap<_, _> =
         record.timeouts.iter().map(|(method, (due_at, _))| (method, due_at)).collect();
+
     Ok(Json(json!({
         "status": instance.status().name(),
         "state": instance.state_name,
@@ -109,7 +111,7 @@ pub(super) async fn show(
     })))
 }
 
-/// Sends the messages that an instance has failed to process again.
+/// Resends the messages that a saga instance has failed to process.
 pub(super) async fn retry(
     Extension(service): WithService,
     Extension(caller): WithCaller,

@@ -22,7 +22,7 @@ use crate::audit::AuditKind;
 use crate::error::{ApiError, ApiResult};
 use crate::service::Service;
 
-/// The name prefixes of the properties that could repeat a message without end, replace another one, or forge its sender.
+/// The prefixes of the property names that an operator must not set. Such properties could repeat a message endlessly, replace another message, or forge the sender.
 const RESERVED_PREFIXES: [&str; 6] = ["JMS", "AMQ_", "_AMQ", "scheduledJobId", "corriere", "dlq"];
 
 #[derive(Deserialize)]
@@ -64,6 +64,7 @@ pub(super) async fn send(
             "no listener of this service receives from `{destination}`; a topic has the form `topic://events`"
         )));
     };
+
     let names = Vec::from_iter(request.properties.keys());
     for name in &names {
         check_property_name(name)?;
@@ -73,6 +74,7 @@ pub(super) async fn send(
         "send a message to `{destination}`, with group {:?} and the properties {names:?}",
         request.group
     ));
+
     let template = template_for(&service, container.settings()).map_err(ApiError::unavailable)?;
     let mut send = template.to(&destination);
     if let Some(group) = &request.group {
@@ -81,6 +83,7 @@ pub(super) async fn send(
     for (name, TypedValue(value)) in &request.properties {
         send = send.property(name, value.clone());
     }
+
     let converter: &dyn Any = &*container.settings().converter;
     let sent = if converter.is::<JsonConverter>() {
         // Parsing would round the numbers that have more digits than a double.
@@ -94,6 +97,7 @@ pub(super) async fn send(
         TemplateError::Client(cause) => ApiError::unavailable(cause),
         error => ApiError::bad_request(error_chain(&error)),
     })?;
+
     caller.audit_as(AuditKind::Receipt, format!("sent message {id} to `{destination}`"));
     service.counter.invalidate();
     Ok(Json(json!({ "message_id": id.to_string() })))

@@ -1,8 +1,8 @@
 //! Maps between Avro and ordinary serde types, which have the same shape as in JSON.
 //!
-//! `apache-avro` parses the schemas and encodes the values. Its own mapping to serde needs types that were designed for it:
-//! for example, it takes neither a `u64` for a `long` nor a newtype for its content. Its decoder allocates whatever length
-//! a payload claims, so `read` works on the bytes itself.
+//! `apache-avro` parses the schemas and encodes the values. Its serde mapping is not used, because that mapping needs specially designed types. For example, it accepts neither a `u64` for a `long`, nor a newtype in place of the wrapped value.
+//!
+//! Its decoder is not used either, because the decoder allocates whatever length a payload claims. The `read` module decodes the bytes itself.
 
 mod names;
 mod read;
@@ -22,7 +22,7 @@ const DEFAULT_ATTRIBUTE: &str = "corriere.default";
 
 pub(crate) struct AvroSchema {
     root: Schema,
-    /// The schemas of other subjects that `root` refers to, each one after those that it refers to.
+    /// The schemas of other subjects that `root` refers to. Each schema comes after the schemas that it depends on.
     referenced: Vec<Schema>,
     definitions: HashMap<Name, Schema>,
 }
@@ -56,7 +56,7 @@ impl AvroSchema {
         self.referenced.iter().chain([&self.root]).collect()
     }
 
-    /// Returns the definition of `schema`, if that is only a name.
+    /// Resolves `schema` to its definition if it is a reference by name. Returns any other schema unchanged.
     fn definition<'a>(&'a self, schema: &'a Schema) -> Result<&'a Schema, String> {
         let Schema::Ref { name } = schema else { return Ok(schema) };
         self.definitions.get(name).ok_or_else(|| format!("the schema does not define `{name}`"))

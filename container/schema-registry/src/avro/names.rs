@@ -1,4 +1,4 @@
-//! Accepts the names that Confluent's clients do, such as Debezium's namespace `shop-db.public.orders`.
+//! Accepts the same names as Confluent's clients, such as Debezium's namespace `shop-db.public.orders`.
 //!
 //! Avro's specification allows only identifiers as names. But a name never appears in a payload, and registries hold many
 //! names that are not identifiers.

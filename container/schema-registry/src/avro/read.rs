@@ -19,8 +19,9 @@ use crate::frame::take_long;
 
 /// The limit on nested records, arrays and maps. A recursive schema would otherwise let a payload overflow the stack.
 const MAX_DEPTH: usize = 64;
-/// A null or an empty record takes no bytes, so a few bytes can claim billions of them. A payload gets this many values,
-/// and some more for each of its bytes.
+/// The number of values that any payload may contain. Each byte of the payload allows `VALUES_PER_BYTE` more.
+///
+/// The limit is needed because a null or an empty record takes no bytes, so a few bytes could claim billions of values.
 const FREE_VALUES: usize = 10_000;
 const VALUES_PER_BYTE: usize = 4;
 
@@ -31,6 +32,7 @@ impl AvroSchema {
         let mut input = Input::new(self, payload);
         let datum = input.datum(&self.root, 0).map_err(without_path)?;
         let outcome = visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(datum));
+
         if let Err(error) = outcome {
             // Tracking the path is slow, so only a second pass does it.
             let mut input = Input::new(self, payload);
@@ -40,6 +42,7 @@ impl AvroSchema {
             drop(visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(tracked)));
             return Err((track.path().to_string(), error.to_string()));
         }
+
         if !input.rest.is_empty() {
             return Err((String::new(), format!("{} bytes follow the value", input.rest.len())));
         }
@@ -64,9 +67,11 @@ impl<'a> Input<'a> {
         if depth > MAX_DEPTH {
             return Err(Error::custom(format!("the value is nested more than {MAX_DEPTH} levels deep")));
         }
+
         let values_left = self.values_left.checked_sub(1);
         self.values_left =
             values_left.ok_or_else(|| Error::custom("the payload has too many values for its size"))?;
+
         let branch = match schema {
             Schema::Union(union) => self.choice(union.variants(), "union")?,
             _ => schema,
@@ -225,7 +230,7 @@ impl<'de> Deserializer<'de> for Datum<'_, '_> {
         visitor.visit_newtype_struct(self)
     }
 
-    /// The variant is named by a symbol, a string or the name of a record.
+    /// Reads a Rust enum. The variant's name comes from an Avro symbol, a string, or the name of a record.
     fn deserialize_enum<V: Visitor<'de>>(
         self,
         _name: &'static str,
@@ -353,7 +358,7 @@ impl<'de> MapAccess<'de> for Items<'_, '_> {
     }
 }
 
-/// A record as the content of the variant that has its name.
+/// An Avro record that is read as the content of the enum variant with the same name.
 struct Variant<'i, 'a> {
     name: &'a str,
     record: Datum<'i, 'a>,

@@ -10,7 +10,7 @@ use serde_json::{Map, Value as Json};
 
 use super::{AvroSchema, DEFAULT_ATTRIBUTE, MAX_DECIMAL_DIGITS};
 
-/// Why a value does not fit its schema. It never quotes the value.
+/// The reason why a value does not fit its schema. The reason never quotes the value.
 struct Mismatch {
     /// The path of the field, such as `.lines[2].price`.
     path: String,
@@ -99,6 +99,7 @@ impl AvroSchema {
                 Err(mismatch) => mismatches.push(mismatch),
             }
         }
+
         if let Some(value) = rounded {
             return Ok(value);
         }
@@ -118,6 +119,7 @@ impl AvroSchema {
         if let Some(unknown) = fields.keys().find(|field| !record.lookup.contains_key(*field)) {
             return Err(Mismatch::new(format!("the record `{name}` has no field `{unknown}`")));
         }
+
         let mut values = Vec::with_capacity(record.fields.len());
         for field in &record.fields {
             let value = match fields.get(&field.name) {
@@ -126,6 +128,7 @@ impl AvroSchema {
             };
             values.push((field.name.clone(), value.map_err(|it| it.within(&format!(".{}", field.name)))?));
         }
+
         Ok(Value::Record(values))
     }
 
@@ -138,7 +141,7 @@ impl AvroSchema {
     }
 }
 
-/// Returns `None` if the value has another type or is out of range.
+/// Converts `json` to a scalar of `schema`. Returns `None` if the value has another type or is out of range.
 fn convert_scalar(json: &Json, schema: &Schema) -> Option<Value> {
     Some(match schema {
         Schema::Null if json.is_null() => Value::Null,
@@ -185,20 +188,23 @@ fn bytes(json: &Json) -> Option<Vec<u8>> {
     json.as_array()?.iter().map(|byte| u8::try_from(byte.as_u64()?).ok()).collect()
 }
 
-/// Never rounds: a number with too many digits does not fit.
+/// Converts `json` to a decimal without rounding. Returns `None` if the number has too many digits.
 fn decimal(json: &Json, schema: &DecimalSchema) -> Option<Decimal> {
     let number: BigDecimal = match json {
         Json::String(text) if text.len() <= MAX_DECIMAL_DIGITS => text.parse().ok()?,
         Json::Number(number) => number.to_string().parse().ok()?,
         _ => return None,
     };
+
     if number.fractional_digit_count().unsigned_abs().max(schema.scale as u64) > MAX_DECIMAL_DIGITS as u64 {
         return None;
     }
+
     let scaled = number.with_scale(schema.scale as i64);
     if scaled != number || scaled.digits() > schema.precision as u64 {
         return None;
     }
+
     let (unscaled, _scale) = scaled.into_bigint_and_exponent();
     Some(Decimal::from(unscaled.to_signed_bytes_be()))
 }

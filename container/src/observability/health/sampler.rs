@@ -52,10 +52,12 @@ impl Sampler {
     pub(super) fn sample(&self, components: &Components) {
         self.sample_listeners(&components.listeners);
         self.sample_lags();
+
         describe_counter!("corriere_clock_steps_total", "Steps of the system clock by a second or more.");
         counter!("corriere_clock_steps_total").absolute(Clock::system_steps());
         describe_counter!("corriere_log_dropped_lines_total", "Log lines that could not be written.");
         counter!("corriere_log_dropped_lines_total").absolute(DROPPED_LINES.load(Ordering::Relaxed));
+
         describe_counter!(
             "corriere_discarded_messages_total",
             "Messages dropped without being consumed or dead-lettered."
@@ -68,6 +70,7 @@ impl Sampler {
     fn sample_lags(&self) {
         let mut lags = self.lags.lock();
         lags.retain(|_, lag| lag.take().is_some());
+
         let mut record = |series: LagSeries, value: f64| {
             let lag = lags.entry(series).or_default();
             *lag = Some(value.max(lag.unwrap_or(0.0)));
@@ -78,6 +81,7 @@ impl Sampler {
         for (destination, subscription, age) in LagGauge::all_ages() {
             record((LAG_SECONDS, destination, subscription), age.as_secs_f64());
         }
+
         for (&((name, description), ref destination, ref subscription), lag) in &*lags {
             describe_gauge!(name, description);
             let labels =
@@ -97,12 +101,14 @@ impl Sampler {
                 sample_job(container.listener().id, &job.status());
             }
         }
+
         for &(name, description, read) in LISTENER_GAUGES {
             describe_gauge!(name, description);
             for (&id, status) in &*listeners {
                 gauge!(name, "listener" => id).set(status.as_ref().map_or(0, read) as f64);
             }
         }
+
         let reason_of = |id| Some(listeners.get(id)?.as_ref()?.hold.as_ref()?.reason);
         let mut holds = self.holds.lock();
         holds.extend(listeners.keys().filter_map(|id| Some((*id, reason_of(*id)?))));

@@ -28,7 +28,7 @@ const MAX_COUNTING_TIME: Duration = Duration::from_millis(500);
 /// How long to wait for a browsed letter that the broker does not deliver.
 const DELIVERY_WAIT: Duration = Duration::from_secs(3);
 const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The total length of the message ids at which a page ends, so that its selector stays short.
+/// A page ends when its message ids reach this total length. The limit keeps the selector for the page short.
 const MAX_SELECTOR_BYTES: usize = 16 * 1024;
 
 pub(super) struct BrowsedLetters {
@@ -48,12 +48,14 @@ impl LetterSource for BrowsedLetters {
         let deadline = Instant::now() + MAX_COUNTING_TIME;
         let mut bytes = 0;
         let mut is_complete = true;
+
         while let Some(letter) = scan.next().await? {
             let has_minimum = scan.position > MIN_COUNTED_LETTERS || bytes >= MAX_PAGE_BYTES;
             if scan.position > MAX_COUNTED_LETTERS || (has_minimum && Instant::now() >= deadline) {
                 is_complete = false;
                 break;
             }
+
             bytes += letter.size();
             if self.owner.owns(&letter) {
                 let entry = groups.entry(dead_letter::cause_group(&letter));
@@ -62,6 +64,7 @@ impl LetterSource for BrowsedLetters {
                 group.last_failed_at = group.last_failed_at.max(dead_letter::failed_at(&letter));
             }
         }
+
         let mut groups = Vec::from_iter(groups.into_values());
         groups.sort_by_cached_key(|group| (Reverse(group.messages), group.cause.clone()));
         let count = groups.iter().map(|group| group.messages).sum();
@@ -91,11 +94,13 @@ impl LetterSource for BrowsedLetters {
             let name = format!("dead-letters {}", self.owner.key());
             factory = factory.with_client_id(&name[..name.floor_char_boundary(1_000)]);
         }
+
         let connection = match factory.create_connection().await {
             Err(JmsError::Provider(ProviderError::ClientIdInUse { .. })) => return Err(Problem::Busy),
             connection => connection?,
         };
         connection.start()?;
+
         Ok(Box::new(BrowsedReader {
             scan: Scan::begin(&connection, &self.owner).await?,
             owner: Arc::clone(&self.owner),
@@ -162,19 +167,21 @@ impl Scan {
                     tokio::task::coop::consume_budget().await;
                     return Ok(Some(message));
                 }
+
                 let capabilities = self.session.connection().capabilities();
                 let is_activemq = !capabilities.has(Capability::RemoveBrowsed)
                     && !capabilities.has(Capability::BrokerRedelivery);
                 self.is_truncated |= is_activemq && *count >= ACTIVEMQ_BROWSE_LIMIT;
                 self.browser = None;
             }
+
             let Some(queue) = self.queues.pop() else { return Ok(None) };
             match self.session.create_browser(&queue).await {
                 Ok(browser) => {
                     self.browser = Some((browser, 0));
                     self.has_access = true;
                 }
-                // The queues are alternatives, and the user needs no permission for one that the broker does not use.
+                // The broker may use only some of the candidate queues, and the user needs no permission for an unused queue.
                 Err(JmsError::Provider(ProviderError::Security { .. }))
                     if self.has_access || !self.queues.is_empty() => {}
                 Err(error) => return Err(error.into()),
@@ -205,6 +212,7 @@ impl Reader for BrowsedReader {
             if let Some((session, _consumer)) = self.consumer.take() {
                 session.close().await?;
             }
+
             let page = self.browse(limit).await?;
             if page.is_empty() {
                 if !(self.scan.is_truncated && self.has_taken) {
@@ -216,6 +224,7 @@ impl Reader for BrowsedReader {
                 self.has_taken = false;
                 continue;
             }
+
             let held = if self.is_by_position { self.rows(page) } else { self.receive(&page).await? };
             if !held.is_empty() {
                 self.has_taken = true;
@@ -239,6 +248,7 @@ impl BrowsedReader {
         let mut page = Vec::from_iter(self.ahead.take());
         let mut bytes = 0;
         let mut id_bytes = 0;
+
         while page.len() < limit && bytes < MAX_PAGE_BYTES && id_bytes < MAX_SELECTOR_BYTES {
             let Some(letter) = self.scan.next().await? else { break };
             if !is_selected(&self.owner, &self.filter, &letter) || dead_letter::is_from(&letter, &self.action)
@@ -249,10 +259,12 @@ impl BrowsedReader {
                 self.ahead = Some(letter);
                 break;
             }
+
             bytes += letter.size();
             id_bytes += letter.headers().jms_message_id().map_or(0, |id| id.len());
             page.push(letter);
         }
+
         Ok(page)
     }
 
@@ -268,6 +280,7 @@ impl BrowsedReader {
         let session = self.scan.session.connection().create_session(AcknowledgeMode::Individual).await?;
         let options = consumer_options().with_selector(self.selector(page)?);
         let consumer = session.create_consumer_with(queue, &options).await?;
+
         let mut wanted: Vec<_> = page.iter().map(id_of).collect();
         let mut held = Vec::<Box<dyn HeldLetter>>::new();
         let mut deadline = Instant::now() + DELIVERY_WAIT;
@@ -277,6 +290,7 @@ impl BrowsedReader {
                 sleep(DELIVERY_POLL_INTERVAL).await;
                 continue;
             };
+
             deadline = Instant::now() + DELIVERY_WAIT;
             let id = id_of(&delivery);
             if let Some(position) = wanted.iter().position(|wanted| *wanted == id)
@@ -286,12 +300,15 @@ impl BrowsedReader {
                 held.push(Box::new(delivery));
             }
         }
+
         self.skipped += wanted.len() as u64;
         self.consumer = Some((session, consumer));
         Ok(held)
     }
 
-    /// Returns a selector for `page` that passes over the letters which other subscribers have made of the same messages.
+    /// Returns a selector for the dead letters in `page`.
+    ///
+    /// Other subscribers can have dead letters with the same message ids, so the selector excludes their letters.
     fn selector(&self, page: &[Message]) -> Result<Selector> {
         let ids = Vec::from_iter(page.iter().filter_map(|letter| letter.headers().jms_message_id()));
         let mut selector = select_by_ids(&ids);

@@ -20,7 +20,7 @@ const HIDDEN: &str =
     "the broker shows only the head of the queue, which has the letters of others; set `dead_letter_queue`";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause after a round is at least this multiple of the time for counting, which a shared queue can make long.
+/// The pause after a round is at least this many times as long as the round spent on counting. Counting can be slow if a queue is shared.
 const PAUSE_FACTOR: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// The first pause of a `FailureBackoff`. Each further pause is four times as long.
@@ -31,8 +31,9 @@ const PAGE_LETTERS: usize = 250;
 /// How often an idle consumer group on Kafka is joined. Kafka forgets its position after a week without members.
 const REJOIN_INTERVAL: Duration = Duration::from_hours(12);
 
-/// Collects dead letters until the future is dropped. The listeners are served one at a time, so that two that share a queue do
-/// not hide each other's letters.
+/// Collects dead letters until the future is dropped.
+///
+/// The listeners are served one at a time. Otherwise, two listeners that share a dead-letter queue could hide each other's letters.
 pub(in crate::service) async fn collect(letters: &Letters, table: &dyn LetterTable) {
     let mut collectors = HashMap::<&'static str, Collector>::new();
     let mut next_adoption = Instant::now();
@@ -45,9 +46,11 @@ pub(in crate::service) async fn collect(letters: &Letters, table: &dyn LetterTab
                 }
             }
         }
+
         let ids: Vec<_> =
             letters.member.listeners.all().iter().map(|container| container.listener().id).collect();
         collectors.retain(|id, _| ids.contains(id));
+
         let mut counting_time = Duration::ZERO;
         for id in ids {
             let Ok(owner) = letters.owner(id) else { continue };
@@ -59,6 +62,7 @@ pub(in crate::service) async fn collect(letters: &Letters, table: &dyn LetterTab
             counting_time += std::mem::take(&mut collector.counting_time);
             report(letters, id, result);
         }
+
         sleep((counting_time * PAUSE_FACTOR).clamp(POLL_INTERVAL, MAX_PAUSE)).await;
     }
 }
@@ -92,14 +96,13 @@ fn report(letters: &Letters, listener: &'static str, result: Result<()>) {
     }
 }
 
-/// What is remembered about one listener's queue.
+/// The collector's state for one listener's dead-letter queue.
 #[derive(Default)]
 struct Collector {
-    /// The backoff that applies while the queue seems to have only the letters of others, which each pass must receive and give
-    /// back.
+    /// The backoff that applies while the queue seems to contain only other listeners' letters. Each pass would have to receive those letters and give them back.
     shared_queue_backoff: Option<SharedQueueBackoff>,
     failure_backoff: Option<FailureBackoff>,
-    /// Whether the latest pass has ended at the letters of others, so that this listener's letters cannot be counted.
+    /// Whether other listeners' letters have blocked the latest pass. In that case, this listener's letters cannot be counted.
     is_obstructed: bool,
     passed_at: Option<Instant>,
     counting_time: Duration,
@@ -113,7 +116,7 @@ struct FailureBackoff {
     pause: Duration,
 }
 
-/// The backoff after a pass that had to receive the letters of others. It ends early if the queue no longer has `count` letters.
+/// The backoff after a pass that had to receive other listeners' letters. The backoff ends early if the number of letters in the queue differs from `count`.
 struct SharedQueueBackoff {
     count: u64,
     since: Instant,
@@ -127,6 +130,7 @@ impl Collector {
         {
             return Err(failure_backoff.problem.clone());
         }
+
         let source = in_time(letters.broker_source(owner)).await?;
         let source = source.ok_or_else(|| Problem::Refused(NO_QUEUE.to_owned()))?;
         let started_at = Instant::now();
@@ -135,6 +139,7 @@ impl Collector {
         if source.access() == Access::Full {
             self.counting_time = started_at.elapsed();
         }
+
         self.is_obstructed &= counts.count > 0;
         let is_quiet = self
             .shared_queue_backoff
@@ -145,15 +150,18 @@ impl Collector {
         if is_quiet || (counts.count == 0 && counts.is_complete && !must_rejoin) {
             return Ok(());
         }
+
         if counts.count == 0 && must_rejoin {
             in_time(source.keep_position()).await?;
             self.passed_at = Some(Instant::now());
             return Ok(());
         }
+
         // This query checks the database, so that no letter is taken during an outage.
         in_time(table.last_id(&owner.key())).await?;
         let mut reader = in_time(source.open(Filter::All, "")).await?;
         let moved = move_all(&mut *reader, table, owner).await;
+
         match &moved {
             Ok(_) => self.failure_backoff = None,
             Err(problem) if reader.has_limited_returns() => {
@@ -166,14 +174,17 @@ impl Collector {
             }
             Err(_) => {}
         }
+
         let outcome = in_time(async { anyhow::Ok(reader.close().await) }).await?;
         self.is_obstructed = outcome.is_obstructed;
         letters.forget_causes(owner.id);
+
         let moved = moved?;
         self.passed_at = Some(Instant::now());
         if moved == 0 && outcome.has_unseen && source.access() == Access::Full {
             return Err(Problem::Refused(HIDDEN.to_owned()));
         }
+
         if outcome.has_returned_foreign {
             self.begin_shared_queue_backoff(&*source, owner, moved).await
         } else {
@@ -182,8 +193,9 @@ impl Collector {
         }
     }
 
-    /// Suspends collection until the queue's count changes. Another collector may have been holding this listener's letters, so
-    /// the backoff also ends after a time, which grows while nothing is found.
+    /// Suspends collection until the number of letters in the queue changes.
+    ///
+    /// Another collector may have been holding this listener's letters, so the backoff also has a timeout. The timeout grows with each pass that finds nothing.
     async fn begin_shared_queue_backoff(
         &mut self,
         source: &dyn LetterSource,
@@ -202,6 +214,7 @@ impl Collector {
                 first_shared_queue_pause()
             }
         };
+
         let count = in_time(source.count_letters()).await?.count;
         self.shared_queue_backoff = Some(SharedQueueBackoff { count, since: Instant::now(), length });
         Ok(())
@@ -219,19 +232,22 @@ async fn move_all(reader: &mut dyn Reader, table: &dyn LetterTable, owner: &Owne
     let key = owner.key();
     let mut moved = 0;
     let mut refusal = None;
+
     loop {
         let page = in_time(reader.take(PAGE_LETTERS)).await?;
         if page.is_empty() {
             return refusal.map_or(Ok(moved), Err);
         }
+
         if move_page(&page, table, &key).await.is_ok() {
             moved += page.len() as u64;
             continue;
         }
+
         // One letter that the database refuses, such as a large one, must not keep the others in the broker.
         for held in &page {
             if let Err(problem) = move_page(std::slice::from_ref(held), table, &key).await {
-                // This query ends the pass if the database is unavailable, and has not only refused the letter.
+                // This query tells a refused letter from an outage of the database. An outage ends the pass.
                 in_time(table.last_id(&key)).await?;
                 refusal = Some(problem);
             } else {

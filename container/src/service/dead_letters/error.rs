@@ -9,7 +9,7 @@ pub(super) enum Problem {
     UnknownLetter(String),
     Invalid(String),
     Refused(String),
-    /// Reading the queue could make the broker drop the letters of others.
+    /// The queue may be shared, and reading it could make the broker drop other listeners' letters.
     Shared(Destination),
     /// Another process is working on the letters.
     Busy,

@@ -30,7 +30,7 @@ const PARTIAL: &str = "only the oldest letters have been counted; for all of the
 
 const MIN_CAUSES_AGE: Duration = Duration::from_secs(2);
 const MAX_CAUSES_AGE: Duration = Duration::from_secs(60);
-/// The counted causes are reused for this multiple of the time that counting took, which bounds the load of polling.
+/// A count of the causes is cached for this many times as long as the count took. This bounds the load that polling creates.
 const CAUSES_AGE_FACTOR: u32 = 100;
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub(in crate::service) struct Letters {
     locks: Arc<QueryLocks>,
     /// The connections for reading, which are opened on first use.
     connections: Mutex<Vec<Connection>>,
-    /// The latest causes of each listener, and the time until which they are recent.
+    /// The cached causes of each listener, and the time at which they expire.
     recent_causes: Mutex<HashMap<&'static str, (Causes, Instant)>>,
     /// The listeners that have a running action.
     pub(super) busy: Mutex<HashSet<&'static str>>,
@@ -77,7 +77,9 @@ impl Letters {
         if is_in_database { Backend::Database } else { Backend::Broker }
     }
 
-    /// Returns the letters of `listener` for listing, or the reason why its broker can only take them in their order.
+    /// Returns a source that lists the dead letters of `listener`.
+    ///
+    /// If the broker can only consume the letters in order, the inner result is an error that says so.
     pub(in crate::service) async fn listed(
         &self,
         listener: &str,
@@ -100,7 +102,7 @@ impl Letters {
         counted.map_err(|problem| problem.of(listener))
     }
 
-    /// Like [`Self::causes`], but repeats the previous answer for a while.
+    /// Like [`Self::causes`], but returns the cached result until it expires.
     pub(in crate::service) async fn recent_causes(self: &Arc<Self>, listener: &str) -> error::Result<Causes> {
         let latest = self.recent_causes.lock().get(listener).cloned();
         match latest {
@@ -109,7 +111,7 @@ impl Letters {
         }
     }
 
-    /// Returns where the letters of `owner` are.
+    /// Returns the source of the dead letters of `owner`: the table if letters are collected, and otherwise the broker.
     pub(super) async fn source(&self, owner: &Arc<Owner>) -> Result<Box<dyn LetterSource>> {
         if let Some(table) = &self.table {
             return Ok(Box::new(Collected { table: Arc::clone(table), owner: owner.key() }));
@@ -117,12 +119,13 @@ impl Letters {
         self.broker_source(owner).await?.ok_or_else(|| Problem::Refused(NO_QUEUE.to_owned()))
     }
 
-    /// Returns where the broker puts the letters of `owner`, or `None` if that cannot be read.
+    /// Returns the source for the dead letters that `owner` has in the broker, or `None` if they cannot be read.
     pub(super) async fn broker_source(&self, owner: &Arc<Owner>) -> Result<Option<Box<dyn LetterSource>>> {
         let connection = self.connection(&owner.factory).await?;
         let owner = Arc::clone(owner);
         let can_browse = connection.capabilities().has(Capability::Browse);
         let provider = owner.factory.provider().map_err(corriere_core::JmsError::from)?;
+
         // A work queue on NATS can be a wildcard, and so can its dead-letter queue.
         let is_readable = |queue: &Destination| {
             queue.is_physical()
@@ -133,6 +136,7 @@ impl Letters {
         if owner.queues.is_empty() || !owner.queues.iter().all(is_readable) {
             return Ok(None);
         }
+
         if can_browse {
             return Ok(Some(Box::new(BrowsedLetters { owner, connection })));
         }
@@ -165,11 +169,13 @@ impl Letters {
             Err(Problem::Refused(_)) => None,
             source => Some(source?),
         };
+
         let started_at = Instant::now();
         let LetterCounts { count, is_complete, groups } = match &source {
             Some(source) => source.count_letters().await?,
             None => LetterCounts::default(),
         };
+
         let access = source.map(|source| source.access());
         let is_collected = self.table.is_some();
         let advice = match access {
@@ -179,6 +185,7 @@ impl Letters {
             Some(Access::Full) if is_complete => None,
             Some(Access::Full) => Some(PARTIAL.to_owned()),
         };
+
         let connection = self.open_connection(&owner.factory);
         let causes = Causes {
             messages: count,
@@ -190,6 +197,7 @@ impl Letters {
             is_collected,
             advice,
         };
+
         let age = (started_at.elapsed() * CAUSES_AGE_FACTOR).clamp(MIN_CAUSES_AGE, MAX_CAUSES_AGE);
         self.recent_causes.lock().insert(owner.id, (causes.clone(), Instant::now() + age));
         Ok(causes)

@@ -3,16 +3,15 @@
 //! This folder may use the brokers' client API, the listeners' containers, `instances` and the catalogs of `messages`. It
 //! reaches a data source only through `LetterTable`.
 //!
-//! Two questions are independent. The first is where the letters are, which a `LetterSource` hides:
+//! The design separates two questions. The first question is where the letters are stored. The `LetterSource` trait hides the differences:
 //!
-//! | Source | Broker | Takes a letter by |
+//! | Source | Broker | How a letter is taken |
 //! | --- | --- | --- |
-//! | `browsed` | Corriere, ActiveMQ, PostgreSQL | a selector, or on PostgreSQL its position |
-//! | `ordered` | Kafka, NATS, RabbitMQ | consuming the queue from its start |
-//! | `table` | any, if the `collector` moves the letters from one of the above | its row |
+//! | `browsed` | Corriere, ActiveMQ, PostgreSQL | With a selector, or by its position on PostgreSQL |
+//! | `ordered` | Kafka, NATS, RabbitMQ | By consuming the queue from its start |
+//! | `table` | Any broker, if the `collector` moves the letters into a table | By reading its row |
 //!
-//! The second question is how a letter reaches its listener, and has one answer: a worker of this process takes it
-//! (`listener_container::Retry`). Nothing is resent, so nobody else can see the letter. It is removed only afterwards.
+//! The second question is how a letter reaches its listener. The answer is the same for all sources: a worker of this process takes the letter (`listener_container::Retry`). Nothing is resent, so no other consumer can see the letter. The letter is removed only after it has been handled.
 
 mod browsed;
 pub(super) mod collector;

@@ -1,4 +1,4 @@
-//! What is known about dead letters, and what an action on them takes.
+//! The types that describe dead letters, and the parameters of an action on them.
 
 use std::collections::HashSet;
 
@@ -13,20 +13,21 @@ use super::error::{Problem, Result};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Causes {
-    /// The number of letters. Unless they [can be listed](Self::can_list), it includes those of other listeners in the same
-    /// queue.
+    /// The number of dead letters.
+    ///
+    /// If the letters [cannot be listed](Self::can_list), the number includes other listeners' letters in the same queue.
     pub messages: u64,
     /// Whether all letters have been examined. If not, `messages` and `groups` are lower bounds.
     pub is_complete: bool,
     /// Up to 100 causes, the most frequent first. Empty unless the letters can be listed.
     pub groups: Vec<CauseGroup>,
-    /// Whether the letters can be listed, searched and selected. If not, an action can only take them from the oldest on.
+    /// Whether the letters can be listed, searched and selected. If they cannot, an action can only take them in order, starting with the oldest.
     pub can_list: bool,
     /// The dead-letter queues that are searched for the letters.
     pub queues: Vec<Destination>,
     /// Whether the application moves the letters from `queues` into its data source.
     pub is_collected: bool,
-    /// What to configure or repair in order to see or do more.
+    /// Advice on what to configure or repair, so that more letters can be shown or more actions become possible.
     pub advice: Option<String>,
 }
 
@@ -35,7 +36,7 @@ pub struct Causes {
 pub(super) enum Access {
     /// The letters can be counted, listed, searched, and retried or deleted in any order.
     Full,
-    /// The broker cannot be browsed. The letters can be counted, and retried or deleted from the oldest on.
+    /// The broker cannot be browsed. The letters can be counted, but can only be retried or deleted in order, starting with the oldest.
     Ordered,
 }
 
@@ -47,12 +48,12 @@ pub struct CauseGroup {
     pub cause: String,
     /// The number of letters.
     pub messages: u64,
-    /// The time of the latest failure, unless the broker does not record it.
+    /// The time of the latest failure, or `None` if the broker does not record it.
     pub last_failed_at: Option<Timestamp>,
 }
 
 impl CauseGroup {
-    /// The most groups that [`Causes`] has.
+    /// The maximum number of groups in [`Causes`].
     #[doc(hidden)]
     pub const LIMIT: usize = 100;
 }
@@ -81,7 +82,7 @@ pub struct LetterCounts {
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(in crate::service) struct LetterSelection {
     pub(in crate::service) filter: Filter,
-    /// The most letters that the action takes, from the oldest on.
+    /// The maximum number of letters that the action takes, starting with the oldest.
     pub(in crate::service) limit: u64,
 }
 
@@ -103,7 +104,9 @@ impl Filter {
     }
 }
 
-/// Changes to a dead letter before its retry. Whatever is not named stays as it is.
+/// The changes to apply to a dead letter before it is retried.
+///
+/// The rest of the message stays as it is.
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct Edit {
@@ -134,12 +137,14 @@ impl Edit {
     pub(super) fn apply(&self, letter: &mut Message) -> Result<()> {
         let invalid = |error: corriere_core::MessageError| Problem::Invalid(error.to_string());
         if amqp_sections(letter).is_some() && (self.body.is_some() || !self.properties.is_empty()) {
-            // An AMQP consumer would get the message as it was before the edit.
+            // The original AMQP encoding must go. Otherwise an AMQP consumer would get the message as it was before the edit.
             set_amqp_sections(letter, None);
         }
+
         if let Some(body) = &self.body {
             *letter.body_mut().map_err(invalid)? = body.clone();
         }
+
         for (name, value) in &self.properties {
             // The `dlq` properties say whose letter this is, and the listener may trust the broker to have set `JMSXUserID`.
             if name.starts_with("dlq") || name == "JMSXUserID" {
@@ -150,6 +155,7 @@ impl Edit {
                 None => _ = letter.properties_mut_unchecked().remove(name),
             }
         }
+
         Ok(())
     }
 }

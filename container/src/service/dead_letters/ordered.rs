@@ -1,8 +1,8 @@
 //! Dead letters in queues that can only be consumed: on Kafka, NATS and RabbitMQ.
 //!
-//! Such a queue can also have the letters of other listeners. On Kafka each listener reads it with a consumer group of its own,
-//! and skips the letters of others. Elsewhere a listener must hold those letters unacknowledged, and give them back at the end.
-//! RabbitMQ can drop a message that is given back too often, so a queue with such a limit must be the listener's own.
+//! Such a queue can also contain other listeners' letters. On Kafka, each listener reads the queue with a consumer group of its own, and skips the other listeners' letters. On NATS and RabbitMQ, a listener must keep those letters unacknowledged, and give them back when it is done.
+//!
+//! RabbitMQ can drop a message that is given back too often. A queue with such a delivery limit must therefore belong to one listener.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::service::source::MAX_PAGE_BYTES;
 pub(super) const ADVICE: &str = "the broker cannot be browsed, so the letters can only be counted, and retried or deleted \
     from the oldest on; to list, group and edit them, set `collect_dead_letters = true` in `[data_sources.NAME]`";
 
-/// The most letters that are held back in order to reach those behind them.
+/// The maximum number of letters that a reader keeps unacknowledged in order to reach the letters behind them.
 const MAX_PASSED_LETTERS: usize = 1_000;
 const MAX_PASSED_BYTES: usize = 64 << 20;
 
@@ -63,11 +63,13 @@ impl Ordered {
         if self.shared_queues.lock().contains(&(self.owner.id, queue.clone())) {
             return Err(Problem::Shared(queue.clone()));
         }
+
         let mut cursor = Cursor::default();
         if let Some(group) = self.group() {
             cursor = cursor.with_group(group).with_start(StartPosition::Earliest);
             cursor.is_permanent = true;
         }
+
         Ok(OrderedReader {
             owner: Arc::clone(&self.owner),
             action: action.to_owned(),
@@ -131,7 +133,7 @@ struct OrderedReader {
     cursor: Cursor,
     /// The consumer, which is opened only if there are letters, because opening it can create the queue.
     consumer: Option<Consumer>,
-    /// How many of the letters that the queue had at the start are still to come.
+    /// The number of letters that were in the queue when the reader was opened, and have not been received yet.
     unread: u64,
     /// The time at which the reader was opened, if the queue has partitions. The new letters of one partition can arrive before
     /// the old letters of another.
@@ -158,6 +160,7 @@ impl OrderedReader {
         connection.start()?;
         let session = connection.create_session(AcknowledgeMode::Individual).await?;
         let options = consumer_options().with_cursor(self.cursor.clone());
+
         if self.owner.factory.profile().limits_returns {
             let mut harmless = options.clone();
             harmless.subscription.needs_free_returns = true;
@@ -170,6 +173,7 @@ impl OrderedReader {
             }
             self.has_limited_returns = true;
         }
+
         Ok(session.create_consumer_with(&self.queue, &options).await?)
     }
 
@@ -182,7 +186,7 @@ impl OrderedReader {
         if self.owner.claims_queues && !self.has_own_group() {
             return true;
         }
-        // A letter that is too large for its description, or that the broker has moved itself, names no origin.
+        // A letter does not name its origin if it was too large to add the description, or if the broker has moved it itself.
         let is_from_own_queue = !self.has_own_group()
             && !self.owner.destination.is_topic()
             && letter.original_destination().is_none()
@@ -197,6 +201,7 @@ impl Reader for OrderedReader {
         if self.consumer.is_none() && self.unread > 0 {
             self.consumer = Some(self.subscribe().await?);
         }
+
         let mut page = Vec::<Box<dyn HeldLetter>>::new();
         let mut bytes = 0;
         while let Some(consumer) = &self.consumer
@@ -206,6 +211,7 @@ impl Reader for OrderedReader {
             && self.can_pass_more()
         {
             let Some(delivery) = consumer.receive_unacked_timeout(Duration::ZERO).await? else { break };
+
             let is_new = dead_letter::is_from(&delivery, &self.action)
                 || self.started_at.is_some_and(|start| dead_letter::failed_at(&delivery) > Some(start));
             if !is_new {
@@ -224,9 +230,11 @@ impl Reader for OrderedReader {
                 }
                 self.has_foreign = true;
             }
+
             self.passed += 1;
             self.passed_bytes += delivery.size();
         }
+
         Ok(page)
     }
 

@@ -1,4 +1,4 @@
-//! Knows where a listener's dead letters are, and tells them from those of others.
+//! Locates a listener's dead letters, and distinguishes them from other listeners' letters.
 
 use corriere_core::dead_letter::{self, Subscriber};
 use corriere_core::internal::{ConnectionFactoryInternals, DestinationRoutingInternals};
@@ -10,7 +10,7 @@ use crate::internal::{ListenerContainerInternals, QueuedMessageInternals};
 use crate::listener_container::{ContainerSettings, ListenerContainer};
 use crate::service::model::QueuedMessage;
 
-/// A listener, as far as its dead letters are concerned.
+/// The facts about a listener that are needed to find and retry its dead letters.
 #[derive(Debug)]
 pub(super) struct Owner {
     pub(super) id: &'static str,
@@ -23,14 +23,15 @@ pub(super) struct Owner {
     pub(super) log_group: Option<String>,
     /// The queues that can have the letters. If the listener's destination is a wildcard, they are wildcards too.
     pub(super) queues: Vec<Destination>,
-    /// Whether the listener has a `dead_letter_queue`, of its own choice or for a wildcard.
+    /// Whether the listener has a `dead_letter_queue`, either because one was configured or because its destination is a wildcard.
     has_named_queue: bool,
     /// Whether `queues` are taken to have only this listener's letters, because of their names or `owns_dead_letter_queue`.
     pub(super) owns_queues: bool,
     /// Whether the listener is configured with `owns_dead_letter_queue = true`.
     pub(super) claims_queues: bool,
-    /// Whether the listener also owns the letters that name another listener id, as it must after it has been renamed. This is
-    /// so if it is the application's only consumer of its queue or subscription, and so would get their messages now.
+    /// Whether the listener also owns the letters that name another listener id. A renamed listener needs this to find its earlier letters.
+    ///
+    /// This is `true` if the listener is the application's only consumer of its queue or subscription, because it would now receive the original messages.
     is_successor: bool,
     pub(super) policy: RedeliveryPolicy,
     pub(super) clock: Clock,
@@ -42,6 +43,7 @@ impl Owner {
         let ContainerSettings { factory, destination, subscription, cursor, .. } = settings;
         let provider = factory.provider()?;
         let log_group = provider.consumer_group(destination, subscription, factory.client_id(), cursor);
+
         let mut queues = Vec::from_iter(settings.dead_letter_queue.clone());
         if queues.is_empty() && !settings.uses_dead_letter_exchange() {
             for queue in destination.members().flat_map(|source| provider.dead_letter_queues(&source)) {
@@ -50,6 +52,7 @@ impl Owner {
                 }
             }
         }
+
         let is_named_after_source = !destination.is_topic()
             && queues.iter().all(|queue| is_named_after(queue.name(), destination.name()));
         let is_rival = |other: &ListenerContainer| {
@@ -62,6 +65,7 @@ impl Owner {
         let is_successor = (!destination.is_topic() || subscription.name().is_some())
             && settings.selector.is_none()
             && !all.iter().any(is_rival);
+
         Ok(Self {
             id: container.listener().id,
             factory: factory.clone().without_client_id(),
@@ -100,8 +104,9 @@ impl Owner {
         self.is_successor && key != own && key.ends_with(&own[self.id.len()..])
     }
 
-    /// Returns whether the listener takes the letters of its former ids from the broker. It does not on Kafka: the log also
-    /// keeps the letters that have been dealt with, and only the former id's consumer group knows which those are.
+    /// Returns whether the listener takes letters from the broker that were written under its former ids.
+    ///
+    /// This is `false` on Kafka. Kafka's log also keeps the letters that have already been processed, and only the former id's consumer group knows which letters those are.
     pub(super) fn takes_former_letters(&self) -> bool {
         self.is_successor && self.log_group.is_none()
     }
@@ -114,7 +119,7 @@ impl Owner {
         }
         match letter.properties().get(dead_letter::LISTENER).and_then(Value::as_str) {
             Some(listener) => listener == self.id || self.takes_former_letters(),
-            // The message has expired, or the broker has counted its crashes. It belongs to whoever would have got it.
+            // No listener is named if the message has expired, or if the broker has dead-lettered it after counting crashes. The letter then belongs to the listener that would have received the message.
             None if origin.is_topic() => self.subscriber.has_subscription(),
             None => self.selector.as_ref().is_none_or(|selector| selector.matches(letter)),
         }

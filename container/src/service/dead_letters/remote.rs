@@ -1,4 +1,4 @@
-//! Has another instance retry the letters of a listener that this process does not run.
+//! Delegates the retry of dead letters to another instance, if this process does not run their listener.
 
 use std::sync::Weak;
 
@@ -24,10 +24,10 @@ use crate::service::model::Progress;
 #[derive(Serialize, Deserialize)]
 struct Request {
     selection: LetterSelection,
-    /// An encoded message with the edit's body and values, whose types JSON would lose.
+    /// An encoded message that carries the edit's body and property values. Plain JSON would lose their types.
     carrier: Vec<u8>,
     has_body: bool,
-    /// The edited properties. Those that the carrier lacks are removed.
+    /// The names of the edited properties. If `carrier` lacks one of these properties, the edit removes that property.
     properties: Vec<String>,
 }
 
@@ -41,6 +41,7 @@ impl Request {
                 None => _ = properties.remove(name),
             }
         }
+
         let mut carrier = Vec::new();
         encode_message(&mut carrier, &message)?;
         let properties = edit.properties.iter().map(|(name, _)| name.clone()).collect();
@@ -63,7 +64,7 @@ impl Request {
 #[derive(Serialize, Deserialize)]
 struct Answer {
     result: Result<Progress>,
-    /// The last progress, which is all that tells how far a failed retry has come.
+    /// The last reported progress. If the retry has failed, this is the only record of how far it got.
     progress: Value,
 }
 
@@ -82,10 +83,11 @@ pub(in crate::service) async fn run_anywhere(
             return result;
         }
     }
+
     run::run(letters, action, stop).await
 }
 
-/// Returns the result of an instance that runs the listener, or `None` if there is none.
+/// Asks an instance that runs the listener to do the retry, and returns its result. Returns `None` if no instance runs the listener.
 async fn retry_elsewhere(
     letters: &Letters,
     action: &LetterAction,
@@ -94,11 +96,13 @@ async fn retry_elsewhere(
 ) -> super::error::Result<Option<Result<Progress>>> {
     let request = Request::new(&action.selection, edit)
         .ok_or_else(|| Problem::Invalid("the edit is too large".to_owned()))?;
+
     let report = |progress: Value| {
         if let Ok(progress) = serde_json::from_value(progress) {
             (action.report)(progress);
         }
     };
+
     // An instance that has crashed stays listed for a while.
     while let Some(other) =
         letters.member.find_other(&action.listener, |it| it.state == ContainerState::Running).await?
@@ -110,6 +114,7 @@ async fn retry_elsewhere(
             return Ok(Some(result));
         }
     }
+
     Ok(None)
 }
 
@@ -154,6 +159,7 @@ impl Executor {
         let Some(letters) = self.letters.upgrade() else {
             return refuse("the instance that runs the listener has stopped");
         };
+
         let report = Box::new(move |so_far| _ = progress.send_replace(json!(so_far)));
         let action = LetterAction {
             listener: listener.to_owned(),
@@ -161,10 +167,12 @@ impl Executor {
             selection,
             report,
         };
+
         let own_stop = self.stopping.child_token();
         let _stop_when_dropped = own_stop.clone().drop_guard();
         let task_stop = own_stop.clone();
         let mut task = self.tasks.spawn(async move { run::run(&letters, action, task_stop).await });
+
         let ended = match stop.run_until_cancelled(&mut task).await {
             Some(ended) => ended,
             None => {

@@ -26,20 +26,19 @@ use crate::listener_container::{ContainerState, Retry};
 use crate::service::error::{self, in_time};
 use crate::service::model::Progress;
 
-/// The most time that one letter waits for its redeliveries. A policy without a limit would never let the retry end.
+/// The maximum total time that one letter waits for its redeliveries. Without this bound, a policy with unlimited redeliveries would never let the retry end.
 const MAX_TOTAL_DELAY: Duration = Duration::from_secs(60);
-/// The least that one redelivery counts towards `MAX_TOTAL_DELAY`, so that immediate redeliveries end too.
+/// The minimum time that each redelivery counts towards `MAX_TOTAL_DELAY`, so that redeliveries without a delay also reach that limit.
 const MIN_COUNTED_DELAY: Duration = Duration::from_millis(100);
 /// How long to wait for another process's action. That process may have crashed, and its lease then ends within this time.
 const MAX_BUSY_WAIT: Duration = Duration::from_secs(20);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SUPERVISION_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a `manual` listener may settle no letter. The listener may be waiting for more messages than a retry gives it.
+/// How long a `manual` listener may go without settling a letter. The listener may be waiting for more messages than a retry gives it.
 const MAX_MANUAL_STALL: Duration = Duration::from_secs(300);
 const FIRST_PAGE_LETTERS: usize = 25;
 const MAX_PAGE_LETTERS: usize = 250;
-/// The time for one page above which the next page is made smaller. RabbitMQ takes back a delivery that stays unacknowledged
-/// for half an hour.
+/// If a page takes longer than this, the next page is made smaller. Pages must be quick, because RabbitMQ takes back a delivery that stays unacknowledged for half an hour.
 const MAX_PAGE_TIME: Duration = Duration::from_secs(90);
 /// How many letters, beyond one for each worker, may have been handled but not yet removed. A crash repeats those letters.
 const MAX_UNREMOVED_LETTERS: usize = 16;
@@ -59,7 +58,7 @@ pub(in crate::service) struct LetterAction {
     pub(in crate::service) report: Report,
 }
 
-/// Runs `action` to its end, or until the running handlers have returned after `stop` has been cancelled.
+/// Runs `action` to its end. If `stop` is cancelled, the action ends when the running handlers have returned.
 pub(super) async fn run(
     letters: &Letters,
     action: LetterAction,
@@ -86,6 +85,7 @@ async fn execute(
     let permits = Semaphore::new(settings.concurrency.upper().saturating_add(MAX_UNREMOVED_LETTERS));
     let shutdown_timeout = settings.shutdown_timeout;
     let is_manual = settings.acknowledge == AckMode::Manual;
+
     let retry = match &action.operation {
         LetterOperation::Retry(_) if container.status().state != ContainerState::Running => {
             return Err(not_running());
@@ -98,9 +98,11 @@ async fn execute(
             None
         }
     };
+
     let source = in_time(letters.source(owner)).await?;
     let opening = stop.run_until_cancelled(open(&*source, &action.selection.filter, &id)).await;
     let Some(mut reader) = opening.transpose()? else { return Ok(()) };
+
     let run = RunningLetterAction {
         id,
         owner,
@@ -113,13 +115,16 @@ async fn execute(
         stop,
         problem: Mutex::default(),
     };
+
     let taken = run.take_all(&mut *reader).await;
     let outcome = in_time(async { anyhow::Ok(reader.close().await) }).await?;
     let taken = taken?;
+
     let mut progress = progress.lock();
     progress.skipped += outcome.skipped;
     let has_reached_all = taken == action.selection.limit || !outcome.has_unseen;
     progress.is_complete = has_reached_all && progress.skipped == 0 && !stop.is_cancelled();
+
     if let Filter::Ids(ids) = &action.selection.filter
         && let [id] = Vec::from_iter(ids).as_slice()
         && taken + progress.skipped == 0
@@ -146,7 +151,7 @@ fn not_running() -> Problem {
     Problem::Refused("the listener is paused or stopped, so it cannot retry them".to_owned())
 }
 
-/// Marks a listener as busy until it is dropped, so that this process runs one action at a time on the listener's letters.
+/// A guard that marks a listener as busy, so that this process runs one action at a time on the listener's letters.
 struct BusyGuard<'a> {
     letters: &'a Letters,
     listener: &'static str,
@@ -206,12 +211,14 @@ impl RunningLetterAction<'_> {
             if page.is_empty() {
                 break;
             }
+
             taken += page.len() as u64;
             let started_at = Instant::now();
             self.finish_page(page).await;
             size = if started_at.elapsed() < MAX_PAGE_TIME { size * 2 } else { size / 4 };
             size = size.clamp(1, MAX_PAGE_LETTERS);
         }
+
         self.problem.lock().take().map_or(Ok(taken), Err)
     }
 
@@ -220,6 +227,7 @@ impl RunningLetterAction<'_> {
         for sequence in into_sequences(page) {
             sequences.push(self.finish_sequence(sequence));
         }
+
         let mut finished = pin!(join_all(sequences));
         let mut stopped_at = None;
         let mut latest = (*self.progress.lock(), Instant::now());
@@ -228,6 +236,7 @@ impl RunningLetterAction<'_> {
                 _ = &mut finished => return,
                 () = sleep(SUPERVISION_INTERVAL) => self.supervise(),
             }
+
             let progress = *self.progress.lock();
             if progress != latest.0 {
                 latest = (progress, Instant::now());
@@ -236,6 +245,7 @@ impl RunningLetterAction<'_> {
                     "the listener has settled no letter for {MAX_MANUAL_STALL:?}"
                 )));
             }
+
             if self.stop.is_cancelled() {
                 stopped_at.get_or_insert_with(Instant::now);
             }
@@ -264,6 +274,7 @@ impl RunningLetterAction<'_> {
             if self.stop.is_cancelled() {
                 return;
             }
+
             let result = match (&self.retry, &self.action.operation) {
                 (Some(retry), LetterOperation::Retry(edit)) => self.retry_letter(retry, &*held, edit).await,
                 _ => self.delete_letter(&*held).await,
@@ -286,6 +297,7 @@ impl RunningLetterAction<'_> {
     async fn retry_letter(&self, retry: &Retry, held: &dyn HeldLetter, edit: &Edit) -> Result<()> {
         let mut letter = Arc::unwrap_or_clone(Arc::new(held.letter().clone()).unreceived());
         edit.apply(&mut letter)?;
+
         match self.deliver(retry, &Arc::new(self.owner.restore(&letter))).await {
             RetryOutcome::Handled(_permit) => {
                 in_time(held.remove()).await?;
@@ -314,10 +326,12 @@ impl RunningLetterAction<'_> {
         let policy = &self.owner.policy;
         let mut attempts = Attempts::new(0);
         let mut waited = Duration::ZERO;
+
         loop {
             let Some(Ok(permit)) = self.stop.run_until_cancelled(self.permits.acquire()).await else {
                 return RetryOutcome::Stopped;
             };
+
             let is_last = policy.is_exhausted(attempts.failures().saturating_add(1));
             let (delay, cause) = match retry.attempt(message, attempts.delivery_count(), is_last).await {
                 Some(AckKind::Standard | AckKind::Individual | AckKind::Durable) => {
@@ -333,17 +347,20 @@ impl RunningLetterAction<'_> {
                 Some(_) | None => return RetryOutcome::Unsettled,
             };
             drop(permit);
+
             // A shutdown that has interrupted the handler must not replace the letter's cause.
             self.supervise();
             if self.stop.is_cancelled() {
                 return RetryOutcome::Stopped;
             }
+
             let outcome = attempts.record_failure(cause.kind, delay, policy, self.owner.clock.now().0);
             let delay = outcome.delay().unwrap_or(Duration::MAX);
             waited = waited.saturating_add(delay.max(MIN_COUNTED_DELAY));
             if waited > MAX_TOTAL_DELAY {
                 return RetryOutcome::Failed { cause: cause.text, failures: attempts.failures() };
             }
+
             // The delay uses real time, because a test that awaits the retry cannot advance its manual clock.
             self.stop.run_until_cancelled(sleep(delay)).await;
         }
@@ -364,6 +381,7 @@ impl RunningLetterAction<'_> {
 fn into_sequences(page: Vec<Box<dyn HeldLetter>>) -> Vec<Vec<Box<dyn HeldLetter>>> {
     let mut sequences = Vec::<Vec<_>>::new();
     let mut of_group = HashMap::new();
+
     for held in page {
         let index = match held.letter().group_id() {
             Some(group) => *of_group.entry(group.to_owned()).or_insert(sequences.len()),
@@ -374,5 +392,6 @@ fn into_sequences(page: Vec<Box<dyn HeldLetter>>) -> Vec<Vec<Box<dyn HeldLetter>
             None => sequences.push(vec![held]),
         }
     }
+
     sequences
 }

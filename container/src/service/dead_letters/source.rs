@@ -17,11 +17,12 @@ pub(super) trait LetterSource: Send + Sync {
     /// Counts the letters, or as many as can be examined quickly.
     async fn count_letters(&self) -> Result<LetterCounts>;
 
-    /// Passes the letters that `filter` selects after the position `after` to `visit`, until that returns `false`. Returns
-    /// whether the broker may have ended the list early.
+    /// Calls `visit` for each letter that `filter` selects after the position `after`, until `visit` returns `false`.
+    ///
+    /// Returns whether the broker may have ended the list early.
     async fn visit(&self, filter: &Filter, after: u64, visit: &mut Visitor<'_>) -> Result<bool>;
 
-    /// Begins to take the letters that exist now, except those that fail again in `action`.
+    /// Opens a reader for the letters that exist now. The reader leaves out the letters that fail again during `action`.
     async fn open(&self, filter: Filter, action: &str) -> Result<Box<dyn Reader>>;
 
     /// Keeps the broker from forgetting which letters have been removed.
@@ -33,10 +34,12 @@ pub(super) trait LetterSource: Send + Sync {
 /// The callback of `LetterSource::visit`. It gets a letter's position, its id and the letter, and returns whether to continue.
 pub(super) type Visitor<'a> = dyn FnMut(u64, String, &Message) -> bool + Send + 'a;
 
-/// Takes letters for an action, so that no other action gets them. Dropping it leaves them where they are.
+/// Takes letters for an action, so that no other action gets them. Dropping the reader leaves the letters where they are.
 #[async_trait]
 pub(super) trait Reader: Send {
-    /// Returns up to `limit` further letters, oldest first, or none at the end. The caller is done with the previous ones.
+    /// Returns up to `limit` further letters, oldest first. The result is empty if no letters are left.
+    ///
+    /// The caller must be done with the letters from the previous call.
     async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn HeldLetter>>>;
 
     /// Returns whether the broker may drop a letter that is given back too often.
@@ -68,7 +71,7 @@ pub(super) trait HeldLetter: Send + Sync {
 
     async fn remove(&self) -> Result<()>;
 
-    /// Stores `letter` and removes this one. A crash in between leaves both.
+    /// Stores `letter`, and then removes the held letter. A crash between the two steps leaves both letters.
     async fn replace(&self, letter: Message) -> Result<()>;
 }
 
@@ -100,7 +103,7 @@ pub(super) async fn send_back(session: &Session, mut letter: Message) -> Result<
     Ok(())
 }
 
-/// Returns the options of a consumer that gets only what it asks for, and never dead-letters what it gives back.
+/// Returns the options for a consumer of dead letters. The consumer has no prefetch, and never dead-letters a message that it gives back.
 pub(super) fn consumer_options() -> ConsumerOptions {
     let unlimited = RedeliveryOverrides::default().with_maximum_redeliveries(None);
     ConsumerOptions::default().with_prefetch(0).with_redelivery(unlimited)

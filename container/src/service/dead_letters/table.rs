@@ -15,10 +15,12 @@ use crate::service::source::row_ids;
 /// The number of letters that a listing reads with one statement.
 const BATCH_LETTERS: usize = 500;
 
-/// The interface of a data source's bean that collects dead letters. `owner` stands for a listener.
+/// A table in a data source, in which dead letters are collected.
+///
+/// A bean of the data source implements this trait. In each method, `owner` identifies a listener.
 #[async_trait]
 pub trait LetterTable: fmt::Debug + Send + Sync {
-    /// Stores all of `letters` or none. Skips a letter that the table already has.
+    /// Stores `letters` atomically. Skips any letter that the table already has.
     async fn add(&self, owner: &str, letters: Vec<&Message>) -> anyhow::Result<()>;
 
     /// Counts the letters, or as many as can be examined quickly.
@@ -33,7 +35,7 @@ pub trait LetterTable: fmt::Debug + Send + Sync {
     /// Returns the highest id among the letters of `owner`, or 0 if there are none.
     async fn last_id(&self, owner: &str) -> anyhow::Result<u64>;
 
-    /// Returns the matching letters with their ids, which ascend. The result ends early when it reaches `MAX_PAGE_BYTES`.
+    /// Returns the matching letters with their ids, in ascending order of id. The result ends early when it reaches `MAX_PAGE_BYTES`.
     async fn read(&self, owner: &str, query: LetterQuery<'_>) -> anyhow::Result<Vec<(u64, Message)>>;
 
     /// Overwrites a letter, which keeps its id.
@@ -42,7 +44,7 @@ pub trait LetterTable: fmt::Debug + Send + Sync {
     /// Deletes a letter.
     async fn remove(&self, id: u64) -> anyhow::Result<()>;
 
-    /// Returns the leases, one of which lets one process at a time work on a listener's letters.
+    /// Returns the data source's leases. A lease ensures that only one process at a time works on a listener's letters.
     fn leases(&self) -> &dyn Leases;
 }
 
@@ -57,7 +59,7 @@ pub struct LetterQuery<'a> {
     pub after: u64,
     /// The highest id to read.
     pub up_to: u64,
-    /// The most letters to return.
+    /// The maximum number of letters to return.
     pub limit: usize,
 }
 
@@ -96,6 +98,7 @@ impl Rows {
             if ids.is_some_and(<[u64]>::is_empty) {
                 return Ok(Vec::new());
             }
+
             let query = LetterQuery {
                 cause: self.cause.as_deref(),
                 ids,
@@ -104,6 +107,7 @@ impl Rows {
                 limit,
             };
             let letters = self.source.table.read(&self.source.owner, query).await?;
+
             match (letters.last(), ids.and_then(<[u64]>::last)) {
                 (Some((last, _)), _) => {
                     self.after = *last;
@@ -159,6 +163,7 @@ impl Reader for RowReader {
                 "the action has lost its lease; see the data source's setting `lease`".to_owned(),
             ));
         }
+
         let mut page = Vec::<Box<dyn HeldLetter>>::new();
         for (id, letter) in self.rows.read(limit).await? {
             page.push(Box::new(TableRow { table: Arc::clone(&self.rows.source.table), id, letter }));

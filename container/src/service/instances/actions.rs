@@ -1,5 +1,6 @@
-//! The actions that this instance is running or has lately run. The instance's summary lists them, so any instance can show and
-//! stop one.
+//! The actions that this instance is running or has recently run.
+//!
+//! The instance's summary lists the actions, so any other instance can show and stop them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,14 +30,14 @@ pub struct ActionSummary {
     pub subject: String,
     /// The cause by which the messages are selected, if any.
     pub cause: Option<String>,
-    /// The most messages that the action can touch, if that is known.
+    /// The maximum number of messages that the action can affect, if known.
     pub total: Option<u64>,
     /// What the action has done so far.
     #[serde(flatten)]
     pub progress: Progress,
     /// Whether the action is still running.
     pub is_running: bool,
-    /// Whether the action has been asked to stop. Stopping takes as long as its running handlers.
+    /// Whether the action has been asked to stop. The action ends when its running handlers have returned.
     pub is_stopped: bool,
     /// The error that has ended the action.
     pub error: Option<String>,
@@ -77,6 +78,7 @@ impl ActionLog {
     ) -> Arc<LoggedAction> {
         let action =
             Arc::new(LoggedAction { summary: Mutex::new(summary), stop, ended_at: Mutex::default() });
+
         let mut actions = self.0.lock();
         if actions.len() >= MAX_ACTIONS
             && let Some(oldest) = actions.iter().position(|action| action.ended_at.lock().is_some())

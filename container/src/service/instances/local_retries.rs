@@ -10,7 +10,7 @@ use crate::listener_container::ListenerContainer;
 use crate::service::model::{Operation, QueuedMessage};
 use crate::service::source::{Listing, ListingBuilder, Query};
 
-/// The size at which a page ends. It is small because a page for another instance passes through a row of the data source.
+/// The size at which a page ends. The limit is small, because a page is passed to another instance through a row of the data source.
 const MAX_PAGE_BYTES: usize = 1 << 20;
 const CAUSE: &str = "an operator has given up on the message while it waited for a retry";
 
@@ -54,12 +54,14 @@ pub(super) async fn list(container: &ListenerContainer, query: &Query) -> Encode
     let retries = container.waiting_retries(query.ids.clone(), None).await;
     let mut messages = Vec::from_iter(retries.into_iter().filter_map(|retry| describe(&retry, now)));
     messages.sort_by(|one, other| (one.enqueued_at, &one.id).cmp(&(other.enqueued_at, &other.id)));
+
     let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
     for (position, message) in (1..).zip(messages) {
         if !builder.examine(position, message) {
             break;
         }
     }
+
     let Listing { ids, messages, examined, next, .. } = builder.finish();
     EncodedListing { ids, messages: messages.into_iter().filter_map(encode).collect(), examined, next }
 }
@@ -72,6 +74,7 @@ pub(super) async fn apply(container: &ListenerContainer, operation: Operation, i
         Operation::DeadLetter => RetryChange::DeadLetter(Cause::failure(CAUSE)),
         Operation::List | Operation::Retry => return 0,
     };
+
     let count = container.waiting_retries(Some(ids.into_iter().collect()), Some(change)).await.len() as u64;
     if operation == Operation::Delete && count > 0 {
         DiscardReason::Purged.record(&container.settings().destination, count);

@@ -1,4 +1,6 @@
-//! This process's part in the service: it follows the pauses, publishes its summary, and sends and carries out orders.
+//! Coordinates this process with the other instances of the service.
+//!
+//! The process applies the stored pauses, and publishes a summary of itself. It also sends and carries out orders, which are requests from one instance to another.
 //!
 //! The instances communicate only through the [`ServiceStore`]. Without a store, this process is the whole service. This folder
 //! may touch that store, the listeners' containers and their tables of stored retries. It opens no connection to a broker.
@@ -181,6 +183,7 @@ impl Member {
     async fn summary(&self) -> Instance {
         let containers = self.listeners.all();
         let retries = join_all(containers.iter().map(count_waiting_retries)).await;
+
         let mut summarizer = self.summarizer.lock();
         let listeners =
             containers.iter().zip(retries).map(|(container, count)| summarizer.summarize(container, count));
@@ -194,10 +197,11 @@ impl Member {
         }
     }
 
-    /// Returns this instance and those that have a listener in common with it, ordered by name.
+    /// Returns this instance and every instance that has a listener in common with it, ordered by name.
     pub(super) async fn instances(&self) -> Result<Vec<Instance>> {
         let mut instances = vec![self.summary().await];
         let Some(store) = &self.store else { return Ok(instances) };
+
         let entries = store.list(&[EntryKind::Instance]).await?;
         let containers = self.listeners.all();
         for (_, content) in entries {
@@ -208,6 +212,7 @@ impl Member {
                 instances.push(other);
             }
         }
+
         instances.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
         Ok(instances)
     }
@@ -220,6 +225,7 @@ impl Member {
     ) -> Result<Option<Counterpart>> {
         let instances = self.instances().await?;
         let container = self.listeners.get(listener)?;
+
         for other in instances.iter().filter(|instance| !instance.is_current) {
             if let Some(counterpart) = other.listener(&container)
                 && matches(counterpart)
@@ -230,10 +236,13 @@ impl Member {
                 }));
             }
         }
+
         Ok(None)
     }
 
-    /// Has an instance, which may be this one, carry out a short command. Returns `None` if the instance has left the service.
+    /// Asks an instance to carry out a short command, and returns the answer.
+    ///
+    /// The instance may be this process. Returns `None` if the instance has left the service.
     pub(super) async fn ask<T: DeserializeOwned>(
         &self,
         instance: &str,
@@ -245,11 +254,12 @@ impl Member {
         } else {
             self.send_order(instance, command, drop, &never).await?
         };
+
         // An instance that no longer has the listener answers with null.
         Ok(serde_json::from_value(answer.unwrap_or_default())?)
     }
 
-    /// Has another instance carry out `command`. Returns `None` if that instance has left the service without taking the order.
+    /// Asks another instance to carry out `command`. Returns `None` if that instance has left the service without taking the order.
     pub(super) async fn send_order(
         &self,
         instance: &str,
@@ -270,6 +280,7 @@ impl Member {
     /// Applies the pauses that have begun or ended, and returns the orders for this instance.
     async fn refresh(&self, store: &dyn ServiceStore) -> Result<Vec<Order>> {
         let _guard = self.refreshing.lock().await;
+
         let mut pauses = Vec::<StoredPause>::new();
         let mut orders = Vec::new();
         for (kind, content) in store.list(&[EntryKind::Pause, EntryKind::Order]).await? {
@@ -281,6 +292,7 @@ impl Member {
                 orders.push(order);
             }
         }
+
         *self.pauses.lock() = pauses;
         for container in self.listeners.all() {
             let Some(controls) = &container.settings().controls else { continue };
@@ -290,11 +302,13 @@ impl Member {
                 self.state_changed.notify_one();
             }
         }
+
         Ok(orders)
     }
 
-    /// Follows the pauses and the orders, publishes the summary and checks the stored retries. Never returns. During an outage,
-    /// which the data source reports, the pauses stay as they were.
+    /// Polls for pauses and orders, publishes the summary, and checks the stored retries. Never returns.
+    ///
+    /// During an outage of the data source, the pauses stay as they were. The data source reports the outage itself.
     pub(super) async fn run(self: Arc<Self>, store: Arc<dyn ServiceStore>) {
         let clean = async {
             loop {
@@ -312,11 +326,14 @@ impl Member {
         // The first poll is due at once, because a pause during startup could not wait for this instance.
         let mut polls = interval(POLL_INTERVAL);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             polls.tick().await;
             let Ok(orders) = self.refresh(&**store).await else { continue };
+
             while tasks.try_join_next().is_some() {}
             taken.retain(|id, _| orders.iter().any(|order| order.id == *id));
+
             for order in orders {
                 taken.entry(order.id.clone()).or_insert_with(|| {
                     let stop = CancellationToken::new();
@@ -337,6 +354,7 @@ impl Member {
             }
             Err(_) => orders::refuse(&*store, &order.id).await,
         };
+
         if let Err(error) = answered {
             tracing::warn!(%error, "cannot answer another instance");
         }

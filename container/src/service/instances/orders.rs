@@ -1,7 +1,6 @@
-//! Lets one instance have another do something.
+//! Orders, with which one instance asks another instance to do something.
 //!
-//! The sender keeps renewing an [`Order`], and the recipient its reply. Removing the order asks the recipient to stop. If
-//! either of them dies, its entry expires.
+//! The sender keeps renewing its [`Order`] in the store, and the recipient keeps renewing its reply. The sender removes the order to ask the recipient to stop. If either instance dies, its entry expires.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -24,13 +23,15 @@ const LIFETIME: Duration = Duration::from_secs(30);
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Order {
     pub(super) id: String,
-    /// The id of the instance that is to carry it out.
+    /// The id of the instance that should carry out the order.
     pub(super) recipient: String,
-    /// The [`Command`]. It is decoded later, so that another release can refuse an unknown one.
+    /// The [`Command`], as JSON. It is decoded separately, so that an instance with another release can refuse a command that it does not know.
     pub(super) command: Value,
 }
 
-/// What an instance can be asked to do. `listener` is the id in that instance, whose release may have renamed it.
+/// A request that an instance can carry out.
+///
+/// `listener` is the listener's id in the receiving instance. That instance may run another release, in which the listener has been renamed.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(in crate::service) enum Command {
@@ -60,8 +61,9 @@ impl Order {
         Self { id: ConnectionId::unique().to_string(), recipient, command: json!(command) }
     }
 
-    /// Sends the order and returns the recipient's result, also after `stop` has been cancelled. Returns `None` if the
-    /// recipient has left the service without taking the order.
+    /// Sends the order, and returns the recipient's result.
+    ///
+    /// The method waits for the result even after `stop` has been cancelled. It returns `None` if the recipient has left the service without taking the order.
     pub(super) async fn send(
         &self,
         store: &dyn ServiceStore,
@@ -70,6 +72,7 @@ impl Order {
     ) -> Result<Option<Value>> {
         let content = serde_json::to_string(self)?;
         let sent_at = Instant::now();
+
         let result = async {
             let mut is_taken = false;
             loop {
@@ -78,6 +81,7 @@ impl Order {
                 } else {
                     store.put(EntryKind::Order, &self.id, &content, Some(LIFETIME)).await?;
                 }
+
                 sleep(POLL_INTERVAL).await;
                 let Some(reply) = store.read(EntryKind::Reply, &self.id).await?.content else {
                     if !is_taken && store.read(EntryKind::Instance, &self.recipient).await?.content.is_none()
@@ -90,6 +94,7 @@ impl Order {
                     );
                     continue;
                 };
+
                 is_taken = true;
                 match serde_json::from_str(&reply)? {
                     Reply::Progress(progress) => report(progress),
@@ -101,6 +106,7 @@ impl Order {
                 }
             }
         };
+
         let result: Result<Option<Value>> = result.await;
         // If the order cannot be removed, it expires.
         _ = store.remove(EntryKind::Order, &self.id).await;
@@ -113,7 +119,7 @@ pub(super) async fn refuse(store: &dyn ServiceStore, id: &str) -> Result<()> {
     store.put(EntryKind::Reply, id, &serde_json::to_string(&Reply::Refused)?, Some(LIFETIME)).await
 }
 
-/// Runs `work` for the order `id` unless that has been answered before, and publishes its progress and its result.
+/// Runs `work` for the order `id`, and publishes its progress and its result. Does nothing if the order has already been answered.
 pub(super) async fn answer(
     store: &dyn ServiceStore,
     id: &str,
@@ -123,12 +129,14 @@ pub(super) async fn answer(
     if store.read(EntryKind::Reply, id).await?.version > 0 {
         return Ok(());
     }
+
     let mut work = pin!(work);
     loop {
         let reply = match tokio::time::timeout(POLL_INTERVAL, work.as_mut()).await {
             Ok(result) => Reply::Result(result),
             Err(_) => Reply::Progress(progress.borrow().clone()),
         };
+
         let written = store.put(EntryKind::Reply, id, &serde_json::to_string(&reply)?, Some(LIFETIME)).await;
         // A failed write of the progress is ignored, because the next write replaces it.
         if matches!(reply, Reply::Result(_)) {

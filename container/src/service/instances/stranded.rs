@@ -1,4 +1,6 @@
-//! Finds the stored retries that belong to no listener, because its destination, subscription, group or selector has changed.
+//! Finds stored retries that no longer belong to any listener.
+//!
+//! A stored retry is a failed message that waits in a data source for its next attempt. It loses its listener if that listener's destination, subscription, group or selector changes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,12 +29,14 @@ struct Ownership {
 pub(super) struct StrandedRetries(Mutex<Option<String>>);
 
 impl StrandedRetries {
-    /// Checks periodically for stored retries without a listener. Never returns. During an outage, which the data source
-    /// reports, the result stays as it was.
+    /// Checks periodically for stored retries without a listener. Never returns.
+    ///
+    /// During an outage of the data source, the previous result is kept. The data source reports the outage itself.
     pub(super) async fn watch(&self, listeners: &WeakContainerSet, store: &dyn ServiceStore) {
         while record_ownership(listeners, store).await.is_err() {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
+
         loop {
             // The first check waits too, because the other instances may be starting with this one.
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -44,6 +48,7 @@ impl StrandedRetries {
                      `corriere_retries`, which on PostgreSQL is in Corriere's schema"
                 )
             });
+
             let former = std::mem::replace(&mut *self.0.lock(), problem.clone());
             if problem != former
                 && let Some(problem) = problem
@@ -54,8 +59,9 @@ impl StrandedRetries {
     }
 }
 
-/// Records which stored retries belong to this service, so that other services in the same table can tell those rows from their
-/// own, also while this service is stopped.
+/// Records which stored retries belong to this service.
+///
+/// Other services that use the same table can then tell these rows from their own, even while this service is stopped.
 async fn record_ownership(listeners: &WeakContainerSet, store: &dyn ServiceStore) -> Result<()> {
     let mut entries = Vec::new();
     for container in listeners.all() {
@@ -83,9 +89,11 @@ async fn owners_without_listener(
             known.push(owner);
         }
     }
+
     if tables.is_empty() {
         return Ok(Vec::new());
     }
+
     // The rows can belong to another release or role of this service, or to another service.
     for (_, content) in store.list(&[EntryKind::Instance, EntryKind::RetryOwner]).await? {
         if let Ok(Ownership { owner, service }) = serde_json::from_str(&content)
@@ -97,6 +105,7 @@ async fn owners_without_listener(
             known.extend(instance.listeners.into_iter().filter_map(|listener| listener.retry_owner));
         }
     }
+
     let mut owners = Vec::new();
     for table in tables.into_values() {
         owners.extend(table.other_owners(&known).await?);

@@ -1,4 +1,6 @@
-//! What an instance tells the others about itself. Releases run side by side, so a new field needs a default.
+//! The summary that an instance publishes for the other instances.
+//!
+//! Different releases run side by side, so every new field needs a default.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -24,7 +26,7 @@ pub struct Instance {
     pub name: String,
     /// The value of `application.version`.
     pub version: Option<String>,
-    /// Whether this is the process that has asked.
+    /// Whether this instance is the process that has requested the list of instances.
     #[serde(skip)]
     pub is_current: bool,
     /// The instance's listeners, including the stopped ones.
@@ -33,7 +35,7 @@ pub struct Instance {
     pub(in crate::service) actions: Vec<ActionSummary>,
 }
 
-/// A listener in one instance.
+/// The state and the statistics of a listener in one instance.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ListenerSummary {
@@ -48,14 +50,16 @@ pub struct ListenerSummary {
     pub(super) retry_owner: Option<String>,
     /// The listener's state in this instance.
     pub state: ContainerState,
-    /// Why the listener is not processing messages normally.
+    /// The reason why the listener is not processing messages normally, if there is a problem.
     pub problem: Option<String>,
-    /// Whether the listener takes messages as fast as its handlers and its limits allow. It does
-    /// not while it is paused, disconnected or behind an open circuit breaker.
+    /// Whether the listener takes messages as fast as its handlers and its limits allow.
+    ///
+    /// This is `false` while the listener is paused, disconnected or behind an open circuit breaker.
     #[serde(default)]
     pub is_receiving: bool,
-    /// What keeps the listener from starting more messages. A pause is reported even if the listener is stopped in this
-    /// instance.
+    /// The reason why the listener is not starting more messages, such as a pause or a rate limit.
+    ///
+    /// A pause is reported even if the listener is stopped in this instance.
     #[serde(default)]
     pub hold: Option<Hold>,
     /// The number of workers.
@@ -76,7 +80,7 @@ pub struct ListenerSummary {
     /// The number of failed messages that wait for their retries in this instance's memory.
     #[serde(default)]
     pub waiting_retries: u64,
-    /// The 100 messages that have been running for the longest time.
+    /// The messages whose handlers are running. The list is limited to the 100 messages that have been running longest.
     pub running: Vec<RunningMessage>,
     /// The latest six failures, newest first.
     pub errors: Vec<RecentError>,
@@ -86,7 +90,7 @@ pub struct ListenerSummary {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RunningMessage {
-    /// The `JMSMessageID`.
+    /// The id of the message (its `JMSMessageID` header).
     pub id: Option<String>,
     /// The message group.
     pub group: Option<String>,
@@ -102,7 +106,7 @@ pub struct RunningMessage {
 pub struct RecentError {
     /// The time of the failure.
     pub at: Timestamp,
-    /// The `JMSMessageID`.
+    /// The id of the message (its `JMSMessageID` header).
     pub message_id: Option<String>,
     /// The delivery count, starting at 1.
     pub attempt: u32,
@@ -122,7 +126,7 @@ fn key_of(container: &ListenerContainer) -> &str {
     container.settings().controls.as_ref().map_or(container.listener().id, |controls| &controls.key)
 }
 
-/// Makes summaries, and remembers their counters for the rates.
+/// Creates the summaries of listeners. It remembers their recent counters in order to compute rates.
 #[derive(Debug, Default)]
 pub(super) struct Summarizer(HashMap<&'static str, VecDeque<Sample>>);
 
@@ -141,6 +145,7 @@ impl Summarizer {
     ) -> ListenerSummary {
         let id = container.listener().id;
         let status = container.status();
+
         let samples = self.0.entry(id).or_default();
         samples.push_back(Sample { at: Instant::now(), handled: status.handled, failed: status.failed });
         while samples.get(1).is_some_and(|sample| sample.at.elapsed() > RATE_WINDOW) {
@@ -148,6 +153,7 @@ impl Summarizer {
         }
         let oldest = samples[0];
         let seconds = oldest.at.elapsed().as_secs_f64().max(1.0);
+
         let errors = container.recent_failures().into_iter().take(MAX_ERRORS);
         ListenerSummary {
             id: id.to_owned(),
@@ -190,6 +196,7 @@ fn running_messages(container: &ListenerContainer) -> Vec<RunningMessage> {
             elapsed: message.elapsed,
         });
     }
+
     running.sort_by_key(|message| std::cmp::Reverse(message.elapsed));
     running.truncate(MAX_RUNNING_MESSAGES);
     running

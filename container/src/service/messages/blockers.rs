@@ -1,6 +1,6 @@
-//! Notices that the retry for which a single worker waits is gone, because an operator has deleted it.
+//! Detects that an operator has deleted the retry for which a listener's only worker is waiting.
 //!
-//! The worker learns of that only from its next message, so on a quiet queue it would go on reporting that it is held up.
+//! The worker itself notices the deletion only when its next message arrives. On a quiet queue, it would keep reporting that it is held up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +27,7 @@ pub(in crate::service) async fn forget_deleted(queues: Arc<QueueFinder>) {
                 blocked.push(container.listener().id);
             }
         }
+
         for listener in blocked {
             let checked_at = Instant::now();
             if has_empty_queue(&queues, listener).await.unwrap_or(false)
@@ -45,6 +46,7 @@ async fn has_empty_queue(queues: &Arc<QueueFinder>, listener: &'static str) -> R
     let Some(queue) = all.iter().find(|queue| queue.listeners.contains(&listener)) else {
         return Ok(false);
     };
+
     let first = Query { limit: 1, is_count: true, ..Query::default() };
     // The states are checked in the order in which a retry passes through them, so that a message that gets another attempt
     // meanwhile is still found.
@@ -55,5 +57,6 @@ async fn has_empty_queue(queues: &Arc<QueueFinder>, listener: &'static str) -> R
             }
         }
     }
+
     Ok(true)
 }

@@ -25,13 +25,13 @@ use crate::service::source::{
 
 /// How long to wait for a message that is to be deleted.
 const DELIVERY_WAIT: Duration = Duration::from_secs(3);
-/// The most scheduled messages that are read for one request.
+/// The maximum number of scheduled messages that are read for one request.
 const MAX_SCHEDULED_MESSAGES: u64 = 100_000;
-/// The most messages in one step of an action. The limit keeps a selector short, and a series of cancellations within the time
-/// limit.
+/// The maximum number of messages in one step of an action. The limit keeps a selector short, and lets a series of cancellations finish before the timeout.
 const STEP_MESSAGES: usize = 200;
-/// The prefix of the id of a listed retry or reminder. An id without this prefix no longer selects its message once the message
-/// has failed.
+/// The prefix that a listing adds to the id of a retry or of a message that was sent with a delay.
+///
+/// An id without this prefix stops selecting its message once the message has failed.
 const DELAYED_PREFIX: &str = "delayed:";
 
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Browsed {
         Ok(connection.create_session(AcknowledgeMode::Individual).await?)
     }
 
-    /// Returns the message ids for `ids`, without those of the messages that have become retries since they were listed.
+    /// Converts the listed `ids` to message ids. Leaves out the messages that have become retries since they were listed.
     async fn still_selected(&self, session: &Session, ids: &[String]) -> Result<Vec<String>> {
         let mut selected = Vec::new();
         let mut unchecked = HashSet::new();
@@ -59,6 +59,7 @@ impl Browsed {
                 None => _ = unchecked.insert(id.clone()),
             }
         }
+
         let selector = select_by_ids(ids);
         let mut browser = session.create_browser_with_selector(&self.queue, &selector).await?;
         while !unchecked.is_empty()
@@ -71,6 +72,7 @@ impl Browsed {
                 selected.push(id);
             }
         }
+
         Ok(selected)
     }
 }
@@ -101,21 +103,25 @@ impl Source for Browsed {
         let mut browser = session.create_browser(&self.queue).await?;
         let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
         let mut position = 0;
+
         while let Some(message) = browser.next().await? {
             position += 1;
             // Buffered messages arrive without yielding to the runtime, so a long listing would starve other tasks.
             consume_budget().await;
-            // Retries and reminders are listed, because they are nowhere else, but an action on many messages spares them.
+
+            // Retries and delayed messages are listed here, because no other source shows them. A count leaves them out, so that a bulk action does not touch them.
             let is_delayed = has_been_delayed(&message);
             if !is_selected_by(self.selector.as_ref(), &message) || (query.is_count && is_delayed) {
                 continue;
             }
+
             let prefix = if is_delayed { DELAYED_PREFIX } else { "" };
             let id = format!("{prefix}{}", message.headers().jms_message_id().unwrap_or_default());
             if !builder.examine(position, QueuedMessage::new(id, message)) {
                 break;
             }
         }
+
         let is_activemq = !session.connection().capabilities().has(Capability::BrokerRedelivery);
         session.connection().close().await?;
         Ok(Listing { is_truncated: is_activemq && position >= ACTIVEMQ_BROWSE_LIMIT, ..builder.finish() })
@@ -128,12 +134,14 @@ impl Source for Browsed {
             session.connection().close().await?;
             return Ok(0);
         }
+
         let mut selector = select_by_ids(&ids);
         if let Some(own) = &self.selector {
             selector += &format!(" AND ({own})");
         }
         let options = ConsumerOptions::default().with_selector(selector.parse::<Selector>()?);
         let consumer = session.create_consumer_with(&self.queue, &options).await?;
+
         let mut deleted = 0;
         // The wait uses real time, because a test's manual clock stands still.
         while deleted < ids.len() as u64
@@ -143,6 +151,7 @@ impl Source for Browsed {
             deleted += 1;
             delivery.acknowledge().await?;
         }
+
         if deleted > 0 {
             DiscardReason::Purged.record(&self.queue, deleted);
         }
@@ -179,10 +188,12 @@ impl Source for Scheduled {
         let is_scan = query.is_count || query.ids.is_some() || self.selector.is_some();
         let wanted = if is_scan { u64::MAX } else { query.after.saturating_add(MAX_EXAMINED_MESSAGES + 1) };
         let wanted = wanted.min(MAX_SCHEDULED_MESSAGES);
+
         let template = JmsTemplate::builder(self.factory.clone()).build()?;
         let scheduled = template.scheduled_up_to((&self.destination).into(), wanted.try_into()?).await;
         let scheduled = scheduled.map_err(|error| anyhow::anyhow!(error_chain(&error)))?;
         template.close().await?;
+
         let is_truncated = scheduled.len() as u64 >= MAX_SCHEDULED_MESSAGES;
         let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
         for (position, scheduled) in (1..).zip(scheduled) {
@@ -195,6 +206,7 @@ impl Source for Scheduled {
                 break;
             }
         }
+
         Ok(Listing { is_truncated, ..builder.finish() })
     }
 

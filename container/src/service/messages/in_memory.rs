@@ -21,7 +21,7 @@ struct InMemory {
     listener: String,
 }
 
-/// Adds a source for this instance, and for each other one that has retries of `container`.
+/// Adds sources for the in-memory retries of `container` to `queue`: one for this instance, and one for each other instance that has such retries.
 pub(super) fn add_to(
     queue: &mut QueueSummary,
     container: &ListenerContainer,

@@ -1,11 +1,11 @@
-//! Finds the queues of an application, and the sources of their messages in each state but dead.
+//! Finds the queues of an application, and the sources of their messages in every state except `Dead`.
 //!
 //! This folder may use the brokers' client API, the listeners' containers and `instances`, but not `dead_letters`. It reaches a
 //! database only through traits such as `Catalog` and `RetryStore`.
 //!
-//! | Source | Has |
+//! | Source | Messages |
 //! | --- | --- |
-//! | Those of a [`Catalog`] | Everything, on PostgreSQL |
+//! | The sources of a [`Catalog`] | All messages on PostgreSQL |
 //! | `browsed` | What any client of a broker can see: the messages that it can browse, and the scheduled ones |
 //! | `stored` | The retries that wait in a data source |
 //! | `in_memory` | The retries that wait in an instance |

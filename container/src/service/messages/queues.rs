@@ -45,8 +45,7 @@ impl QueueFinder {
         factories: &[(String, ConnectionFactory)],
     ) -> Self {
         let queues = Self { member, locks, catalogs: Mutex::default() };
-        // Only an application without listeners shows the queues of all its factories. In one with listeners, a factory that
-        // only sends leads to the queues of another service.
+        // Only an application without listeners shows the queues of all its factories. If an application has listeners, a factory that only sends leads to the queues of another service.
         if queues.member.listeners.all().is_empty() {
             for (_, factory) in factories {
                 queues.add_catalog(factory);
@@ -71,6 +70,7 @@ impl QueueFinder {
         let containers = self.member.listeners.all();
         let can_keep_retries = containers.iter().any(ListenerContainer::can_keep_retries);
         let instances = if can_keep_retries { self.member.instances().await? } else { Vec::new() };
+
         let mut queues = Vec::new();
         let mut by_catalog = BTreeMap::<String, Vec<ListenerContainer>>::new();
         for container in &containers {
@@ -84,6 +84,7 @@ impl QueueFinder {
             }
             queues.push(queue);
         }
+
         let catalogs = Vec::from_iter(self.catalogs.lock().clone());
         for (key, catalog) in catalogs {
             let containers = by_catalog.remove(&key).unwrap_or_default();
@@ -92,6 +93,7 @@ impl QueueFinder {
                 queues.push(queue);
             }
         }
+
         queues.extend(stored::without_listener(&containers).await?);
         // Two brokers can have the same name, and two listeners can select from one queue.
         let mut names = HashSet::new();
@@ -100,6 +102,7 @@ impl QueueFinder {
                 queue.name = format!("{} ({})", queue.name, queue.listeners.join(", "));
             }
         }
+
         Ok(queues)
     }
 }
@@ -142,12 +145,14 @@ async fn describe(container: &ListenerContainer) -> Result<QueueSummary> {
         NOT_BROWSED
     };
     queue.advice = Some(advice.to_owned());
+
     let browsed: Arc<dyn Source> = Arc::new(Browsed {
         factory: factory.clone(),
         queue: destination.clone(),
         selector: settings.selector.clone(),
     });
     queue.set(State::Waiting, known_backlog(settings), can_browse.then_some(browsed));
+
     if can_list_scheduled(&factory) && destination.is_physical() {
         queue.set(
             State::Scheduled,
@@ -155,9 +160,11 @@ async fn describe(container: &ListenerContainer) -> Result<QueueSummary> {
             Some(Arc::new(Scheduled { factory, destination, selector: settings.selector.clone() })),
         );
     }
+
     if let Some((table, owner)) = container.stored_retries() {
         StoredRetries { table, owner }.add_to(&mut queue, settings.clock.now()).await?;
     }
+
     Ok(queue)
 }
 

@@ -42,7 +42,7 @@ impl StoredRetries {
     }
 }
 
-/// Describes the retries in the tables of `containers` that belong to none of them.
+/// Describes the stored retries that are in the tables of `containers`, but belong to none of these listeners.
 pub(super) async fn without_listener(containers: &[ListenerContainer]) -> Result<Vec<QueueSummary>> {
     let mut tables = BTreeMap::new();
     for container in containers {
@@ -52,6 +52,7 @@ pub(super) async fn without_listener(containers: &[ListenerContainer]) -> Result
         let (.., known) = tables.entry(name).or_insert((table, now, Vec::<String>::new()));
         known.push(owner);
     }
+
     let mut queues = Vec::new();
     for (table, now, known) in tables.into_values() {
         for owner in table.other_owners(&known).await? {
@@ -61,6 +62,7 @@ pub(super) async fn without_listener(containers: &[ListenerContainer]) -> Result
             queues.push(queue);
         }
     }
+
     Ok(queues)
 }
 
@@ -78,6 +80,7 @@ impl Source for StoredRetries {
         let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
         let wanted = query.row_ids();
         let mut after = query.after;
+
         loop {
             // Each statement asks for the next batch of the ids that the query selects.
             let ids = wanted.as_deref().map(|ids| &ids[ids.partition_point(|id| *id <= after)..]);
@@ -85,12 +88,14 @@ impl Source for StoredRetries {
             if ids.is_some_and(<[u64]>::is_empty) {
                 return Ok(builder.finish());
             }
+
             let batch = self.table.list(&self.owner, after, ids, BATCH_MESSAGES).await?;
             let last_wanted = ids.and_then(<[u64]>::last).copied();
             let Some(last) = batch.last().map(|retry| retry.id).or(last_wanted) else {
                 return Ok(builder.finish());
             };
             after = last;
+
             for retry in batch {
                 if !builder.examine(retry.id, describe(retry)) {
                     return Ok(builder.finish());
@@ -107,6 +112,7 @@ impl Source for StoredRetries {
         if operation == Operation::RunNow {
             return self.table.run_now(&self.owner, &ids).await;
         }
+
         let count = self.table.delete(&self.owner, &ids).await?;
         if count > 0 {
             DiscardReason::Purged.record(&self.owner, count);

@@ -13,13 +13,15 @@ use easy_ext::ext;
 use crate::service::model::{Count, Operation, State};
 use crate::service::source::Source;
 
-/// A queue or a subscription at a glance.
+/// A summary of a queue or a subscription, with its listeners and its message counts.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct QueueSummary {
     /// The name with which to select the queue, such as `queue://orders`.
     pub name: String,
-    /// The queue or the topic. `None` stands for the scheduled messages of all topics, or stored retries without a listener.
+    /// The queue or the topic.
+    ///
+    /// This is `None` if the summary describes the scheduled messages of all topics, or retries that are stored in a data source and have no listener.
     pub destination: Option<Destination>,
     /// The name of the subscription.
     pub subscription: Option<String>,
@@ -37,8 +39,9 @@ pub struct QueueSummary {
 }
 
 impl QueueSummary {
-    /// Returns the number of messages in `state`, or `None` if that is unknown. Counting dead letters can burden a broker,
-    /// so only [`Selection::causes`](crate::service::Selection::causes) does that.
+    /// Returns the number of messages in `state`, or `None` if the number is unknown.
+    ///
+    /// Dead letters are not counted here, because counting them can put load on the broker. Use [`Selection::causes`](crate::service::Selection::causes) to count them.
     #[must_use]
     pub fn count(&self, state: State) -> Option<Count> {
         self.counts[state as usize]
@@ -84,7 +87,7 @@ pub impl QueueSummary {
 /// A broker that can list all of its queues.
 #[async_trait]
 pub trait Catalog: Debug + Send + Sync {
-    /// Returns a name that is the same for all factories with these queues.
+    /// Returns a key that identifies the catalog. All factories that reach the same queues have the same key.
     fn key(&self) -> String;
 
     /// Returns the queues that are in use, and the `expected` ones. Their counts can be `max_age` old.

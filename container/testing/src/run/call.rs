@@ -35,7 +35,7 @@ pub(super) struct Call {
     pub(super) effects: Vec<String>,
     /// The name of the latest outside call, which may not have taken effect.
     pub(super) outside_call: String,
-    /// For each time that the call has suspended, the number of `events` until then.
+    /// One entry for each suspension of the call. The entry is the number of `events` that came before the suspension.
     pub(super) suspensions: Vec<usize>,
     pub(super) has_failed: bool,
     /// Whether the fault has affected the call.

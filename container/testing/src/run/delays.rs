@@ -1,7 +1,8 @@
-//! Ends the redelivery delays that the fault has caused. The test knows nothing of them, so it would never move the clock.
+//! Ends the redelivery delays that the fault has caused.
 //!
-//! A delay ends only once the application has done everything else, so that later messages overtake where they can. The
-//! delay of a late retry also outlasts further stages of the test, unless the test waits for something else meanwhile.
+//! The test does not know about these delays, so it would never advance the clock for them.
+//!
+//! A delay ends only after the application has done all its other work. This lets later messages overtake the delayed message wherever they can. The delay of a late retry also lasts through further stages of the test, unless the test meanwhile waits for something other than idle listeners.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ const LATE_QUIET_TIME: Duration = Duration::from_millis(200);
 const MAX_HOLD_TIME: Duration = Duration::from_secs(5);
 
 impl TestRun {
-    /// Returns whether the message of a call that the fault has failed waits for its retry, instead of coming again at once.
+    /// Returns whether the message of `call`, which has failed because of the fault, waits for its retry. Otherwise the message is redelivered at once.
     pub(crate) fn delays_retry(&self, call: CallId) -> bool {
         self.state.lock().delays_retry(call)
     }
@@ -55,13 +56,14 @@ impl TestRun {
         Arc::clone(&self.delay_holders)
     }
 
-    /// Ends the fault's delays whenever the application is quiet, for a test that waits for something other than idle
-    /// listeners, such as a reply. Poll the future in the test's own task, so that it cannot act between two consecutive
-    /// sends.
+    /// Ends the fault's delays whenever the application is quiet.
+    ///
+    /// A test needs this if it waits for something other than idle listeners, such as a reply. Poll the future in the test's own task, so that it cannot end a delay between two consecutive sends.
     pub(crate) async fn skip_delays_when_quiet(&self) -> Infallible {
         let quiet_time = if self.state.lock().is_late() { LATE_QUIET_TIME } else { QUIET_TIME };
         let mut progress = self.progress();
         let mut quiet_since = Instant::now();
+
         loop {
             sleep(QUIET_TIME).await;
             let current = self.progress();
@@ -69,6 +71,7 @@ impl TestRun {
                 progress = current;
                 quiet_since = Instant::now();
             }
+
             let is_kept = Arc::strong_count(&self.delay_holders) > 1;
             let required = if is_kept { MAX_HOLD_TIME } else { quiet_time };
             if quiet_since.elapsed() >= required {

@@ -1,4 +1,4 @@
-//! The messages that are failing or dead. A fault must not add to them, whatever the test asserts.
+//! Tracks the messages that are failing or dead-lettered. A run fails if its fault leaves more such messages behind, whatever the test asserts.
 
 use std::collections::{HashMap, HashSet};
 
@@ -64,7 +64,7 @@ impl FailedMessages {
     }
 }
 
-/// The failures of the runs without a fault, which the test intends.
+/// The failures that occur in runs without a fault. The test causes these failures on purpose.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Baseline {
     /// The number of messages that each listener has left failing or dead.
@@ -81,7 +81,7 @@ impl Baseline {
         }
     }
 
-    /// Returns whether the test makes `listener` retry, and so may count its attempts and move the clock for them.
+    /// Returns whether the test makes `listener` retry on purpose. Such a test may count the attempts, and advance the clock for them.
     pub(crate) fn has_retries(&self, listener: &str) -> bool {
         self.retrying.contains(listener)
     }

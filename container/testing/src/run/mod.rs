@@ -1,7 +1,6 @@
 //! One run of a test: what its application has done, and the fault that it gets.
 //!
-//! The probe reports the handlers' calls, and the interceptor their commands. This module assigns each command to a call,
-//! counts the steps, and says which of them the fault strikes. It submits nothing itself.
+//! The probe reports each call of a handler, and the interceptor reports each command. This module assigns the commands to calls, counts the steps, and decides which step gets the fault. It submits no command itself.
 
 mod call;
 mod delays;
@@ -50,7 +49,7 @@ pub(super) struct TestRun {
     /// The timeout of the harness's waits.
     pub(super) wait_timeout: Duration,
     pub(super) groups: Groups,
-    /// Never submit a command, or drop the last handle of a session, under this lock.
+    /// The bookkeeping of the run. While holding this lock, never submit a command or drop the last handle of a session.
     state: Mutex<State>,
     /// Whether the application has learned of the lost connection.
     is_loss_complete: watch::Sender<bool>,
@@ -155,7 +154,8 @@ impl TestRun {
         if *state.process_state.borrow() != ProcessState::Up {
             return true;
         }
-        // The awaited messages include a delayed one, and may be queued behind it.
+
+        // A delayed message is among the awaited messages, and the others may be queued behind it. So do not wait for any of them during the delay.
         let is_awaiting = !state.awaited.is_empty() && state.delayed.is_none();
         state.recovering_since.is_some_and(|time| time.elapsed() < MAX_RECOVERY_TIME)
             && (is_losing || is_awaiting)
@@ -191,6 +191,7 @@ impl TestRun {
     pub(super) fn begin_call(&self, invocation: &Invocation, is_retriable: bool) -> BegunCall {
         let connection = invocation.session().connection();
         let provider = connection.factory().provider();
+
         let mut messages = Vec::new();
         let mut bodies = Vec::new();
         for delivery in invocation.deliveries() {
@@ -199,6 +200,7 @@ impl TestRun {
                 bodies.push(delivery.message().body().clone());
             }
         }
+
         let call = Call {
             worker: tokio::task::try_id(),
             connection: Some(connection.id().clone()),
@@ -211,6 +213,7 @@ impl TestRun {
             has_atomic_commits: provider.is_ok_and(|provider| provider.profile().has_atomic_transactions),
             ..Call::new(invocation.listener())
         };
+
         let (id, is_too_late) = self.state.lock().begin(call, invocation.deliveries());
         BegunCall { id, is_too_late }
     }
@@ -256,10 +259,12 @@ impl TestRun {
     ) -> Option<(FaultKind, Timing)> {
         let mut state = self.state.lock();
         let call = &state.calls[id];
+
         // The crash at the acknowledgement has already shown whether the rest of the call matters.
         let may_crash = !(call.is_acknowledged && call.unsettled.is_empty());
         // A listener is meant to give up if its last attempt fails, so no outside call fails in that attempt.
         let may_fail = !state.affected_by(id).into_iter().any(|id| state.calls[id].is_last_attempt);
+
         let mut faults = faults.to_vec();
         faults.retain(|(kind, _)| if *kind == FaultKind::Crash { may_crash } else { may_fail });
         state.take_step(id, action, 1, &faults)
@@ -404,7 +409,8 @@ impl TestRun {
         let mut state = self.state.lock();
         let events = vec![sent_to(destination)];
         let call = state.add(Call { events, is_over: true, ..Call::new(OUTBOX) });
-        // The test stands for the receivers of other destinations, and any receiver of an outbox must skip its duplicates.
+
+        // A destination without a listener gets no duplicate. The test plays its receiver, and any real receiver of an outbox's messages must skip duplicates.
         if !state.is_consumed(destination) {
             return None;
         }
@@ -412,6 +418,7 @@ impl TestRun {
         if state.shares_database && state.record.brokers == ["PostgreSQL"] {
             return None;
         }
+
         state.take_step(call, StepKind::Publish, 1, &[(FaultKind::Disconnect, Timing::After)])?;
         state.calls[call].events.push("got no answer, sent it again".to_owned());
         let copy = MessageId::new(format!("{}:1:1", ConnectionId::unique()).into(), 1);

@@ -1,4 +1,6 @@
-//! The application's process in a test with `faults`: a runtime of its own, so that a crash ends every task that it has spawned.
+//! Simulates the application's process in a test with `faults`.
+//!
+//! The application runs on a runtime of its own, so that a crash can end every task that the application has spawned.
 
 use std::cell::RefCell;
 use std::sync::{Arc, Weak};

@@ -15,8 +15,7 @@ use crate::case::{BACKGROUND, CALLER, Case, FaultKind, StepId, StepKind, Timing}
 
 /// The number of different refusals, and of different failures, that a report shows.
 const MAX_NOTES: usize = 5;
-/// The maximum number of times that the clock moves for a retry that the test has not planned. The moves double from 1 s,
-/// so they cover about an hour.
+/// The maximum number of times that the clock is advanced for a retry that the test has not planned. The first advance is 1 s and each further advance doubles, so together they cover about an hour.
 const MAX_SKIPS: u32 = 12;
 
 /// The state of the application's process.
@@ -42,14 +41,13 @@ pub(crate) struct Operation<'a> {
     pub(crate) destination: Option<&'a Destination>,
 }
 
-/// The fault, as the connection must carry it out.
+/// The description of a fault for the connection that must carry it out.
 #[derive(Debug)]
 pub(crate) struct InjectedFault {
     pub(crate) call: CallId,
     pub(crate) kind: FaultKind,
     pub(crate) timing: Timing,
-    /// Whether the fault ends the connection, which it does if the connection is the listener's own. Otherwise the
-    /// connection belongs to a template that the test may be using too, and only the call loses it.
+    /// Whether the fault ends the whole connection. This is the case for a listener's own connection. Any other connection belongs to a template that the test may be using too, so only the affected call loses that connection.
     pub(crate) ends_connection: bool,
     /// Whether the messages that the step would have acknowledged must come again only after a delay.
     pub(crate) is_late: bool,
@@ -76,7 +74,7 @@ pub(crate) struct RunRecord {
     pub(crate) fault: Option<Case>,
     /// Where in its call the fault has struck.
     pub(crate) position: Position,
-    /// The effects of the struck call, and of each call that has repeated it.
+    /// The effects of the call that got the fault, and of each call that has repeated it.
     pub(crate) attempts: Vec<Vec<String>>,
     /// The later stages of the test whose calls a late retry of the affected message could wait for. If the retry is late
     /// in this run, these are the stages that it has waited for.
@@ -105,7 +103,7 @@ pub(super) struct State {
     candidates: Vec<(CallId, Case)>,
     pub(super) record: RunRecord,
     pub(super) calls: Vec<Call>,
-    /// How many messages have taken each owner's steps.
+    /// The number of messages that have taken a step, by the step's owner and kind.
     counts: HashMap<(&'static str, StepKind), u64>,
     /// The number of each message within its destination, in the order in which handlers have first seen them.
     numbers: HashMap<Option<Destination>, HashMap<MessageId, usize>>,
@@ -113,7 +111,7 @@ pub(super) struct State {
     /// The destinations that the application has consumed from.
     pub(super) sources: Vec<Destination>,
     pub(super) listener_connections: HashSet<ConnectionId>,
-    /// The connections that have a subscription which would end with them.
+    /// The connections that have a non-durable subscription, which would end with its connection.
     pub(super) volatile_connections: HashSet<ConnectionId>,
     struck_call: Option<CallId>,
     /// Since when the harness has been waiting for the `awaited` messages.
@@ -124,11 +122,11 @@ pub(super) struct State {
     pub(super) awaited: HashSet<MessageId>,
     /// The id of the outbox's second copy of a row.
     pub(super) copy: Option<MessageId>,
-    /// The listener and the message that the fault has sent back, while the broker delays it.
+    /// The message that the fault has sent back to the broker, and its listener. This is set while the broker delays the message.
     pub(super) delayed: Option<(&'static str, MessageId)>,
     /// The number of stages of the test that have ended.
     pub(super) ended_stages: u32,
-    /// Whether the affected message can wait for later stages of the test. It no longer can once the test moves the clock.
+    /// Whether the affected message can wait for later stages of the test. This becomes `false` when the test advances the clock.
     pub(super) can_be_late: bool,
     /// How often the clock has moved for retries that the test has not planned.
     skips: u32,
@@ -152,6 +150,7 @@ impl State {
         };
         let mut record =
             RunRecord { lines: shown.map(line).collect(), attempts: self.attempts(), ..self.record.clone() };
+
         for (id, case) in &self.candidates {
             let call = &self.calls[*id];
             // A fault inside a call that is meant to fail would hide the failure, which the test may count.
@@ -162,6 +161,7 @@ impl State {
                 record.effects.insert(case.step.clone(), call.effects.clone());
             }
         }
+
         record
     }
 
@@ -194,6 +194,7 @@ impl State {
         {
             self.record.later_stages.insert(call.stage);
         }
+
         self.calls.push(call);
         self.calls.len() - 1
     }
@@ -204,6 +205,7 @@ impl State {
         if let Some(previous) = self.calls.iter_mut().rfind(|previous| previous.is_on_this_task()) {
             previous.is_over = true;
         }
+
         let is_too_late = self.is_dying()
             || self.loss.is_some_and(|struck| self.calls[struck].connection == call.connection);
         if is_too_late {
@@ -219,6 +221,7 @@ impl State {
                 self.record.volatile_listeners.push(call.owner);
             }
         }
+
         (self.add(call), is_too_late)
     }
 
@@ -234,6 +237,7 @@ impl State {
             if index == 0 {
                 text = format!("received {}", destination.as_ref().map_or("a message", display_name));
             }
+
             let numbers = self.numbers.entry(destination.clone()).or_default();
             let next = numbers.len() + 1;
             text += &format!(" #{}", numbers.entry(id.clone()).or_insert(next));
@@ -286,6 +290,7 @@ impl State {
             Some((FaultKind::Crash, Timing::After)) => describe(operation, None),
             _ => describe(operation, timing),
         };
+
         let mut calls = Vec::from_iter(call);
         if matches!(timing, None | Some(Timing::After)) {
             for message in operation.messages {
@@ -296,6 +301,7 @@ impl State {
                 }
             }
         }
+
         calls.sort_unstable();
         calls.dedup();
         let sent = if timing == Some(Timing::Before) { None } else { operation.destination };
@@ -303,12 +309,13 @@ impl State {
             self.calls[call].events.extend(event.clone());
             self.calls[call].effects.extend(sent.map(|to| format!("the send to `{}`", display_name(to))));
         }
+
         injected
     }
 
     fn inject_fault(&mut self, id: CallId, operation: &Operation<'_>) -> Option<InjectedFault> {
         let call = &self.calls[id];
-        // What follows a failure is the container's own work. Repeating the call would only repeat the failure.
+        // The commands after a handler's failure are the container's own work, and get no fault. Repeating the call would only repeat the failure.
         if call.has_failed {
             return None;
         }
@@ -316,9 +323,9 @@ impl State {
         if ends_connection && self.is_volatile(call) {
             return None;
         }
+
         let mut faults = vec![(FaultKind::Disconnect, Timing::Before)];
-        // Once the handler has returned, a crash before this step would repeat the crash after the return, or after the
-        // previous step.
+        // Once the handler has returned, a crash before this step needs no case of its own. It is the same as the crash after the return, or after the previous step.
         if call.is_running() || call.worker.is_none() {
             faults.push((FaultKind::Crash, Timing::Before));
         }
@@ -360,15 +367,18 @@ impl State {
         if connection.as_ref().is_some_and(|connection| !self.listener_connections.contains(connection)) {
             return None;
         }
+
         // Counting messages keeps the numbers of later steps the same, however the batches turn out.
         let count = self.counts.entry((owner, action)).or_default();
         let numbers = *count + 1..=*count + messages.max(1) as u64;
         *count = *numbers.end();
+
         let can_crash = self.can_crash && !self.is_volatile(&self.calls[id]);
         let step = StepId { owner: owner.to_owned(), action, number: *numbers.start() };
         let to_case = |&(kind, timing)| Case { step: step.clone(), kind, timing, late_until: None };
         let mut possible = Vec::from_iter(faults.iter().map(to_case));
         possible.retain(|case| !self.is_excluded(case) && (case.kind != FaultKind::Crash || can_crash));
+
         let Some(case) = &self.case else {
             self.candidates.extend(possible.into_iter().map(|case| (id, case)));
             return None;
@@ -378,6 +388,7 @@ impl State {
         if !is_due || !possible.iter().any(|case| case.kind == kind && case.timing == timing) {
             return None;
         }
+
         self.record.fault = Some(case.clone());
         self.record.position = self.calls[id].position();
         self.struck_call = Some(id);
@@ -389,6 +400,7 @@ impl State {
             self.calls[id].has_crashed = true;
             self.process_state.send_replace(ProcessState::Dying);
         }
+
         Some((kind, timing))
     }
 
@@ -439,11 +451,13 @@ impl State {
     ) -> Option<CallId> {
         let event = if is_dead { "dead-lettered it" } else { "returned it to the broker" };
         let mut interrupted = None;
+
         for message in messages {
             let Some(holder) = self.settle(connection, message) else { continue };
             if is_dead {
                 self.add_failed(holder, message, FailureStatus::Dead);
             }
+
             let call = &mut self.calls[holder];
             call.is_over |= call.messages.len() > 1 && !call.is_running();
             if call.unsettled.is_empty() && !call.events.is_empty() {
@@ -456,6 +470,7 @@ impl State {
                 self.awaited.remove(message);
             }
         }
+
         interrupted
     }
 
@@ -468,6 +483,7 @@ impl State {
             self.calls[id].is_over = true;
             self.on_outcome(id, message, report.outcome);
         }
+
         let Some(failure) = &report.failure else { return Verdict::AsReported };
         match id.map(|id| &mut self.calls[id]) {
             Some(call) if call.is_interrupted && call.is_acknowledged => return Verdict::Acknowledged,
@@ -479,6 +495,7 @@ impl State {
             }
             _ => {}
         }
+
         add_note(&mut self.record.failures, format!("`{}` failed: {failure}", report.listener));
         Verdict::AsReported
     }
@@ -508,7 +525,7 @@ impl State {
         let position = call.messages.iter().position(|own| own == message).expect("the call has the message");
         let body = call.bodies[position].clone();
         self.record.failed.add(FailedMessage { listener: call.owner, status, id: message.clone(), body });
-        // Without a delay, another worker can have the message before the first has reported its failure.
+        // If the retry has no delay, another worker can receive the message before the first worker has reported its failure.
         let is_retry = |later: &Call| later.owner == call.owner && later.messages.contains(message);
         if status == FailureStatus::Retrying && self.calls[id + 1..].iter().any(is_retry) {
             self.record.failed.forget_latest();
@@ -524,8 +541,9 @@ impl State {
             && !self.baseline.has_retries(call.owner)
     }
 
-    /// Returns whether the fault has failed a call whose only message then waits for its retry. Other messages that the fault
-    /// has interrupted come again at once.
+    /// Returns whether the call has failed because of the fault, and has a single message that now waits for its retry.
+    ///
+    /// All other messages that the fault has interrupted are redelivered at once.
     pub(super) fn delays_retry(&self, id: CallId) -> bool {
         let call = &self.calls[id];
         let kind = self.record.fault.as_ref().map(|case| case.kind);
@@ -551,12 +569,14 @@ impl State {
             self.recovering_since = Some(Instant::now());
             return Some(RETRY_DELAY);
         }
+
         let is_waiting =
             self.record.fault.is_some() && self.baseline.has_unplanned_retry(&self.record.failed);
         // A running handler may be about to remove the reason for the failure.
         if !is_waiting || self.skips == MAX_SKIPS || self.calls.iter().any(Call::is_under_way) {
             return None;
         }
+
         let time = Duration::from_secs(1 << self.skips);
         self.skips += 1;
         Some(time)
@@ -584,6 +604,7 @@ impl State {
                 call.events.push("crashed".to_owned());
             }
         }
+
         let events = vec!["started again with an empty memory".to_owned()];
         self.add(Call { events, is_over: true, ..Call::new("process") });
         self.process_state.send_replace(ProcessState::Restarting);
