@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::display;
 
-/// The longest wait for a limit during which a worker always keeps its prefetched messages.
+/// The longest wait for a limit that counts as short.
 ///
-/// A worker that must wait longer returns those messages to the broker, provided that returning them costs nothing.
+/// A worker that must wait longer returns its prefetched messages to the broker, provided that returning them costs nothing.
 pub(crate) const MAX_SHORT_HOLD: Duration = Duration::from_secs(5);
 
 /// Describes what keeps a listener from starting more messages, and until when.

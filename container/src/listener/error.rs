@@ -93,7 +93,12 @@ impl ListenerError {
     ///
     /// There is no limit on how often a message can be postponed. If the handler is waiting for something that may never happen, use [`retry_after`](Self::retry_after) instead.
     ///
-    /// Postponing can change the order of messages. Other messages overtake the postponed message, unless the listener is exclusive or sets `non_blocking = false`. Messages in the same message group do not overtake it. If every message must wait, use [`rate_limited`](Self::rate_limited) instead.
+    /// Postponing can change the order of messages.
+    ///
+    /// - If the message has a message group, only the later messages of that group wait. All other messages can overtake it, even if the listener is exclusive or sets `non_blocking = false`.
+    /// - If the message has no group, other messages normally overtake it. Its worker waits for it only if the listener sets `non_blocking = false`, or if the listener is exclusive and does not set `non_blocking = true`.
+    ///
+    /// If every message must wait, use [`rate_limited`](Self::rate_limited) instead.
     ///
     /// ```
     /// use corriere::prelude::*;

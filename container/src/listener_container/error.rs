@@ -137,7 +137,7 @@ pub enum ContainerError {
         /// The topic that the listener consumes from.
         destination: Destination,
     },
-    /// The listener's redelivery policy has longer delays than the default policy, but its retries cannot be stored in the data source.
+    /// The listener's redelivery policy has a longer total delay than the default policy, but its retries cannot be stored in the data source.
     #[error("listener `{listener}`: {reason}")]
     #[non_exhaustive]
     RetriesCannotBeStored {

@@ -75,9 +75,9 @@ pub struct Pause {
     pub until: Timestamp,
     /// A description of the fault that caused the pause, or `None` for normal throttling.
     ///
-    /// A fault degrades the listener's health. A queue listener then also releases its prefetched messages, so that other consumers can receive them.
+    /// A fault degrades the listener's health. A listener on a queue or a shared durable subscription then also releases its prefetched messages, so that other consumers can receive them. However, it keeps the messages if releasing them could break the guaranteed order of a message group or of the queue, as on ActiveMQ.
     ///
-    /// During a pause without a fault, the listener releases its prefetched messages only if the pause lasts longer than five seconds. Even then, it keeps the messages if releasing them would change their order, use up a delivery attempt or give up its role as the exclusive consumer.
+    /// During a pause without a fault, such a listener releases its prefetched messages only if more than five seconds of the pause remain. Even then, it keeps the messages if releasing them would change their order, use up a delivery attempt or give up its role as the exclusive consumer.
     pub fault: Option<&'static str>,
     pub(crate) reason: HoldReason,
 }

@@ -71,7 +71,7 @@ impl Middleware for Timeout {
                 return outcome;
             }
 
-            // Time spent waiting does not count towards the timeout, because the message is not at fault. The handler may have waited for its own blocked send, or for the blocked output of an earlier message. It may also have waited for connections or a lock that other handlers held.
+            // Certain waits do not count towards the timeout, because the message is not at fault. The handler may have waited for its own blocked send, or for the blocked output of an earlier message. It may also have waited for connections or a lock that other handlers held.
             let waited = (blocked.total() + session.time_waited()).saturating_sub(waited_before);
             let used = start.elapsed().saturating_sub(waited);
             if used >= self.limit {

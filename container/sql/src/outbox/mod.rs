@@ -84,7 +84,11 @@ pub(crate) struct Target {
 ///
 /// An application creates an `Outbox` bean for each `[data_sources.NAME]` table in its configuration. Every row is published at least once, and the rows of a message group are published in order. Any number of processes can share the database.
 ///
-/// If the queues are in the same PostgreSQL database, transactions insert their messages directly into the queues, and the outbox stays empty.
+/// If the queues are in the same PostgreSQL database, transactions normally insert their messages directly into the queues. These messages still go through the outbox:
+///
+/// - A message for a composite destination.
+/// - A message for a topic, while it must wait for the application's listeners to subscribe.
+/// - A message for a topic that must stay in order behind a message in the outbox.
 ///
 /// Dropping the outbox stops the relay immediately. All async methods are cancel safe.
 #[derive(Debug)]

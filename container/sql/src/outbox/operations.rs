@@ -22,7 +22,7 @@ pub struct FailingRow {
     pub id: i64,
     /// The destination, such as `queue://orders`.
     pub destination: String,
-    /// Whether the row belongs to a message group. If so, the later rows of the group wait for this row.
+    /// Whether the row belongs to a group of rows that are published in order, because they share a message group or a sender. If so, the later rows of the group wait for this row.
     pub is_grouped: bool,
     /// The number of failed attempts.
     pub attempts: u64,

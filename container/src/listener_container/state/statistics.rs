@@ -41,7 +41,9 @@ impl Statistics {
     }
 }
 
-/// The numbers of handler calls, by their result.
+/// The numbers of message deliveries, by their result.
+///
+/// These counters count messages, not handler calls. A successful batch adds all of its messages to `handled`.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) handled: AtomicU64,

@@ -16,7 +16,7 @@ use crate::database::{Driver, SqlConnection};
 
 /// Sends messages as part of a database transaction.
 ///
-/// A message is sent only if the transaction commits. The methods insert a row and do not contact the broker. If the queues are in the same PostgreSQL database, the row goes directly into the queue. Otherwise, the database's [`Outbox`](crate::Outbox) publishes the message after the commit, through the outbox's own connection factory.
+/// A message is sent only if the transaction commits. The methods insert a row and do not contact the broker. If the queues are in the same PostgreSQL database, the row normally goes directly into the queue. Otherwise, the database's [`Outbox`](crate::Outbox) publishes the message after the commit, through the outbox's own connection factory.
 ///
 /// Each method returns an id, which may differ from the `JMSMessageID` of the delivered message. The returned id becomes the message's [deduplication key](crate::MESSAGE_KEY), unless you have set a key yourself. To cancel a scheduled message after the commit, pass the returned id to [`cancel_scheduled`](corriere_templates::JmsTemplate::cancel_scheduled).
 ///
