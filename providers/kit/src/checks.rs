@@ -24,6 +24,7 @@ pub(crate) fn destination<D: Driver>(
     if destination.is_composite() {
         return Err(ProviderError::Unsupported(Capability::CompositeDestinations));
     }
+
     for (is_used, capability) in [
         (selector.is_some(), Capability::Selectors),
         (destination.is_wildcard(), Capability::Wildcards),
@@ -34,11 +35,13 @@ pub(crate) fn destination<D: Driver>(
             require::<D>(capability)?;
         }
     }
+
     let is_topic = destination.is_topic();
     let feature = if destination.consumer_priority() != 0 {
         "consumer priorities"
     } else if !is_topic && selector.is_some() {
-        // The client would have to hold every message that does not match.
+        // The kit applies selectors in the client, which would have to hold every message of the
+        // queue that does not match.
         "message selectors on queues"
     } else if !is_topic && destination.is_wildcard() && !D::HAS_WILDCARD_QUEUES {
         "wildcards in queue names"
@@ -60,6 +63,7 @@ pub(crate) fn send<D: Driver>(driver: &D, to: &Destination, message: &Message) -
     if to.is_wildcard() {
         return Err(invalid_destination(to, "a message cannot be sent to a wildcard"));
     }
+
     if message.group_id().is_some() {
         require::<D>(Capability::MessageGroups)?;
     }

@@ -31,7 +31,8 @@ pub(crate) struct Connection<D: Driver> {
     driver: Arc<D>,
     capabilities: Capabilities,
     context: Arc<Context>,
-    /// Only the tasks own the link, so that a failed connection lets go of the broker at once.
+    /// A weak reference, because only the connection's tasks own the link. A failed connection
+    /// therefore disconnects from the broker at once.
     link: Weak<D::Link>,
     requests: mpsc::UnboundedSender<Request<<D::Link as Link>::Record>>,
 }
@@ -46,12 +47,14 @@ impl<D: Driver> Connection<D> {
         let guard = context.ended.clone().drop_guard();
         let link = Arc::new(driver.connect(Arc::clone(&context)).await?);
         let ended = guard.disarm();
+
         let router = Router::new(&context, &link);
         let (requests, receiver) = mpsc::unbounded_channel();
         context.spawn(async move {
             router.run(receiver).await;
             ended.cancel();
         });
+
         let capabilities = capabilities::<D>();
         Ok(Self { driver, capabilities, context, link: Arc::downgrade(&link), requests })
     }
@@ -64,9 +67,11 @@ impl<D: Driver> Connection<D> {
             return Err(self.context.rejected("the message has no destination"));
         };
         checks::send(&*self.driver, &destination, &message)?;
+
         let link = self.link.upgrade().ok_or(ProviderError::ConnectionLost)?;
         let serial_producer = if D::CAN_PIPELINE_OUTPUTS { None } else { Some(producer) };
         let message = Outgoing { record: link.encode(&destination, &message)?, destination, serial_producer };
+
         let (request, receipt) = if let Some(transaction) = transaction {
             (
                 Request::TransactedSend { message, timeout, transaction },
@@ -113,11 +118,13 @@ impl<D: Driver> ProviderConnection for Connection<D> {
         if let Command::Send(send) = command {
             return self.send(send).unwrap_or_else(|error| Receipt::ready(Err(error)));
         }
+
         if let Command::OpenSubscription(subscribe) = &command
             && let Err(error) = checks::subscription(&*self.driver, subscribe)
         {
             return Receipt::ready(Err(error));
         }
+
         let (confirmer, receipt) = Receipt::pending();
         // If the router has ended, the dropped confirmer fails the receipt.
         let _ = self.requests.send(Request::Command(command, confirmer));

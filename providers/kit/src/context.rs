@@ -25,7 +25,8 @@ pub struct Context {
     /// The token that is cancelled when the connection has ended. Cancellation aborts every task.
     pub(crate) ended: CancellationToken,
     tasks: TaskTracker,
-    /// The errors with which the broker has ended receivers that it had let open.
+    /// For each destination, the error with which the broker ended a receiver after the receiver
+    /// had opened successfully.
     refusals: Mutex<HashMap<Destination, String>>,
 }
 
@@ -61,7 +62,9 @@ impl Context {
         self.sink.lock().is_none() || self.ended.is_cancelled()
     }
 
-    /// Spawns a background task that is aborted when the connection ends. If it panics, the connection fails.
+    /// Spawns a background task that is aborted when the connection ends.
+    ///
+    /// If the task panics, the connection fails.
     pub fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
         let context = Arc::clone(self);
         let task = Box::pin(task);
@@ -106,7 +109,9 @@ impl Context {
         }
     }
 
-    /// Keeps the next receiver of `destination` from looking healthy until it is refused too.
+    /// Records that the broker has refused a receiver of `destination`.
+    ///
+    /// Without this record, the next receiver would look healthy until the broker refused it too.
     pub(crate) fn remember_refusal(&self, destination: &Destination, error: &ProviderError) {
         if !destination.is_temporary() {
             self.refusals.lock().insert(destination.clone(), error.to_string());
@@ -117,15 +122,16 @@ impl Context {
         self.refusals.lock().remove(destination)
     }
 
-    /// Ends the connection if `error` says that it is lost.
+    /// Ends the connection if `error` means that the connection is lost.
     pub(crate) fn observe(&self, error: &ProviderError) {
         if error.ends_connection() {
             self.fail(&error.to_string());
         }
     }
 
-    /// Ends the connection, logs `reason` and fails the pending operations. The application's listeners are not
-    /// ready until they have opened a new connection.
+    /// Ends the connection, logs `reason` and fails the pending operations.
+    ///
+    /// The application's listeners are not ready until they have opened a new connection.
     pub fn fail(&self, reason: &str) {
         let mut sink = self.sink.lock();
         if let Some(sink) = sink.take()
@@ -137,7 +143,9 @@ impl Context {
         self.ended.cancel();
     }
 
-    /// Creates the error for a subscription that `holder`, such as `a consumer`, is using.
+    /// Creates the error for a subscription that is already in use.
+    ///
+    /// `holder` describes who uses the subscription, for example `a consumer`.
     #[must_use]
     pub fn subscription_in_use(&self, kind: &SubscriptionKind, holder: &str) -> ProviderError {
         let (name, client_id) = self.describe(kind);

@@ -1,7 +1,8 @@
 //! Decides whether a provider may create a queue or topic that its broker lacks.
 //!
-//! Another team may own it. A copy with our defaults would lack its bindings, partitions and limits, and would make the
-//! owner's own declaration fail.
+//! Another team may own the destination. If the provider created it with Corriere's defaults, it
+//! would lack the owner's bindings, partitions and limits. The owner's declaration of the
+//! destination would also fail.
 
 use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::ProviderError;
@@ -11,8 +12,10 @@ use crate::checks::invalid_destination;
 use crate::context::Context;
 
 impl Context {
-    /// Notes that the provider has found or created `destination`. If it disappears, [`Self::check_creation`] refuses
-    /// it, also on the factory's later connections.
+    /// Records that the provider has found or created `destination`.
+    ///
+    /// If the destination disappears later, [`Self::check_creation`] refuses to create it again.
+    /// This also applies to later connections of the same connection factory.
     pub fn note_existing(&self, destination: &Destination) {
         if !destination.is_temporary() && !destination.is_reply_address() {
             self.options().creation.remember(destination);
@@ -22,8 +25,9 @@ impl Context {
     /// Checks that the provider may create the missing `destination` of a send or a consumer.
     ///
     /// # Errors
-    /// Returns [`ProviderError::InvalidDestination`] if `create_destinations` is `false`, if somebody has deleted the
-    /// destination, or if a request has named it.
+    /// Returns [`ProviderError::InvalidDestination`] if `create_destinations` is `false`, if
+    /// somebody has deleted the destination, or if the destination is the reply address of a
+    /// request.
     pub fn check_creation(&self, destination: &Destination) -> Result<(), ProviderError> {
         self.check_own_creation(destination)?;
         let reason = if destination.is_reply_address() {
@@ -49,8 +53,11 @@ impl Context {
         Ok(())
     }
 
-    /// Counts and logs an answer whose `JMSReplyTo` does not exist. The provider then confirms the send: the caller has
-    /// gone, so running the handler again would not help.
+    /// Counts and logs a reply that is discarded because its `JMSReplyTo` destination does not
+    /// exist.
+    ///
+    /// The provider then confirms the send. The caller that waited for the reply has gone, so
+    /// running the handler again would not help.
     pub fn discard_answer(&self, reply_to: &Destination) {
         DiscardReason::DestinationDeleted
             .record(format_args!("{reply_to} (`JMSReplyTo`) on {}", self.broker), 1);

@@ -25,6 +25,7 @@ pub(crate) fn encode<L: Link>(
             .default_dead_letter_queue()
             .map_err(|error| invalid_destination(source, &error.to_string()))?,
     };
+
     let mut letter = dead_letter::build(message, source, cause, failures, Clock::system().now());
     letter.headers_mut().destination = Some(queue.clone());
     letter.headers_mut().delivery_mode = DeliveryMode::Persistent;
@@ -32,6 +33,7 @@ pub(crate) fn encode<L: Link>(
     if !dead_letter::is_returning(message, source, cause) {
         subscriber.sign(&mut letter);
     }
+
     let record = link.encode_dead_letter(&queue, &letter, failed)?;
     Ok(Outgoing { record, destination: queue, serial_producer: None })
 }

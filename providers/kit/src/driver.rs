@@ -24,39 +24,58 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// The broker's name in errors and logs, such as `RabbitMQ`.
     const NAME: &'static str;
 
-    /// The features that depend on the broker. The kit rejects the use of any that are missing, and adds those that
-    /// it implements alone, such as the acknowledgement modes. With [`Capability::Selectors`], the kit filters topic
-    /// subscriptions in the client. It always rejects a selector on a queue.
+    /// The optional features that the broker supports.
+    ///
+    /// The kit rejects any use of a feature that is missing from this list. It adds the features
+    /// that it implements without the broker's help, such as the acknowledgement modes.
+    ///
+    /// With [`Capability::Selectors`], the kit filters topic subscriptions in the client. It always
+    /// rejects a selector on a queue.
     const CAPABILITIES: &'static [Capability];
 
-    /// The number of messages that each worker of a listener prefetches, unless the listener sets `prefetch`. With
-    /// `None`, the number adapts to the handler's speed, so [`Window::prefetch`] keeps changing.
+    /// The number of messages that each worker of a listener prefetches, unless the listener sets
+    /// `prefetch`.
+    ///
+    /// With `None`, the number adapts to the handler's speed, so [`Window::prefetch`] keeps
+    /// changing. Default: `Some(250)`.
     const PREFETCH: Option<u32> = Some(250);
 
-    /// Whether the broker may drop a message that is returned too often. A listener's prefetch then starts at 1, and grows
-    /// to [`Self::PREFETCH`] with fast successes. See also [`Receiver::keeps_messages`]. Default: `false`.
+    /// Whether the broker may drop a message that is returned to it too often.
+    ///
+    /// If `true`, a listener's prefetch starts at 1. It grows to [`Self::PREFETCH`] while the
+    /// handler succeeds quickly. See also [`Receiver::keeps_messages`]. Default: `false`.
     const LIMITS_RETURNS: bool = false;
 
-    /// Whether the last acknowledgements can take seconds. A stopping listener then waits for them until its
-    /// `shutdown_timeout`. Default: `false`.
+    /// Whether the last acknowledgements before a close can take seconds.
+    ///
+    /// If `true`, a stopping listener waits for these acknowledgements until its `shutdown_timeout`
+    /// expires. Default: `false`.
     const CLOSES_SLOWLY: bool = false;
 
     /// Whether the receiver implements [`Receiver::reject`]. Default: `false`.
     const HAS_DEAD_LETTER_EXCHANGES: bool = false;
 
-    /// Whether a producer or a listener's worker may publish a [`Batch`] before its previous one is confirmed. Set it
-    /// to `false` if a later batch can overtake one that the link has to repeat. Default: `true`.
+    /// Whether a producer or a listener's worker may publish a [`Batch`] before its previous batch
+    /// is confirmed.
+    ///
+    /// Set this to `false` if a later batch can overtake a batch that the link has to send again.
+    /// Default: `true`.
     const CAN_PIPELINE_OUTPUTS: bool = true;
 
     /// Whether a receiver can consume all queues that match a wildcard. Default: `false`.
     const HAS_WILDCARD_QUEUES: bool = false;
 
-    /// The size of the largest message that a server with default settings accepts, if the client cannot learn the
-    /// real limit. Only a `#[corriere::test]` applies it. Default: `None`.
+    /// The size in bytes of the largest message that a server with default settings accepts.
+    ///
+    /// Set this if the client cannot learn the server's real limit. The value is enforced only in a
+    /// `#[corriere::test]`. Default: `None`.
     const DEFAULT_MAX_BYTES: Option<usize> = None;
 
-    /// Checks a destination's name at startup, and before each send and subscription. The kit has already rejected
-    /// composite destinations, virtual and advisory topics, consumer priorities and unsupported wildcards.
+    /// Checks a destination's name.
+    ///
+    /// The kit calls this method at startup, and before each send and subscription. By then, it has
+    /// already rejected composite destinations, virtual and advisory topics, consumer priorities
+    /// and unsupported wildcards.
     ///
     /// # Errors
     /// Returns [`ProviderError::InvalidDestination`] if the broker cannot represent the name.
@@ -64,17 +83,23 @@ pub trait Driver: Debug + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Checks a listener's `consumer_group` and `start_position` at startup, even if it has neither, and before each
-    /// subscription that has one. Override this method if the receiver follows [`Subscription::cursor`].
+    /// Checks a listener's `consumer_group` and `start_position`.
+    ///
+    /// This method is called at startup, even for a listener that has neither setting. It is also
+    /// called before each subscription that has one of the settings. Override it if the receiver
+    /// supports [`Subscription::cursor`].
     ///
     /// # Errors
-    /// Returns the reason and the remedy. By default, both settings are refused.
+    /// Returns a text that says why the settings are refused, and how to fix them. The default
+    /// implementation refuses both settings.
     fn check_cursor(&self, _destination: &Destination, cursor: &Cursor) -> Result<(), String> {
         if cursor.is_default() { Ok(()) } else { Err(cursor.refusal()) }
     }
 
-    /// Returns a consumer's group, if every queue of the broker is a log that each group reads for itself. Override
-    /// [`Link::consumer_group`] too.
+    /// Returns the name of the consumer group that a consumer belongs to.
+    ///
+    /// Override this method if every queue of the broker is a log that each consumer group reads
+    /// independently. In that case, override [`Link::consumer_group`] too.
     fn consumer_group(
         &self,
         _destination: &Destination,
@@ -85,9 +110,11 @@ pub trait Driver: Debug + Send + Sync + 'static {
         None
     }
 
-    /// Checks, without a connection, a message that an outbox will send later. Apply the checks of [`Link::encode`], and
-    /// allow for `spare_bytes` of headers that the message has yet to get. The kit has already checked the destination,
-    /// and the use of capabilities.
+    /// Checks a message that an outbox will send later, without connecting to the broker.
+    ///
+    /// Apply the same checks as [`Link::encode`]. The message will get more headers before it is
+    /// sent, so add `spare_bytes` to its size. The kit has already checked the destination, and
+    /// that the message uses only supported capabilities.
     ///
     /// # Errors
     /// Fails if the broker could never accept the message. The sender's transaction then does not commit.
@@ -100,31 +127,45 @@ pub trait Driver: Debug + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Checks a listener's redelivery policy at startup. A failed message stays unacknowledged during its delays.
+    /// Checks a listener's redelivery policy at startup.
+    ///
+    /// A failed message stays unacknowledged during the policy's delays.
     ///
     /// # Errors
-    /// Returns the reason and the remedy if the broker would take the message back before then.
+    /// Fails if the broker would take the message back before the delays have ended. The error says
+    /// what is wrong, and how to fix it.
     fn check_redelivery(&self, _policy: &RedeliveryPolicy) -> Result<(), String> {
         Ok(())
     }
 
-    /// Returns the reason why the broker is holding back this process's sends, which degrades its health. Must not do I/O.
+    /// Returns the reason why the broker is blocking this process's sends, or `None` if it is not.
+    ///
+    /// An alarm makes the health status degraded. This method must not do I/O.
     fn alarm(&self) -> Option<String> {
         None
     }
 
-    /// Connects and logs in with [`Context::options`]. Dropping the future must not leak a connection.
+    /// Connects to the broker, and logs in with [`Context::options`].
+    ///
+    /// Dropping the future must not leak a connection.
     ///
     /// # Errors
-    /// Returns [`ProviderError::Unreachable`] if a retry may help, or [`ProviderError::Security`].
+    /// Returns [`ProviderError::Unreachable`] if a retry may help, or [`ProviderError::Security`]
+    /// if access is denied.
     async fn connect(&self, context: Arc<Context>) -> Result<Self::Link, ProviderError>;
 }
 
-/// A connection to a broker. Dropping it without [`Self::close`] must look like a crash to the broker.
+/// A connection to a broker.
 ///
-/// One task calls [`Self::publish`], and another calls the other async methods. Each makes one call at a time. An
-/// error fails only its operation, except for [`ProviderError::ConnectionLost`], which ends the connection. The
-/// application then opens a new one.
+/// If a link is dropped without a call to [`Self::close`], this must look like a crash to the
+/// broker.
+///
+/// One task calls [`Self::publish`], and another task calls the other async methods. Each task
+/// makes one call at a time.
+///
+/// An error fails only the operation that returned it. The exception is
+/// [`ProviderError::ConnectionLost`], which ends the connection. The application then opens a new
+/// connection.
 #[async_trait]
 pub trait Link: Send + Sync + 'static {
     /// An encoded message with its destination.
@@ -132,8 +173,12 @@ pub trait Link: Send + Sync + 'static {
     /// The consumer type.
     type Receiver: Receiver;
 
-    /// Whether the broker applies all records of a [`Batch`] or none, including those of [`Self::encode_ack`]. Such a
-    /// link applies the deadline to its [`Confirm`] itself. It must find out an unknown outcome, or else report it as
+    /// Whether the broker applies either all records of a [`Batch`] or none of them.
+    ///
+    /// The records include the acknowledgements from [`Self::encode_ack`].
+    ///
+    /// If `true`, the link itself must apply the batch's deadline to its [`Confirm`]. When the
+    /// outcome of a commit is unknown, the link must find out what happened, or else return
     /// [`ProviderError::ConnectionLost`]. Default: `false`.
     const HAS_ATOMIC_COMMITS: bool = false;
 
@@ -143,11 +188,15 @@ pub trait Link: Send + Sync + 'static {
     /// Fails if the broker could never accept the message, for example because of its size.
     fn encode(&self, destination: &Destination, message: &Message) -> Result<Self::Record, ProviderError>;
 
-    /// Encodes `letter`, a copy of a failed message with the `dlq*` properties. Override this method to preserve
-    /// parts of the original that a [`Message`] cannot represent, or to fit the letter into a size limit.
+    /// Encodes a dead letter.
+    ///
+    /// `letter` is a copy of the failed message with the `dlq*` properties added. Override this
+    /// method to preserve parts of the original that a [`Message`] cannot represent, or to fit the
+    /// dead letter into a size limit.
     ///
     /// # Errors
-    /// After an error, the kit logs it, leaves the original unacknowledged, and tries again.
+    /// If this method fails, the kit logs the error, leaves the original message unacknowledged,
+    /// and tries again.
     fn encode_dead_letter(
         &self,
         destination: &Destination,
@@ -157,31 +206,49 @@ pub trait Link: Send + Sync + 'static {
         self.encode(destination, letter)
     }
 
-    /// Encodes a transaction's acknowledgement, if the link [has atomic commits](Self::HAS_ATOMIC_COMMITS). Returns `None`
-    /// if there is nothing left to do. The receiver still gets the tag after the commit.
+    /// Encodes an acknowledgement that is part of a transaction.
+    ///
+    /// The kit calls this method only if the link [has atomic commits](Self::HAS_ATOMIC_COMMITS).
+    /// Return `None` if the acknowledgement has nothing left to do at the broker. After the commit,
+    /// the kit still passes the tag to [`Receiver::acknowledge`].
     fn encode_ack(&self, _tag: &<Self::Receiver as Receiver>::Tag) -> Option<Self::Record> {
         None
     }
 
-    /// Creates the destinations as far as [`Context::check_creation`] allows, and starts to send the records. Returns as
-    /// soon as the next batch cannot overtake them. Until then, the kit passes only batches for other destinations. It
-    /// drops this future or the [`Confirm`] one second after [`Batch::deadline`].
+    /// Starts to send the records of a batch, and returns a future for the broker's confirmation.
+    ///
+    /// First create any missing destination, if [`Context::check_creation`] allows it. Return as
+    /// soon as the next batch can no longer overtake these records. Until this method has returned,
+    /// the kit passes the link only batches for other destinations.
+    ///
+    /// One second after [`Batch::deadline`], the kit drops this method's future or the [`Confirm`].
+    /// The exception is a link with [atomic commits](Self::HAS_ATOMIC_COMMITS), whose `Confirm` the
+    /// kit keeps waiting for.
     ///
     /// # Errors
-    /// Returns [`ProviderError::ResourceExhausted`], here or from the [`Confirm`], if waiting may help. Such an error
-    /// does not cost a listener's input a delivery attempt. Use it or [`ProviderError::ConnectionLost`] during an
-    /// outage, because any other error counts as a failure of the message.
+    /// Returns [`ProviderError::ResourceExhausted`] if waiting may help. The error can come from
+    /// this method or from the [`Confirm`]. If the sender is a listener, this error does not use up
+    /// a delivery attempt of the message that the listener is handling.
+    ///
+    /// During an outage, return `ResourceExhausted` or [`ProviderError::ConnectionLost`], because
+    /// any other error counts as a failure of the message.
     async fn publish(&self, batch: Batch<Self::Record>) -> Result<Confirm, ProviderError>;
 
-    /// Creates the queue or subscription if necessary, and opens it. A subscription must receive every message
-    /// that is sent after this method has returned. The connection's consumers of one queue or named subscription
-    /// share one receiver, and the kit closes it before it opens the next.
+    /// Opens a receiver for a queue or subscription, which it creates first if necessary.
+    ///
+    /// A subscription must receive every message that is sent after this method has returned.
+    ///
+    /// On one connection, all consumers of the same queue or named subscription share one receiver.
+    /// The kit closes that receiver before it opens another for the same queue or subscription.
     ///
     /// # Errors
-    /// Returns [`Context::subscription_in_use`] if the subscription has another topic and cannot be replaced.
+    /// Returns [`Context::subscription_in_use`] if the subscription already exists for a different
+    /// topic and cannot be replaced.
     async fn subscribe(&self, subscription: &Subscription) -> Result<Self::Receiver, ProviderError>;
 
-    /// Takes a snapshot of a queue. Override this method if the driver declares [`Capability::Browse`].
+    /// Takes a snapshot of a queue, so that its messages can be read without consuming them.
+    ///
+    /// Override this method if the driver declares [`Capability::Browse`].
     ///
     /// # Errors
     /// Fails if the broker rejects the request.
@@ -189,8 +256,10 @@ pub trait Link: Send + Sync + 'static {
         Err(ProviderError::Unsupported(Capability::Browse))
     }
 
-    /// Removes a browsed message, unless it is gone or a consumer has it. Override this method if the driver declares
-    /// [`Capability::RemoveBrowsed`], and let the browser put the `position` into each message's native record.
+    /// Removes a browsed message, unless it is already gone or a consumer has it.
+    ///
+    /// Override this method if the driver declares [`Capability::RemoveBrowsed`]. The browser must
+    /// then put the `position` into each message's native record.
     ///
     /// # Errors
     /// Fails if the broker rejects the request.
@@ -198,16 +267,21 @@ pub trait Link: Send + Sync + 'static {
         Err(ProviderError::Unsupported(Capability::RemoveBrowsed))
     }
 
-    /// Returns the number of messages in `queue` that `group` has yet to consume, without creating the queue. An
-    /// application needs this method or a browser to retry its dead letters.
+    /// Returns the number of messages in `queue` that `group` has not consumed yet.
+    ///
+    /// This method must not create the queue. An application can retry its dead letters only if the
+    /// link implements this method or [`Self::browse`].
     ///
     /// # Errors
-    /// Fails if the broker rejects the request. A missing queue is empty.
+    /// Fails if the broker rejects the request. A missing queue is not an error, and counts as
+    /// empty.
     async fn count(&self, _queue: &Destination, _group: Option<&str>) -> Result<u64, ProviderError> {
         Err(ProviderError::Unsupported(Capability::Browse))
     }
 
-    /// Returns the group that the dead letters of `subscription` name. Default: the one that it has asked for.
+    /// Returns the consumer group to record in the dead letters of `subscription`.
+    ///
+    /// The default implementation returns the group that the subscription has asked for.
     fn consumer_group(&self, subscription: &Subscription) -> Option<String> {
         subscription.cursor.group.as_deref().map(str::to_owned)
     }
@@ -220,8 +294,10 @@ pub trait Link: Send + Sync + 'static {
         Err(ProviderError::Unsupported(Capability::DurableSubscriptions))
     }
 
-    /// Creates a temporary destination, and returns it. Keep the proposed name if the provider is used with
-    /// `failover:`, which recreates the destination under that name.
+    /// Creates a temporary destination, and returns it.
+    ///
+    /// Keep the proposed name if the provider is used with `failover:`, which recreates the
+    /// destination under that name.
     ///
     /// # Errors
     /// Fails if the broker rejects the destination.
@@ -237,14 +313,18 @@ pub trait Link: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns `false` while the broker does not answer, if the link waits out outages instead of calling [`Context::fail`].
-    /// The readiness check asks this. Must not do I/O.
+    /// Returns `false` while the broker does not answer.
+    ///
+    /// Override this method if the link waits for an outage to end instead of calling
+    /// [`Context::fail`]. The readiness check calls this method, which must not do I/O.
     fn is_responsive(&self) -> bool {
         true
     }
 
-    /// Deletes the remaining temporary destinations, and disconnects. All receivers have been closed, and all
-    /// batches have completed.
+    /// Deletes the remaining temporary destinations, and disconnects.
+    ///
+    /// The kit calls this method after all receivers have been closed and all batches have
+    /// completed.
     async fn close(&self) {}
 }
 
@@ -254,9 +334,11 @@ pub trait Link: Send + Sync + 'static {
 pub struct Failed<'a, Tag> {
     /// The message as it was received.
     pub message: &'a Arc<Message>,
-    /// The destination of its consumer, which may have wildcards.
+    /// The destination that the message's consumer subscribed to, which may have wildcards.
     pub subscribed: &'a Destination,
-    /// The receiver's tag for the message, or `None` if the message has left the broker, and has waited for its last
+    /// The receiver's tag for the message.
+    ///
+    /// The tag is `None` if the message had already left the broker, and waited for its last
     /// attempt in a data source.
     pub tag: Option<&'a Tag>,
 }
@@ -264,8 +346,10 @@ pub struct Failed<'a, Tag> {
 /// The messages that a queue had when [`Link::browse`] was called.
 #[async_trait]
 pub trait Browser: Send + 'static {
-    /// Returns the next few messages that still exist, in delivery order and with their delivery counts. Returns none
-    /// only at the end.
+    /// Returns the next few messages of the snapshot that still exist.
+    ///
+    /// The messages are in delivery order, and have their delivery counts set. Return an empty page
+    /// only at the end of the snapshot.
     ///
     /// # Errors
     /// An error ends the browser.
@@ -276,11 +360,13 @@ pub trait Browser: Send + 'static {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Batch<R> {
-    /// The messages in the order of their sends, and then the records of [`Link::encode_ack`]. Never empty.
+    /// The messages in the order in which they were sent, followed by the records from
+    /// [`Link::encode_ack`]. The list is never empty.
     pub records: Vec<R>,
     /// The time at which the send timeout ends.
     pub deadline: Instant,
-    /// Whether the batch is a transaction, which must not fail because a temporary destination has been deleted.
+    /// Whether the batch is a transaction. A deleted temporary destination must not make a
+    /// transaction fail.
     pub is_transaction: bool,
 }
 
@@ -289,6 +375,9 @@ pub type Confirm = Pin<Box<dyn Future<Output = Result<(), ProviderError>> + Send
 
 /// A consumer of one queue or subscription on the broker.
 ///
+/// A receiver fetches messages for the *local consumers*, which are the application's consumers of
+/// that queue or subscription on this connection. Each worker of a listener is such a consumer.
+///
 /// One task owns the receiver and repeats these steps:
 ///
 /// 1. It waits for [`Self::receive`], a command of the application or a timer.
@@ -296,53 +385,78 @@ pub type Confirm = Pin<Box<dyn Future<Output = Result<(), ProviderError>> + Send
 /// 3. It calls [`Self::acknowledge`], [`Self::retry_later`], [`Self::extend`] and [`Self::release`] as needed.
 /// 4. It calls [`Self::adjust`], and then confirms the application's commands.
 ///
-/// Only `receive` is ever cancelled, unless the connection ends.
+/// While the connection lasts, `receive` is the only method whose future the kit cancels.
 ///
 /// # Errors
-/// An error from any method ends the connection, so that the broker redelivers what was not acknowledged. Before the
-/// first message, an error other than [`ProviderError::ConnectionLost`] ends only the local consumers.
+/// An error from any method ends the connection, so that the broker redelivers the unacknowledged
+/// messages. There is one exception. Before the first message has arrived, an error other than
+/// [`ProviderError::ConnectionLost`] ends only the local consumers.
 #[async_trait]
 pub trait Receiver: Send + 'static {
-    /// What the provider needs to settle a message, such as a delivery tag or an offset.
+    /// The value that identifies a message to the broker, such as a delivery tag or an offset.
+    ///
+    /// The provider needs the tag to *settle* the message, that is, to acknowledge, reject or
+    /// return it.
     type Tag: Send + Sync + 'static;
 
-    /// Whether the broker stores the attempts and the redelivery delay of each message, so that they survive this
-    /// process. The kit then calls [`Self::record_attempt`], and [`Self::postpone`] instead of [`Self::retry_later`].
-    /// Default: `false`.
+    /// Whether the broker stores each message's attempts and redelivery delay, so that they survive
+    /// this process.
+    ///
+    /// If `true`, the kit calls [`Self::record_attempt`]. It also calls [`Self::postpone`] instead
+    /// of [`Self::retry_later`]. Default: `false`.
     const STORES_ATTEMPTS: bool = false;
 
-    /// Whether the receiver calls [`Health::confirm`](crate::Health::confirm) every few seconds, even while the window is
-    /// full. After 10 s without that, its listener is down. After 30 s without an answer, the kit ends the connection. Set
-    /// it unless the client library notices every way in which a consumer can stall. Default: `false`.
+    /// Whether the receiver calls [`Health::confirm`](crate::Health::confirm) every few seconds,
+    /// even while the window is full.
+    ///
+    /// If `true`, the listener is reported as down after 10 s without a confirmation. After 30 s
+    /// without any answer from the broker, the kit ends the connection.
+    ///
+    /// Set this to `true` unless the client library notices every way in which a consumer can
+    /// stall. Default: `false`.
     const CONFIRMS_HEALTH: bool = false;
 
-    /// How long the kit keeps messages that no local consumer needs. The delay lets a closed consumer's handler finish,
-    /// and lets a worker reopen its consumer without a requeue. Default: 5 s.
+    /// How long the kit keeps messages that no local consumer needs, before it returns them to the
+    /// broker.
+    ///
+    /// The delay lets the handler of a closed consumer finish. It also lets a worker reopen its
+    /// consumer without requeuing the messages. Default: 5 s.
     const SURPLUS_LINGER: Duration = Duration::from_secs(5);
 
-    /// Waits for messages and pushes them into `window`, or returns without any to get [`Self::adjust`] called. Must
+    /// Waits for messages, and pushes them into `window`.
+    ///
+    /// The method may also return without a message, to make the kit call [`Self::adjust`]. It must
     /// be cancel safe.
     ///
-    /// The kit also calls this method while [`Window::room`] is 0, so that the receiver can serve its connection.
-    /// The receiver must then stop asking the broker for more, but may push what was already on its way.
+    /// The kit also calls this method while [`Window::room`] is 0, so that the receiver can serve
+    /// its connection. The receiver must then stop asking the broker for more messages. It may
+    /// still push the messages that were already on their way.
     async fn receive(&mut self, window: &mut Window<Self::Tag>) -> Result<(), ProviderError>;
 
-    /// Pushes the messages that the broker has now, until [`Window::has_demand`] is `false`. Does not wait for new
-    /// messages. This implements a receive that does not wait, and the end of a receive timeout. The kit also calls it
-    /// before a postponed message gets a pulling consumer's turn, to see whether another message is waiting.
+    /// Pushes the messages that the broker has now, without waiting for new messages.
+    ///
+    /// Stop when [`Window::has_demand`] returns `false`.
+    ///
+    /// The kit calls this method when the application receives without waiting, and when a receive
+    /// timeout expires. It also calls this method before it gives a postponed message to a consumer
+    /// that has no prefetch, to see whether another message is waiting.
     async fn drain(&mut self, window: &mut Window<Self::Tag>) -> Result<(), ProviderError>;
 
-    /// Removes messages that have been consumed or dead-lettered, in any order. The receiver may send the
-    /// acknowledgements later, but before [`Self::close`] returns.
+    /// Removes messages from the broker after they have been consumed or dead-lettered.
+    ///
+    /// The tags can come in any order. The receiver may send the acknowledgements later, but must
+    /// send them before [`Self::close`] returns.
     async fn acknowledge(
         &mut self,
         tags: Vec<Self::Tag>,
         window: &mut Window<Self::Tag>,
     ) -> Result<(), ProviderError>;
 
-    /// Removes one consumed message, and waits until the broker has stored the acknowledgement. Returns `false` if
-    /// the broker did not confirm it, which fails the application's call but not the connection. Override this method
-    /// if the driver declares [`Capability::DurableAcknowledge`].
+    /// Removes one consumed message, and waits until the broker has stored the acknowledgement.
+    ///
+    /// Returns `false` if the broker did not confirm the acknowledgement. The application's call
+    /// then fails, but the connection stays open. Override this method if the driver declares
+    /// [`Capability::DurableAcknowledge`].
     async fn acknowledge_durably(
         &mut self,
         tag: Self::Tag,
@@ -352,7 +466,9 @@ pub trait Receiver: Send + 'static {
         Ok(false)
     }
 
-    /// Makes the broker dead-letter a message by its own rules, for a listener with `use_dead_letter_exchange`.
+    /// Makes the broker dead-letter a message according to the broker's own rules.
+    ///
+    /// The kit calls this method for a listener that sets `use_dead_letter_exchange`.
     async fn reject(
         &mut self,
         _tag: Self::Tag,
@@ -361,14 +477,19 @@ pub trait Receiver: Send + 'static {
         Err(ProviderError::Unsupported(Capability::BrokerRedelivery))
     }
 
-    /// Returns `true` if a listener keeps its messages until it stops, because each return harms them. The kit then does
-    /// not release them for a pause or an open circuit breaker.
+    /// Returns `true` if a listener should keep its messages until it stops.
+    ///
+    /// This is for a broker on which each return harms a message (see [`Driver::LIMITS_RETURNS`]).
+    /// The kit then does not release the messages when the listener is paused or its circuit
+    /// breaker opens. Default: `false`.
     fn keeps_messages(&self) -> bool {
         false
     }
 
-    /// Returns messages to the broker, oldest first, because no local consumer wants them. Their
-    /// [`failures`](Incoming::failures) are up to date.
+    /// Returns messages to the broker because no local consumer wants them.
+    ///
+    /// The oldest message comes first. The [`failures`](Incoming::failures) of each message are up
+    /// to date.
     async fn release(
         &mut self,
         messages: Vec<Incoming<Self::Tag>>,
@@ -380,43 +501,64 @@ pub trait Receiver: Send + 'static {
         Ok(())
     }
 
-    /// Returns `true` if the receiver has reserved more at the broker than the local consumers need. If that lasts
-    /// for [`Self::SURPLUS_LINGER`], or the last consumer ends, the kit calls [`Self::release`], even with no messages.
+    /// Returns `true` if the receiver has reserved more at the broker than the local consumers
+    /// need.
+    ///
+    /// The kit calls [`Self::release`] when the surplus has lasted for [`Self::SURPLUS_LINGER`], or
+    /// when the last consumer ends. It makes that call even if it has no messages to release.
+    /// Default: `false`.
     fn has_surplus(&self, _window: &Window<Self::Tag>) -> bool {
         false
     }
 
-    /// Returns `true` if an open receiver keeps other processes from getting messages, as the owner of a partition
-    /// does. The kit then closes it with its last consumer. Otherwise it stays open while redelivery delays run.
+    /// Returns `true` if an open receiver keeps other processes from getting messages, as the owner
+    /// of a partition does.
+    ///
+    /// The kit closes such a receiver together with its last consumer. Any other receiver stays
+    /// open while messages wait for their redelivery. Default: `false`.
     fn blocks_others(&self) -> bool {
         false
     }
 
-    /// Returns `true` while the receiver itself holds messages back, to find a message that crashes
-    /// the process. The listener reports a hold meanwhile. Default: `false`.
+    /// Returns `true` while the receiver itself holds messages back, in order to find a message
+    /// that crashes the process.
+    ///
+    /// During that time, the listener reports that it is held back. Default: `false`.
     fn is_isolating(&self) -> bool {
         false
     }
 
-    /// Returns `true` to stay open without consumers, because opening is slow and a template's next receive may
-    /// follow. The kit asks again each time that [`Self::receive`] returns.
+    /// Returns `true` if the receiver should stay open although it has no consumers.
+    ///
+    /// This helps if opening a receiver is slow, because a template may soon receive again. The kit
+    /// repeats the question each time that [`Self::receive`] returns. Default: `false`.
     fn lingers(&self) -> bool {
         false
     }
 
-    /// Asks the broker to count a delivery and to redeliver the message after `delay`. Returns `false` if it cannot,
-    /// in which case the message waits in the window. The kit offers only failures that count as an attempt, of
-    /// messages that have no key and hold back no others.
+    /// Asks the broker to count a delivery, and to redeliver the message after `delay`.
+    ///
+    /// Returns `false` if the broker cannot do that. The message then waits in the window.
+    ///
+    /// The kit calls this method only if the failure counts as an attempt, the message has no
+    /// ordering key, and no other message has to wait for it.
     async fn retry_later(&mut self, _tag: &Self::Tag, _delay: Duration) -> Result<bool, ProviderError> {
         Ok(false)
     }
 
-    /// Notes the state of a message that stays in the window, which the next [`Self::adjust`] must store. The message has
-    /// failed, or else it `is_running`: it is a redelivery, and its handler starts after that `adjust`.
+    /// Records the state of a message that stays in the window.
+    ///
+    /// The next call to [`Self::adjust`] must store that state at the broker. If `is_running` is
+    /// `false`, the message has failed. If it is `true`, the message is being redelivered, and its
+    /// handler starts after that call to `adjust`.
     fn record_attempt(&mut self, _message: &Incoming<Self::Tag>, _is_running: bool) {}
 
-    /// Returns a failed message to the broker until its [`retry_at`](Incoming::retry_at). The broker must hold back the
-    /// messages with the same key meanwhile. Those in the window go to [`Self::release`] before the next [`Self::adjust`].
+    /// Returns a failed message to the broker, where it waits until its
+    /// [`retry_at`](Incoming::retry_at).
+    ///
+    /// Until then, the broker must hold back the messages with the same ordering key. If such
+    /// messages are already in the window, the kit passes them to [`Self::release`] before the next
+    /// [`Self::adjust`].
     fn postpone(&mut self, _message: Incoming<Self::Tag>) {}
 
     /// Returns the time between calls to [`Self::extend`], or `None` if the broker has no acknowledgement timeout.
@@ -429,7 +571,9 @@ pub trait Receiver: Send + 'static {
         Ok(())
     }
 
-    /// Sends the outstanding acknowledgements, returns the `unsettled` messages to the broker, and stops consuming.
-    /// Also deletes a [private](Subscription::is_private) subscription.
+    /// Sends the outstanding acknowledgements, returns the `unsettled` messages to the broker, and
+    /// stops consuming.
+    ///
+    /// If the subscription is [private](Subscription::is_private), this method also deletes it.
     async fn close(&mut self, unsettled: Vec<Incoming<Self::Tag>>) -> Result<(), ProviderError>;
 }

@@ -1,7 +1,9 @@
-//! Decides whether the consumers of a receiver are healthy, tells them, and ends a connection that has fallen silent.
+//! Decides whether the consumers of a receiver are healthy, and notifies them of changes. Also ends
+//! a connection whose broker no longer answers.
 //!
-//! Time is counted in ticks of the watchdog. A process that was itself frozen or starved would otherwise blame its broker
-//! before the receiver had a chance to ask.
+//! Time is counted in ticks of the watchdog task, and is not read from the clock. Otherwise, a
+//! process that was itself frozen or starved would blame its broker before the receiver had a
+//! chance to contact it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,23 +18,29 @@ use tokio::time::sleep;
 use crate::context::Context;
 
 const TICK: Duration = Duration::from_secs(1);
-/// The ticks without a confirmation, or inside one call of the receiver, after which its consumers are down.
+/// A receiver's consumers are down after this many ticks without a confirmation, or when a single
+/// call to the receiver takes this many ticks.
 const TICKS_UNTIL_DOWN: u32 = 10;
 /// The ticks without an answer from the broker after which the kit ends the connection.
 const TICKS_UNTIL_RECONNECT: u32 = 30;
 
-/// What a receiver knows about its ability to work. The kit turns it into the health of the listener, which is *down* if
-/// it cannot receive, and *degraded* if some messages are stuck. Clones share the state, and any task may use them.
+/// A handle through which a receiver reports whether it can work.
 ///
-/// The kit itself reports a dead letter that cannot be sent, and a method of the receiver that takes more than 10 s. An
-/// idle destination and a slow handler are healthy.
+/// The kit derives the listener's health from these reports. A listener is *down* if it cannot
+/// receive, and *degraded* if some messages are stuck. Clones share their state, and can be used
+/// from any task.
+///
+/// The kit detects two problems by itself: a dead letter that cannot be sent, and a method of the
+/// receiver that takes more than 10 s. An idle destination or a slow handler does not make a
+/// listener unhealthy.
 #[derive(Clone)]
 pub struct Health(Arc<Shared>);
 
 struct Shared {
     context: Arc<Context>,
     destination: Destination,
-    /// Counts the beginnings and the ends of the task's work, so it is odd while the receiver is being called.
+    /// A counter that the source's task increments before and after its work. The value is
+    /// therefore odd while the task is calling the receiver.
     steps: AtomicU64,
     state: Mutex<State>,
 }
@@ -47,7 +55,8 @@ struct State {
     ticks_in_call: u32,
     /// Why the latest check has not confirmed the receiver.
     doubt: Option<String>,
-    /// The error that ended the previous receiver. It stands until this one has been confirmed.
+    /// The error that ended the previous receiver. It is reported until the current receiver
+    /// confirms its health.
     refusal: Option<String>,
     suspended: Option<String>,
     stuck: Option<String>,
@@ -69,8 +78,11 @@ impl Health {
         }))
     }
 
-    /// Reports that the receiver's own channel to the broker has just proved that it can receive. If the receiver
-    /// [promises](crate::Receiver::CONFIRMS_HEALTH) to, it must call this every few seconds.
+    /// Reports that the receiver has just verified, on its own channel to the broker, that it can
+    /// receive.
+    ///
+    /// A receiver that sets [`CONFIRMS_HEALTH`](crate::Receiver::CONFIRMS_HEALTH) must call this
+    /// method every few seconds.
     pub fn confirm(&self) {
         self.update(|state| {
             state.unconfirmed_ticks = 0;
@@ -80,24 +92,32 @@ impl Health {
         });
     }
 
-    /// Gives the reason why a check has failed, for the report that follows if no later one succeeds.
+    /// Records why a health check has failed.
+    ///
+    /// If no later check succeeds, this reason appears in the report that the listener is down.
     pub fn doubt(&self, reason: impl Into<String>) {
         self.update(|state| state.doubt = Some(reason.into()));
     }
 
-    /// Reports that the broker answers, but does not let the receiver work yet. Unlike silence, this never makes the kit
-    /// reconnect.
+    /// Reports that the broker answers, but does not let the receiver work yet.
+    ///
+    /// The kit ends a connection whose broker is silent, but never because of this kind of wait.
     pub fn wait(&self, reason: impl Into<String>) {
         self.update(|state| (state.unanswered_ticks, state.doubt) = (0, Some(reason.into())));
     }
 
-    /// Sets or clears the reason why the broker may have given the receiver's messages to another consumer. The listener
-    /// is down meanwhile, and starts no message that it has prefetched. Running handlers continue.
+    /// Sets or clears the reason why the broker may have given the receiver's messages to another
+    /// consumer.
+    ///
+    /// While a reason is set, the listener is down, and starts none of its prefetched messages.
+    /// Handlers that are already running continue.
     pub fn set_suspended(&self, reason: Option<String>) {
         self.update(|state| state.suspended = reason);
     }
 
-    /// Sets or clears the reason why some messages cannot be received or settled. The listener is degraded meanwhile.
+    /// Sets or clears the reason why some messages cannot be received or settled.
+    ///
+    /// While a reason is set, the listener is degraded.
     pub fn set_stuck(&self, reason: Option<String>) {
         self.update(|state| state.stuck = reason);
     }
@@ -119,13 +139,14 @@ impl Health {
         self.0.state.lock().consumers.retain(|other| *other != subscription);
     }
 
-    /// Marks the beginning or the end of the task's calls to the receiver, other than its wait for messages.
+    /// Marks the beginning or the end of the source task's calls to the receiver. Waiting for
+    /// messages does not count as a call.
     pub(crate) fn step(&self) {
-        // Only that task writes.
+        // Only the source's task writes the counter, so a separate load and store are enough.
         self.0.steps.store(self.0.steps.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
-    /// Counts the time. Returns only after it has ended the connection.
+    /// Runs the watchdog, which counts the ticks. Returns only after it has ended the connection.
     pub(crate) async fn watch(self, expects_confirmations: bool) {
         let mut previous_steps = 0;
         loop {
@@ -133,6 +154,7 @@ impl Health {
             let steps = self.0.steps.load(Ordering::Relaxed);
             let is_in_same_call = steps % 2 == 1 && steps == previous_steps;
             previous_steps = steps;
+
             let mut silence = None;
             self.update(|state| {
                 state.ticks_in_call = if is_in_same_call { state.ticks_in_call.saturating_add(1) } else { 0 };
@@ -144,6 +166,7 @@ impl Health {
                     silence = Some(self.cannot_receive(state.doubt.as_deref()));
                 }
             });
+
             if let Some(reason) = silence {
                 return self.0.context.fail(&reason);
             }
@@ -153,12 +176,14 @@ impl Health {
     fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.0.state.lock();
         change(&mut state);
+
         let problem = self.problem(&state);
         if problem == state.reported {
             return;
         }
+
         let destination = &self.0.destination;
-        // A reason that only changes its wording is not worth another line.
+        // A problem is not logged again if only the wording of its reason has changed.
         match (&state.reported, &problem) {
             (None, Some(ConsumerProblem::Degraded(reason)))
             | (
@@ -170,6 +195,7 @@ impl Health {
             (_, None) => tracing::info!(%destination, "a consumer has recovered"),
             _ => {}
         }
+
         for &subscription in &state.consumers {
             self.0.context.notify(Event::HealthChanged { subscription, problem: problem.clone() });
         }
@@ -180,6 +206,7 @@ impl Health {
         if let Some(reason) = &state.suspended {
             return Some(ConsumerProblem::Suspended(self.cannot_receive(Some(reason)).into()));
         }
+
         let outage = if let Some(reason) = state.refusal.as_deref() {
             Some(reason)
         } else if state.unconfirmed_ticks >= TICKS_UNTIL_DOWN || state.ticks_in_call >= TICKS_UNTIL_DOWN {

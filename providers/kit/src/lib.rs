@@ -12,8 +12,8 @@
 //! - The *publisher* sends messages and waits for their confirms.
 //! - A *source* consumes one queue or subscription on behalf of all of the connection's consumers of it.
 //!
-//! The kit never reconnects. It reports a lost connection, and the listener container, the template or the
-//! `failover:` provider opens a new one.
+//! The kit never reconnects. It only reports that a connection is lost. The listener container, the
+//! template or the `failover:` provider then opens a new connection.
 
 mod checks;
 mod connection;

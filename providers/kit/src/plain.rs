@@ -1,7 +1,8 @@
 //! Converts between a [`Message`] and a plain payload with text headers, which any client of a broker can read.
 //!
-//! Each property is a header of the same name. The headers that start with `jms-` hold the JMS headers and the types,
-//! and other clients can ignore and omit them.
+//! Each property becomes a header of the same name. The headers that start with `jms-` hold the JMS
+//! headers and the types of the values and the body. Other clients can ignore these headers, and
+//! need not send them.
 
 mod decoder;
 pub mod row;
@@ -31,7 +32,9 @@ pub const REPLY_TO: &str = "jms-reply-to";
 pub const TIMESTAMP: &str = "jms-timestamp";
 /// The header for the time at which the message expires, in milliseconds since 1970.
 pub const EXPIRATION: &str = "jms-expiration";
-/// The header for the name of the destination that the ids were written for. Elsewhere they do not identify the message.
+/// The header for the name of the destination that the message's ids were written for.
+///
+/// In any other destination, those ids do not identify the message.
 pub const DESTINATION: &str = "jms-destination";
 const PRESERVED_ID: &str = "jms-preserved-id";
 const MESSAGE_TYPE: &str = "jms-type";
@@ -77,8 +80,10 @@ pub fn encode(message: &Message) -> Record {
     encode_with(HeaderWriter::default(), message)
 }
 
-/// Like [`encode`], for a broker whose headers can hold anything. It leaves text as it is, and also bytes that are UTF-8.
-/// The caller should replace the value of any other bytes property with the bytes themselves.
+/// Like [`encode`], but for a broker whose headers can hold any bytes.
+///
+/// Text properties are not escaped, and neither are bytes properties that are valid UTF-8. For any
+/// other bytes property, the caller should replace the header's value with the bytes themselves.
 #[must_use]
 pub fn encode_verbatim(message: &Message) -> Record {
     encode_with(HeaderWriter { is_verbatim: true, ..HeaderWriter::default() }, message)
@@ -90,8 +95,10 @@ fn encode_with(mut writer: HeaderWriter, message: &Message) -> Record {
     Record { headers: writer.finish(), payload: payload(message.body()) }
 }
 
-/// Returns how to change the `raw` headers, which a provider has decoded as `original`, so that they decode as `changed`.
-/// What is the same in both messages stays as it was, even if it is repeated, null or malformed.
+/// Returns the changes that make the `raw` headers decode as the message `changed`.
+///
+/// `original` is the message that the provider has decoded from `raw`. A header that is the same in
+/// both messages stays as it was, even if it is repeated, null or malformed.
 #[must_use]
 pub fn amend<'a>(
     raw: impl IntoIterator<Item = (&'a str, &'a [u8])>,
@@ -106,6 +113,7 @@ pub fn amend<'a>(
         writer.write_text(BODY_TYPE, body_type(message.body()));
         writer.into_entries()
     };
+
     let mut before = describe(original);
     let mut after = describe(changed);
     if changed.original_destination().is_some() {
@@ -115,8 +123,10 @@ pub fn amend<'a>(
     } else {
         before.remove(DESTINATION);
     }
+
     if find(MESSAGE_ID).is_none() && find(DESTINATION).is_none() {
-        // The provider has derived these from the record's position, which the copy does not share.
+        // The provider has derived these headers from the record's position. The copy gets another
+        // position, so the headers must be written out.
         for name in [MESSAGE_ID, DESTINATION, TIMESTAMP].into_iter().filter(|name| find(name).is_none()) {
             before.remove(name);
         }
@@ -129,6 +139,7 @@ pub fn amend<'a>(
     let old_types = find(HEADER_TYPES).and_then(|types| str::from_utf8(types).ok()).unwrap_or_default();
     let is_kept = |entry: &&str| entry.split_once('=').is_some_and(|(name, _)| !differing.contains(name));
     let mut types = Vec::from_iter(old_types.split(',').filter(is_kept).map(str::to_owned));
+
     for &name in &differing {
         // Another client does not escape its names.
         let unescaped = percent_decode_str(name).decode_utf8_lossy();
@@ -139,9 +150,11 @@ pub fn amend<'a>(
             amendment.added.push((name.to_owned().into(), text.clone()));
         }
     }
+
     let own_id = before.get(MESSAGE_ID).map(|(_, id)| id.as_bytes());
     if find(DESTINATION).is_some() && find(MESSAGE_ID) != own_id && !differing.contains(MESSAGE_ID) {
-        // The raw ids are copies from elsewhere. Those that identified the original follow them, and so take precedence.
+        // The raw ids were copied from another destination. Append the ids that identified the
+        // original, because a later header takes precedence.
         for name in [DESTINATION, MESSAGE_ID, PRESERVED_ID] {
             amendment.added.extend(after.get(name).map(|(_, text)| (name.into(), text.clone())));
         }
@@ -149,6 +162,7 @@ pub fn amend<'a>(
             amendment.added.push((MESSAGE_KEY.into(), String::new()));
         }
     }
+
     let types = types.join(",");
     if types != old_types {
         amendment.removed.push(HEADER_TYPES.to_owned());
@@ -157,11 +171,15 @@ pub fn amend<'a>(
     amendment
 }
 
-/// Decodes a message. This cannot fail, because whatever is malformed remains a string or bytes.
+/// Decodes a message.
 ///
-/// A message of another client has no id and the timestamp 0, so the provider should set both. Its body is text if its
-/// content type is `text/*`, JSON or XML, and bytes otherwise. A message whose headers another program has copied from a
-/// different [`DESTINATION`] has no id either.
+/// Decoding cannot fail, because a malformed part remains a string or bytes.
+///
+/// A message from another client has no id, and its timestamp is 0, so the provider should set
+/// both. Its body is text if its content type is `text/*`, JSON or XML, and bytes otherwise.
+///
+/// A message also has no id if another program has copied its headers from a different
+/// [`DESTINATION`].
 #[must_use]
 pub fn decode<'a>(
     destination: Destination,
@@ -200,6 +218,7 @@ fn decode_at(destination: Option<Destination>, headers: &[(&str, &[u8])], payloa
             properties.set_unchecked(&*name, value);
         }
     }
+
     for (synonym, name) in SYNONYMS {
         if properties.get(name).is_none()
             && let Some(value) = properties.get(synonym).cloned()
@@ -213,6 +232,7 @@ fn decode_at(destination: Option<Destination>, headers: &[(&str, &[u8])], payloa
         Message::new(decode_body(body_type, payload).unwrap_or_else(|| Body::bytes(payload.to_vec())));
     *message.headers_mut() = jms_headers;
     *message.properties_mut_unchecked() = properties;
+
     if let Some(written_for) = message.properties_mut_unchecked().remove(DESTINATION) {
         identity::disown_if_copied(&mut message, written_for.as_str().unwrap_or_default());
     }
@@ -250,6 +270,7 @@ impl HeaderWriter {
                 _ => self.write(name, format_value(value)),
             }
         }
+
         self.write_jms_headers(message.headers());
     }
 
@@ -284,6 +305,7 @@ impl HeaderWriter {
                 self.write_text(name, text);
             }
         }
+
         if headers.priority != Priority::default() {
             self.write_text(PRIORITY, headers.priority.level().to_string());
         }
@@ -302,7 +324,8 @@ impl HeaderWriter {
         self.headers
     }
 
-    /// Returns the type, if it must be listed, and the text of each header by its name.
+    /// Returns a map from each header's name to its type and text. The type is `None` unless it
+    /// must be listed in `HEADER_TYPES`.
     fn into_entries(self) -> BTreeMap<Cow<'static, str>, (Option<&'static str>, String)> {
         let types = BTreeMap::from_iter(self.types);
         let headers = self.headers.into_iter().enumerate();

@@ -1,5 +1,13 @@
-//! Publishes the batches of each destination in order, and waits for their confirms. Any number of batches can await
-//! confirms at once, and a blocked destination delays no other.
+//! Publishes the batches of each destination in order, and waits for the broker to confirm them.
+//!
+//! A *batch* is one message, or the messages of one transaction. It goes through three stages:
+//!
+//! 1. It is *queued* behind the earlier batches that it must not overtake.
+//! 2. It is *starting* while `Link::publish` runs.
+//! 3. It is *in flight* until the broker confirms it, or until it fails.
+//!
+//! Any number of batches can be in flight at once. A blocked destination does not delay other
+//! destinations.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::future::ready;
@@ -24,7 +32,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum timeout for a confirm, which keeps the deadline from overflowing.
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
-/// The time after a deadline in which the link can report a more specific error than the kit.
+/// How long the kit keeps waiting after a deadline, so that the link can report a more specific
+/// error than a timeout.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 type Callback = Box<dyn FnOnce(Result<(), ProviderError>) + Send + Sync>;
@@ -37,7 +46,10 @@ pub(crate) struct Outgoing<R> {
     pub(crate) serial_producer: Option<ProducerId>,
 }
 
-/// The records of an ack that commits with a batch, which the source of its messages is about to encode.
+/// An acknowledgement that commits together with a batch.
+///
+/// The source task that holds the acknowledged messages encodes the records, and sends them through
+/// the channel.
 pub(crate) struct PendingAcks<R> {
     pub(crate) source: Destination,
     pub(crate) records: oneshot::Receiver<Vec<R>>,
@@ -52,7 +64,7 @@ struct Job<R> {
     waiter: Waiter,
 }
 
-/// A batch that is next in line.
+/// A batch whose timeout has started, and that waits to be passed to the link.
 struct Ready<R> {
     batch: Batch<R>,
     acks: Vec<PendingAcks<R>>,
@@ -61,19 +73,23 @@ struct Ready<R> {
 
 /// The sender of a batch, who waits for its result.
 struct Waiter {
-    /// The destinations of the messages, and the sources of the acks. There is at least one.
+    /// The destinations of the sent messages and of the acknowledged messages. The list is never
+    /// empty.
     destinations: Vec<Destination>,
     serial_producer: Option<ProducerId>,
     on_result: Callback,
 }
 
 impl Waiter {
-    /// Returns the destination that an error names.
+    /// Returns the destination to mention in an error.
     fn destination(&self) -> &Destination {
         &self.destinations[0]
     }
 
-    /// Returns the names of the destinations. A queue and a topic with one name can be the same log.
+    /// Returns the names of the destinations.
+    ///
+    /// Batches are compared by these names, because a queue and a topic with the same name can be
+    /// the same log at the broker.
     fn names(&self) -> impl Iterator<Item = &str> {
         self.destinations.iter().map(Destination::name)
     }
@@ -104,6 +120,7 @@ impl<R: Send + 'static> Publisher<R> {
         if destinations.is_empty() {
             return on_result(Ok(()));
         }
+
         let serial_producer = messages.first().and_then(|first| first.serial_producer);
         let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT).clamp(MIN_TIMEOUT, MAX_TIMEOUT);
         let waiter = Waiter { destinations, serial_producer, on_result: Box::new(on_result) };
@@ -115,11 +132,13 @@ impl<R: Send + 'static> Publisher<R> {
 /// The batches that the link has not seen yet.
 struct Queue<R> {
     ready: VecDeque<Ready<R>>,
-    /// The serial producers that have an unconfirmed batch, each with the batches behind it.
+    /// The batches that wait until their producer's previous batch is confirmed. A serial producer
+    /// has an entry for as long as it has an unconfirmed batch.
     held: HashMap<ProducerId, VecDeque<Job<R>>>,
     /// The names of the destinations for which the link is still starting a batch, for example to create a topic.
     starting: HashSet<String>,
-    /// The batches that must not overtake a batch that is still starting, or each other.
+    /// The batches that wait because they would overtake a starting batch, or another deferred
+    /// batch.
     deferred: Vec<Ready<R>>,
     /// The names of the destinations of the `deferred` batches.
     deferred_names: HashSet<String>,
@@ -136,7 +155,10 @@ impl<R> Queue<R> {
         }
     }
 
-    /// Returns the next batch that shares no destination with an earlier one that has yet to start.
+    /// Returns the next batch that can be passed to the link.
+    ///
+    /// A batch is deferred instead if it shares a destination with an earlier batch that has not
+    /// finished starting.
     fn pop(&mut self) -> Option<Ready<R>> {
         while let Some(next) = self.ready.pop_front() {
             if !next
@@ -146,6 +168,7 @@ impl<R> Queue<R> {
             {
                 return Some(next);
             }
+
             self.deferred_names.extend(next.waiter.names().map(str::to_owned));
             self.deferred.push(next);
         }
@@ -183,10 +206,12 @@ impl<R> Queue<R> {
         let is_blocked = result.as_ref().is_err_and(ProviderError::is_full);
         let destination = waiter.destination().clone();
         (waiter.on_result)(result);
+
         let Some(producer) = waiter.serial_producer else { return };
         let mut held = self.held.remove(&producer).unwrap_or_default();
         if is_blocked {
-            // These would overtake the sender's retry, or time out one after the other.
+            // Fail the producer's other batches for the blocked destination. They would otherwise
+            // overtake the sender's retry, or time out one after the other.
             for job in take(&mut held) {
                 if *job.waiter.destination() == destination {
                     let reason = "the producer's previous message was not accepted".to_owned();
@@ -196,6 +221,7 @@ impl<R> Queue<R> {
                 }
             }
         }
+
         if let Some(next) = held.pop_front() {
             self.held.insert(producer, held);
             self.make_ready(next);
@@ -203,6 +229,7 @@ impl<R> Queue<R> {
     }
 }
 
+/// Runs the publishing task, until its handle is dropped and every batch has completed.
 async fn run<L: Link>(
     context: Arc<Context>,
     link: Arc<L>,
@@ -211,6 +238,7 @@ async fn run<L: Link>(
     let mut queue = Queue::new();
     let mut starting = FuturesUnordered::new();
     let mut in_flight = FuturesUnordered::new();
+
     loop {
         while let Some(next) = queue.pop() {
             let destinations = next.waiter.destinations.clone();
@@ -222,6 +250,7 @@ async fn run<L: Link>(
                 starting.push(attempt);
             }
         }
+
         tokio::select! {
             biased;
             Some(started) = starting.next() => {
@@ -236,13 +265,14 @@ async fn run<L: Link>(
     }
 }
 
-/// A batch that later ones can no longer overtake.
+/// A batch that later batches can no longer overtake.
 struct Started {
     confirm: Confirm,
     deadline: Instant,
     waiter: Waiter,
 }
 
+/// Passes a batch to the link. An error or a timeout becomes a confirm that fails at once.
 async fn start<L: Link>(
     broker: &'static str,
     link: &L,
@@ -265,20 +295,24 @@ async fn publish<L: Link>(
     for ack in acks {
         batch.records.extend(ack.records.await.map_err(|_| ProviderError::ConnectionLost)?);
     }
+
     if batch.records.is_empty() {
         return Ok(Box::pin(ready(Ok(()))));
     }
     link.publish(batch).await
 }
 
+/// Waits for the confirm of a started batch, and returns the result with the batch's sender.
 async fn wait<L: Link>(context: &Context, started: Started) -> (Waiter, Result<(), ProviderError>) {
     let Started { mut confirm, deadline, waiter } = started;
     let result = match timeout_at(deadline, &mut confirm).await {
         Ok(result) => result,
-        // A timeout would claim that the transaction has been rolled back.
+        // Keep waiting, because a timeout error would tell the sender that the transaction was
+        // rolled back, although it may still commit.
         Err(_) if L::HAS_ATOMIC_COMMITS => confirm.await,
         Err(_) => Err(timed_out(context.broker, waiter.destination())),
     };
+
     if let Err(error) = &result {
         context.observe(error);
     }

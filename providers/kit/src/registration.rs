@@ -16,8 +16,9 @@ use crate::driver::{Driver, Link, Receiver};
 
 /// Registers a driver for a URL scheme: `register_driver!("acme", AcmeDriver::parse)`.
 ///
-/// The function has the type `fn(&str) -> Result<impl Driver, ProviderError>`, and must not do I/O. Its argument is
-/// the URL after `acme://`, with only the options whose names start with `acme.`. It must reject unknown options.
+/// The second argument is a function of the type `fn(&str) -> Result<impl Driver, ProviderError>`.
+/// It receives the part of the URL after `acme://`, with only the options whose names start with
+/// `acme.`. The function must reject unknown options, and must not do I/O.
 #[macro_export]
 macro_rules! register_driver {
     ($scheme:expr, $parse:expr) => {
@@ -33,14 +34,16 @@ macro_rules! register_driver {
     };
 }
 
-/// Implements the provider SPI with `driver`.
+/// Wraps `driver` in a `Provider`, the interface through which Corriere uses a broker.
 #[must_use]
 pub fn provider<D: Driver>(driver: D) -> Arc<dyn Provider> {
     Arc::new(KitProvider(Arc::new(driver)))
 }
 
-/// Splits a driver's address from its options, and percent-decodes their values. The names keep their prefix.
-/// Values can be secrets, so errors should quote only the first part of the result.
+/// Splits a driver's address from its options, and percent-decodes the options' values.
+///
+/// The options' names keep their prefix. Their values can be secrets, so an error should quote only
+/// the returned address.
 #[must_use]
 pub fn split_options(address: &str) -> (&str, Vec<(String, String)>) {
     let (address, query) = address.split_once('?').unwrap_or((address, ""));

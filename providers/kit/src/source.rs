@@ -102,6 +102,7 @@ impl<R: Send + 'static> Source<R> {
     ) -> Self {
         window.stores_attempts = L::Receiver::STORES_ATTEMPTS;
         window.keeps_messages = receiver.keeps_messages();
+
         let destination = config.subscription.destination.clone();
         let (sender, mut commands) = mpsc::unbounded_channel();
         let context = Arc::clone(&config.context);
@@ -119,11 +120,13 @@ impl<R: Send + 'static> Source<R> {
             release_at: None,
             extend_at: None,
         };
+
         let ended = CancellationToken::new();
         let guard = ended.clone().drop_guard();
         let running = ended.child_token();
         let watching = running.clone();
         context.spawn(async move { _ = watching.run_until_cancelled(watchdog).await });
+
         context.spawn_tracked(async move {
             let result = task.run(&mut commands).await;
             running.cancel();
@@ -134,6 +137,7 @@ impl<R: Send + 'static> Source<R> {
             drop(task);
             drop(guard);
         });
+
         Self { destination, commands: sender, ended }
     }
 
@@ -181,7 +185,8 @@ struct Task<L: Link> {
     dead_letters: JoinSet<DeadLetterOutcome>,
     /// The latest error of each dead letter that has not been sent yet, by arrival.
     stuck_letters: BTreeMap<u64, ProviderError>,
-    /// The oldest of these that health knows of, and whether the window was full.
+    /// The arrival number of the stuck dead letter that was last reported to `Health`, and whether
+    /// the window was full at that time.
     reported_letters: Option<(u64, bool)>,
     /// The token that is cancelled when no more commands can arrive.
     stopping: CancellationToken,
@@ -193,11 +198,14 @@ struct Task<L: Link> {
 
 impl<L: Link> Task<L> {
     async fn run(&mut self, commands: &mut Requests<L>) -> Result<(), ProviderError> {
-        // Without its first consumer, the source would release whatever arrives.
+        // Wait for the command that opens the first consumer. Without a consumer, the source would
+        // release every message that arrives.
         let Some(first) = commands.recv().await else { return Ok(()) };
+
         let health = self.config.subscription.health.clone();
         health.step();
         self.execute(first).await?;
+
         loop {
             self.flush().await?;
             let is_open = !self.stopping.is_cancelled();
@@ -205,6 +213,7 @@ impl<L: Link> Task<L> {
             if !is_open && !has_work && self.dead_letters.is_empty() {
                 return Ok(());
             }
+
             let wakeup =
                 [self.window.next_wakeup(), self.release_at, self.extend_at].into_iter().flatten().min();
             let mut first = None;
@@ -228,10 +237,12 @@ impl<L: Link> Task<L> {
                 },
                 () = sleep_until(wakeup.unwrap_or_else(Instant::now)), if wakeup.is_some() => {}
             }
+
             health.step();
             if let Some(request) = first {
                 self.execute(request).await?;
             }
+
             // A receiver that is always ready must not starve the runtime's other tasks.
             consume_budget().await;
             for _ in 0..commands.len() {
@@ -255,12 +266,14 @@ impl<L: Link> Task<L> {
             // The broker will redeliver the receiver's messages, so the client must discard its deliveries.
             return self.config.context.fail(&error.to_string());
         }
+
         // The broker rejected the consumer, for example because of a missing permission. Reconnecting would not help.
         self.config.context.remember_refusal(&self.config.subscription.destination, &error);
         for subscription in self.window.subscriptions() {
             self.finished.push(subscription);
             self.config.context.notify(Event::SubscriptionEnded { subscription, error: error.clone() });
         }
+
         loop {
             self.report(true);
             for confirmer in self.confirmers.drain(..) {
@@ -273,6 +286,7 @@ impl<L: Link> Task<L> {
             }
             self.confirmers.push(confirmer);
         }
+
         // The consumers already have the cause of the failure.
         let _ = self.receiver.close(Vec::new()).await;
     }
@@ -287,13 +301,15 @@ impl<L: Link> Task<L> {
                 return Ok(());
             }
             Request::WaitingRetries(request, answers) => {
-                // The operator may have gone away, and then nothing must change.
+                // If the operator no longer waits for the answer, the request must not change
+                // anything.
                 if !answers.is_closed() {
                     let _ = answers.send(self.window.waiting_retries(&request, Instant::now()));
                 }
                 return Ok(());
             }
         };
+
         if let Command::OpenSubscription(subscribe) = &command {
             self.config.subscription.health.add_consumer(subscribe.subscription);
         }
@@ -303,11 +319,13 @@ impl<L: Link> Task<L> {
         {
             self.receiver.record_attempt(message, true);
         }
+
         if let Command::Acknowledge(ack) = &command
             && ack.kind == AckKind::Durable
         {
             return self.acknowledge_durably(ack, confirmer).await;
         }
+
         self.confirmers.push(confirmer);
         if matches!(command, Command::Drain { .. }) {
             self.settle().await?;
@@ -319,6 +337,7 @@ impl<L: Link> Task<L> {
         if matches!(command, Command::GrantCredit { .. }) {
             return self.grant_credit(command).await;
         }
+
         self.window.apply(command, Instant::now());
         Ok(())
     }
@@ -334,16 +353,18 @@ impl<L: Link> Task<L> {
     }
 
     async fn acknowledge_durably(&mut self, ack: &Ack, confirmer: Confirmer) -> Result<(), ProviderError> {
-        // The earlier acks go first. The receiver may revoke the message meanwhile.
+        // Send the earlier acks first. The receiver may revoke this message while it does so.
         self.settle().await?;
         let tag = self.window.take_delivery(ack.subscription, ack.last);
         self.window.dispatch(Instant::now());
+
         if let Some(tag) = tag
             && self.receiver.acknowledge_durably(tag, &mut self.window).await?
         {
             self.confirmers.push(confirmer);
             return Ok(());
         }
+
         let destination = &self.config.subscription.destination;
         let reason = format!(
             "the acknowledgement of a message from `{destination}` was not confirmed, so it may be redelivered"
@@ -356,13 +377,16 @@ impl<L: Link> Task<L> {
     async fn flush(&mut self) -> Result<(), ProviderError> {
         self.settle().await?;
         self.finished.extend(self.window.take_finished());
+
         self.extend_if_due().await?;
         self.release_if_due().await?;
         self.receiver.adjust(&mut self.window).await?;
+
         self.window.report_isolation(self.receiver.is_isolating());
         self.deliver();
         self.set_timers();
         self.report_stuck_letters();
+
         self.report(self.is_idle());
         for confirmer in self.confirmers.drain(..) {
             confirmer.confirm(Ok(Confirmation::Done));
@@ -377,8 +401,10 @@ impl<L: Link> Task<L> {
         } else {
             self.offer_retries().await?;
         }
+
         self.window.dispatch(Instant::now());
         self.deliver();
+
         for arrival in take(&mut self.window.backlog.new_dead_letters) {
             if self.config.subscription.options.uses_dead_letter_exchange {
                 self.reject(arrival).await?;
@@ -386,6 +412,7 @@ impl<L: Link> Task<L> {
                 self.publish_dead_letter(arrival);
             }
         }
+
         let tags = take(&mut self.window.backlog.acks);
         if !tags.is_empty() {
             self.receiver.acknowledge(tags, &mut self.window).await?;
@@ -418,7 +445,10 @@ impl<L: Link> Task<L> {
         Ok(())
     }
 
-    /// Records the latest failures, and returns the messages to the broker whose delay holds back no consumer.
+    /// Passes the latest failures to a receiver that stores attempts.
+    ///
+    /// A failed message returns to the broker for its delay, unless its consumer has to wait for
+    /// the retry.
     async fn store_retries(&mut self) -> Result<(), ProviderError> {
         let mut replaceable = Vec::new();
         for (due, arrival) in take(&mut self.window.backlog.unrecorded) {
@@ -429,15 +459,20 @@ impl<L: Link> Task<L> {
                 }
             }
         }
+
         let (postponed, mut followers) = self.window.backlog.take_postponed(Instant::now());
         for message in postponed {
             self.receiver.postpone(message);
         }
-        // A replaceable message that is still delayed here holds back its consumer, so the messages behind it return with it.
+
+        // Only the broker knows whether a message has been replaced, so a replaceable message must
+        // return to it. If such a message is still delayed here, its consumer waits for it. The
+        // messages behind it therefore return with it.
         let backlog = &mut self.window.backlog;
         if replaceable.into_iter().any(|(due, arrival)| backlog.delayed_message(due, arrival).is_some()) {
             followers.extend(backlog.take_unkeyed());
         }
+
         if followers.is_empty() {
             return Ok(());
         }
@@ -482,6 +517,7 @@ impl<L: Link> Task<L> {
         } else if self.release_at.is_none() {
             self.release_at = Some(Instant::now() + L::Receiver::SURPLUS_LINGER);
         }
+
         if self.window.is_empty() {
             self.extend_at = None;
         } else if self.extend_at.is_none() {
@@ -508,13 +544,15 @@ impl<L: Link> Task<L> {
         }
     }
 
-    /// Tells health about the oldest dead letter that cannot be sent. Such letters can fill the window.
+    /// Reports the oldest dead letter that cannot be sent to `Health`. Stuck dead letters can fill
+    /// the window, and the consumers are then down.
     fn report_stuck_letters(&mut self) {
         let oldest = self.stuck_letters.first_key_value();
         let state = oldest.map(|(arrival, _)| (*arrival, self.window.is_full()));
         if state == self.reported_letters {
             return;
         }
+
         self.reported_letters = state;
         let Subscription { destination, health, .. } = &self.config.subscription;
         health.set_dead_letters(oldest.map(|(_, error)| {
@@ -533,9 +571,11 @@ impl<L: Link> Task<L> {
         }
         self.stuck_letters.insert(arrival, error);
         self.window.backlog.mark_stuck(arrival);
+
         // The reason may have changed.
         self.reported_letters = None;
         self.report_stuck_letters();
+
         let stopping = self.stopping.clone();
         self.dead_letters.spawn(async move {
             match stopping.run_until_cancelled(sleep(DEAD_LETTER_RETRY_INTERVAL)).await {
@@ -545,17 +585,20 @@ impl<L: Link> Task<L> {
         });
     }
 
-    /// Starts to publish a copy of a failed message. The original is acknowledged once the broker has confirmed it.
+    /// Starts to publish a copy of a failed message to its dead-letter queue. The original is
+    /// acknowledged once the broker has confirmed the copy.
     fn publish_dead_letter(&mut self, arrival: u64) {
         // The message is missing if it has been revoked.
         let Some((entry, cause)) = self.window.backlog.dead_letter(arrival) else {
             self.stuck_letters.remove(&arrival);
             return;
         };
+
         let SourceConfig { context, link, publisher, subscription, .. } = &self.config;
         let message = &entry.incoming.message;
         let is_expired = message.headers().is_expired(Clock::system().now());
-        // Such a message, for example a late reply, would have ended with its subscription anyway.
+        // A message of a private subscription, such as a late reply, would have been deleted with
+        // the subscription anyway.
         let is_private = subscription.is_private() && cause.dead_letter_queue.is_none();
         // The delivery mode matters only for an expired message, because many native clients never set it.
         let is_obsolete = is_expired && (is_private || !message.headers().is_persistent());
@@ -573,6 +616,7 @@ impl<L: Link> Task<L> {
             self.dead_letters.spawn(ready(DeadLetterOutcome::Done(arrival)));
             return;
         }
+
         let source = message.headers().destination.as_ref().unwrap_or(&subscription.destination);
         let client_id = context.options().client_id.as_deref();
         let group = link.consumer_group(subscription);
@@ -580,6 +624,7 @@ impl<L: Link> Task<L> {
         let failed =
             Failed { message, subscribed: &subscription.destination, tag: Some(&entry.incoming.tag) };
         let encoded = dead_letter::encode(&**link, &subscriber, failed, cause, entry.attempts.failures());
+
         let (confirmer, receipt) = Receipt::pending();
         match encoded {
             Ok(letter) => publisher.publish(vec![letter], Vec::new(), None, false, |result| {
@@ -587,6 +632,7 @@ impl<L: Link> Task<L> {
             }),
             Err(error) => confirmer.confirm(Err(error)),
         }
+
         let source = source.clone();
         let cause = cause.clone();
         let message_id = message.headers().jms_message_id();

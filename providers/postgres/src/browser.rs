@@ -17,7 +17,10 @@ use crate::record::{IS_REDELIVERED, decode, stored};
 
 const PAGE_MESSAGES: usize = 32;
 
-/// The ids that a queue had. An open cursor would hold a connection, and keep vacuum from its work.
+/// The ids of the messages that a queue had when browsing began.
+///
+/// A database cursor is not used, because it would hold a connection and keep vacuum from removing
+/// dead rows.
 pub(crate) struct Snapshot {
     instance: Arc<Instance>,
     client: Arc<Client>,
@@ -44,12 +47,13 @@ impl Snapshot {
         let statement = database
             .statement("SELECT id, queue, failures, flags, headers, body FROM corriere.queue_read($1)")
             .bind(ids);
+
         let mut messages = Vec::new();
         for row in self.instance.fetch_all(&self.client, statement).await? {
             let failures: i32 = row.try_get("failures")?;
             let flags: i16 = row.try_get("flags")?;
             let delivery_count = failures.unsigned_abs().max((flags & IS_REDELIVERED != 0).into()) + 1;
-            // A consumer dead-letters a damaged message.
+            // Skip a damaged message. The consumer that receives it will dead-letter it.
             if let Some(mut message) = decode(&stored(&row)?) {
                 let id: i64 = row.try_get("id")?;
                 let queue: &str = row.try_get("queue")?;
@@ -63,6 +67,7 @@ impl Snapshot {
                 messages.push(message.received(delivery_count));
             }
         }
+
         Ok(messages)
     }
 }

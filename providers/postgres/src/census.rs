@@ -1,4 +1,5 @@
-//! The counts of all queues, which the instances take turns to renew.
+//! Reads the message counts of all queues. The instances share these counts, and take turns to
+//! refresh them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ pub struct QueueCounts {
     pub topic: Option<String>,
     /// The name of a subscription.
     pub subscription: Option<String>,
-    /// Whether any process consumes it.
+    /// Whether any process consumes the queue or subscription.
     pub is_consumed: bool,
     /// The count for each state that has messages.
     pub states: HashMap<String, StateCount>,
@@ -35,7 +36,8 @@ pub struct StateCount {
     pub is_complete: bool,
     /// The time since the oldest message was sent.
     pub oldest: Option<Duration>,
-    /// The number of messages that wait for no delay.
+    /// The number of messages that are due, which means that they are not waiting for a delay to
+    /// end.
     pub due: u64,
     /// The longest time for which one of the `due` messages has been due.
     pub due_for: Option<Duration>,
@@ -48,6 +50,7 @@ pub(crate) async fn read(
 ) -> Result<Vec<QueueCounts>, Failure> {
     let max_age_ms = i64::try_from(max_age.as_millis()).unwrap_or_default();
     let statement = database.statement("SELECT * FROM corriere.queue_overview($1, $2)").in_background();
+
     let mut queues = Vec::<QueueCounts>::new();
     for row in database.fetch_all(statement.bind(expected).bind(max_age_ms)).await? {
         let name: String = row.try_get("queue")?;
@@ -66,6 +69,7 @@ pub(crate) async fn read(
         }
         queues.push(queue);
     }
+
     Ok(queues)
 }
 

@@ -7,12 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use corriere_core::{Destination, Message, MessageId};
 use parking_lot::Mutex;
 
-/// A row, and the token with which it may be settled.
+/// A claimed row, and the id of the consumer that has claimed it. The row can be settled only with
+/// that id.
 #[derive(Debug)]
 pub(crate) struct Claim {
     pub(crate) id: i64,
     pub(crate) consumer: i64,
-    /// The message's destination, which tells it from the copies with the same id in other queues.
+    /// The message's destination. It distinguishes the message from copies in other queues, which
+    /// have the same message id.
     destination: Option<Destination>,
     /// Whether a transaction has deleted the row, so that the acknowledgement has nothing to write.
     is_deleted: AtomicBool,
@@ -28,7 +30,10 @@ impl Claim {
     }
 }
 
-/// The claims of one connection by message id, which is all that the application's transaction knows of a row.
+/// The claims of one connection.
+///
+/// They are indexed by message id, because the application's transaction does not know the id of a
+/// row.
 #[derive(Debug, Default)]
 pub(crate) struct Claims(Mutex<HashMap<Option<MessageId>, Vec<Arc<Claim>>>>);
 
@@ -48,7 +53,10 @@ impl Claims {
         Tag { claim, group, is_retry, message, claims: Arc::clone(self) }
     }
 
-    /// Returns the claim on a message. Returns `None` also if the connection has two copies, as two subscriptions can.
+    /// Returns the claim on a message.
+    ///
+    /// Returns `None` if there is no claim. Also returns `None` if the connection has claimed two
+    /// copies of the message, which can happen with two subscriptions.
     pub(crate) fn find(&self, message: &Message) -> Option<Arc<Claim>> {
         let headers = message.headers();
         let claims = self.0.lock();
@@ -76,7 +84,7 @@ impl Claims {
     }
 }
 
-/// A claim that is listed for as long as the kit has its message.
+/// The kit's handle to a claimed message. Dropping the tag removes its claim from `Claims`.
 #[derive(Debug)]
 pub(crate) struct Tag {
     pub(crate) claim: Arc<Claim>,

@@ -1,7 +1,8 @@
-//! Acknowledges in the application's own transaction.
+//! Acknowledges messages in the application's own transaction.
 //!
-//! A handler's transaction should cost no further round trips, so this module runs nothing. It returns statements without
-//! parameters, which the caller sends together with its `BEGIN` and its `COMMIT`.
+//! Acknowledging should not add round trips to a handler's transaction, so this module runs no
+//! statement itself. It returns statements without parameters, which the caller sends together with
+//! its `BEGIN` and its `COMMIT`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use crate::settings::Settings;
 const ALREADY_HANDLED: &str = "CQ003";
 const CANNOT_DELETE: &str = "CQ004";
 
-/// The rows of the messages of one handler call.
+/// The claimed rows of the messages that one handler call processes.
 pub struct Claimed {
     settings: Arc<Settings>,
     client: Arc<Client>,
@@ -30,12 +31,12 @@ pub struct Claimed {
 /// The reason why a statement of [`Claimed`] has failed its transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Another consumer may have a message by now.
+    /// The lease has ended, so another consumer may have one of the messages by now.
     LeaseLost,
     /// An earlier attempt has committed, although it seemed to fail.
     AlreadyHandled,
-    /// The transaction must delete its messages, but is not read committed. The deletion would conflict with unrelated
-    /// transactions.
+    /// The transaction must delete its messages, but its isolation level is not `READ COMMITTED`.
+    /// The deletion would conflict with unrelated transactions.
     CannotDelete,
 }
 
@@ -53,8 +54,10 @@ impl Claimed {
         Self { settings, client, is_complete: claims.len() == deliveries.len(), claims, redelivered }
     }
 
-    /// Returns whether each message has a known row. A retried dead letter has none, and the copies for two subscriptions on
-    /// one connection cannot be told apart.
+    /// Returns whether the row of every message is known.
+    ///
+    /// A retried dead letter has no known row. Neither has a message that two subscriptions on one
+    /// connection have received, because the two copies cannot be told apart.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.is_complete
@@ -66,12 +69,16 @@ impl Claimed {
         self.client.context.has_ended()
     }
 
-    /// Returns an expression that marks its transaction as the one that handles the messages, so that their next consumer
-    /// ends it instead of waiting for its locks. Evaluate it before the transaction takes any lock. The expression is
-    /// true, and writes nothing.
+    /// Returns an SQL expression that marks the current transaction as the handler of these
+    /// messages.
+    ///
+    /// The mark lets the messages' next consumer end the transaction instead of waiting for its
+    /// locks. Evaluate the expression before the transaction takes any lock. It evaluates to true,
+    /// and writes nothing.
     #[must_use]
     pub fn enlist_sql(&self, must_delete: bool) -> String {
-        // One lock for each message of a batch could fill the server's lock table.
+        // Lock only the first message. One lock for each message of a batch could fill the server's
+        // lock table.
         let first = match self.claims.first() {
             Some(claim) => format!("{}, {}", claim.id, claim.consumer),
             None => "NULL, NULL".to_owned(),
@@ -81,11 +88,15 @@ impl Claimed {
         format!("{function}({}, {first}, {redelivered}, {must_delete})", self.client.id)
     }
 
-    /// Returns a statement that deletes the messages, provided that this process still has their lease. Run it just before
-    /// the commit, because nobody can take the messages over while their rows are locked.
+    /// Returns a statement that deletes the messages, provided that this process still has their
+    /// lease.
     ///
-    /// It selects one row if it has deleted them. Unless it `must_delete`, it does so only in a read committed transaction.
-    /// The deliveries must still be acknowledged afterwards, which deletes whatever is left.
+    /// Run the statement just before the commit, because nobody can take the messages over while
+    /// their rows are locked.
+    ///
+    /// The statement returns one row if it has deleted the messages. If `must_delete` is `false`,
+    /// it deletes them only in a `READ COMMITTED` transaction. The caller must still acknowledge
+    /// the deliveries afterwards, which deletes any rows that are left.
     #[must_use]
     pub fn delete_sql(&self, must_delete: bool) -> String {
         let function = self.settings.namespace().qualified("queue_acknowledge");
@@ -106,8 +117,10 @@ impl Claimed {
         }
     }
 
-    /// Returns the meaning of `error`, if one of the statements has refused. A lost lease also ends the connection, which must
-    /// not go on with messages that it no longer has.
+    /// Returns the refusal that `error` stands for, or `None` for any other error.
+    ///
+    /// If the lease is lost, this method also ends the connection. The connection must not continue
+    /// with messages that it no longer owns.
     #[must_use]
     pub fn on_error(&self, error: &sqlx::Error) -> Option<Refusal> {
         match &*error.as_database_error()?.code()? {

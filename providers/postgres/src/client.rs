@@ -17,8 +17,10 @@ pub(crate) struct Client {
     pub(crate) claims: Arc<Claims>,
     /// Whether the client has had a consumer that waits for messages, as a listener does.
     is_listening: AtomicBool,
-    /// Whether the client's next consumer starts with the retries that are due. A listener with a
-    /// slow limit opens a consumer for each message, so the turns must outlast a consumer.
+    /// Whether the client's next consumer starts with the retries that are due.
+    ///
+    /// Retries take turns with other messages. The client remembers whose turn it is, because a
+    /// listener with a slow rate limit opens a new consumer for each message.
     pub(crate) is_retry_turn: AtomicBool,
     last_request: AtomicI64,
 }
@@ -31,7 +33,8 @@ impl Client {
         Self { id, context, claims, is_listening, is_retry_turn: AtomicBool::new(false), last_request }
     }
 
-    /// Returns a number from 1 on, by which the database recognises a statement that is repeated.
+    /// Returns the next request number, starting at 1. The database uses this number to recognise a
+    /// repeated statement.
     pub(crate) fn next_request(&self) -> i64 {
         self.last_request.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -44,8 +47,10 @@ impl Client {
         self.is_listening.load(Ordering::Relaxed)
     }
 
-    /// Returns whether ending the connection would cost the client messages or a subscription. A template's connection has
-    /// neither.
+    /// Returns whether the client should keep retrying through an outage.
+    ///
+    /// It should if ending the connection would cost it claimed messages or a subscription. A
+    /// template's connection has neither.
     pub(crate) fn waits_out_outages(&self) -> bool {
         !self.claims.is_empty() || (self.is_listening() && !self.context.is_closing())
     }

@@ -1,4 +1,4 @@
-//! The provider's own few database connections.
+//! The provider's own small pool of database connections.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -19,7 +19,8 @@ use crate::settings::{Settings, for_queues};
 const MAX_CONNECTIONS: usize = 3;
 /// How long a poll or a count waits for a busy connection before it opens another.
 const BACKGROUND_PATIENCE: Duration = Duration::from_millis(100);
-/// The time after which a connection counts as broken although the database answers on others.
+/// How long a statement may go unanswered before its connection counts as broken, even if the
+/// database answers on other connections.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A connection that has been unused for this long is tested, because a firewall or the server may have closed it.
 const MAX_UNTESTED_IDLE: Duration = Duration::from_secs(5);
@@ -36,7 +37,10 @@ pub(crate) struct Statement {
 }
 
 impl Statement {
-    /// Marks a statement that no message waits for, so that an idle process needs only one connection.
+    /// Marks a statement that no message is waiting for.
+    ///
+    /// Such a statement waits briefly for a busy connection before it opens another. An idle
+    /// process therefore needs only one connection.
     pub(crate) fn in_background(self) -> Self {
         Self { patience: BACKGROUND_PATIENCE, ..self }
     }
@@ -129,6 +133,7 @@ impl Database {
             }
             result
         });
+
         let result = within(limit, self.unless_stale(run)).await;
         if result.as_ref().is_err_and(Failure::ends_session) {
             self.close_idle();
@@ -144,14 +149,16 @@ impl Database {
         only_row(self.fetch_all(statement).await?)
     }
 
-    /// Gives up on the existing connections, because a new one has answered where an old one has not.
+    /// Gives up on the existing connections. This is called when a new connection works after an
+    /// old connection has failed to answer.
     pub(crate) fn mark_stale(&self) {
         self.close_idle();
         self.activity.give_up_connections(Instant::now());
         self.stale.notify_waiters();
     }
 
-    /// Runs `work`, but only briefly beyond the next [`Self::mark_stale`].
+    /// Runs `work`, but fails if it is still running `STALE_TIMEOUT` after the next
+    /// [`Self::mark_stale`].
     pub(crate) async fn unless_stale<T>(
         &self,
         work: impl Future<Output = Result<T, Failure>>,
@@ -172,10 +179,11 @@ impl Database {
         self.pool.drop_idle();
     }
 
-    /// Opens a session that can write, and that gives each statement a new snapshot.
+    /// Opens a writable session at the `READ COMMITTED` level, where each statement gets a new
+    /// snapshot.
     pub(crate) async fn connect(&self) -> Result<PgConnection, Failure> {
         let options = self.options().await?;
-        // On the heap, because every caller's future would otherwise have room for it.
+        // The future is boxed, because it would otherwise enlarge the future of every caller.
         Box::pin(connect_for_queues(options)).await
     }
 
@@ -190,6 +198,7 @@ impl Database {
         {
             return Ok(options);
         }
+
         let mut options = self.settings.options.clone();
         if let Some(user) = &self.login.user {
             options = options.username(user);
@@ -205,7 +214,7 @@ async fn connect_for_queues(options: PgConnectOptions) -> Result<PgConnection, F
     if let Some(connection) = connect_if_read_committed(&options).await? {
         return Ok(connection);
     }
-    // Not in the first attempt, because a pooler rejects or ignores this option.
+    // The first attempt leaves this option out, because a connection pooler rejects or ignores it.
     let options = options.options([("default_transaction_isolation", "read committed")]);
     connect_if_read_committed(&options).await?.ok_or_else(|| {
         let reason =

@@ -67,7 +67,8 @@ impl Failure {
         self.has_code(&[LEASE_ENDED, "3F", "42P01", "42883"])
     }
 
-    /// Returns whether a client that does not repeat the statement must connect again. No message is at fault.
+    /// Returns whether the session or the lease has ended, which is not the fault of any message. A
+    /// client that does not repeat the statement must connect again.
     pub(crate) fn is_outage(&self) -> bool {
         self.ends_session() || self.ends_lease()
     }

@@ -3,13 +3,19 @@
 //! Applications enable the `postgres` feature of `corriere` instead of calling this crate. The chapter "Operating queues
 //! in PostgreSQL" of the user guide describes the behaviour.
 //!
-//! All queues share one table, and the rules are the SQL functions in `sql/routines`. Start reading there. The Rust side
-//! decides when to call them:
+//! All queues share one table. The queueing logic is in the SQL functions in `sql/routines`, which
+//! are the place to start reading. The Rust code decides when to call those functions:
 //!
-//! - A `link` is one provider connection. It is a row, not a database connection.
-//! - Its `writer` commits sends in groups, and each `receiver` settles and claims in one round trip.
-//! - The links of a process share an `instance`, which has the database connections, renews their lease and polls.
-//! - A lost socket ends no link. Its statements are repeated, and `corriere_database::lease` has the rules for the time in between.
+//! - A `link` is one provider connection. It is a row in `queue_clients`, and has no database
+//!   connection of its own.
+//! - The link's `writer` commits several sends together.
+//! - Each `receiver` *claims* messages, which marks their rows as its own. The same round trip
+//!   *settles* earlier messages, which stores their outcomes.
+//! - The links of a process share an `instance`, which owns the database connections and polls for
+//!   messages. The instance also renews the *lease*, without which other processes would take over
+//!   the claimed messages.
+//! - Losing a socket does not end a link, because the link's statements are retried.
+//!   `corriere_database::lease` defines what happens until the database answers again.
 //! - [`Queues`] lets the application send and acknowledge in its own transactions.
 
 mod browser;
@@ -80,7 +86,8 @@ impl Driver for PostgresDriver {
 
     const PREFETCH: Option<u32> = None;
 
-    // The last acknowledgements wait out an outage, because the connection still has their messages.
+    // The last acknowledgements are retried until an outage ends, because the connection still owns
+    // their messages.
     const CLOSES_SLOWLY: bool = true;
 
     fn check_message(

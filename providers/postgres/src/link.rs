@@ -50,7 +50,8 @@ impl PostgresLink {
         row.try_get(index).map_err(|error| self.client.error(error))
     }
 
-    /// Returns the name of a subscription's row. Each kind has its own names, and an unnamed one gets a new name.
+    /// Returns the name of a subscription's row. Each kind of subscription has its own prefix, and
+    /// an unnamed subscription gets a unique name.
     fn subscription_name(&self, kind: &SubscriptionKind) -> String {
         match kind {
             SubscriptionKind::Unnamed => format!("private/{}", ConnectionId::unique()),
@@ -75,15 +76,18 @@ impl Link for PostgresLink {
         if let Some(request) = SchedulerRequest::of(message) {
             return Ok(Record::Scheduler(Box::new(request?)));
         }
+
         let mut message = Cow::Borrowed(message);
         if self.client.context.options().may_resend
             && let Some(id) = identity::sender_key(&message)
             && message.properties().get(MESSAGE_KEY).is_none()
         {
-            // An inbox stores a key only if it differs from the id, and a resent message can get a second row.
+            // A resent message can get a second row, so an inbox needs a deduplication key for it.
+            // The inbox stores a key only if the key differs from the message id.
             let key = format!("resendable {id}");
             message.to_mut().properties_mut_unchecked().set_unchecked(MESSAGE_KEY, key.as_str().into());
         }
+
         Ok(Record::Send(Outgoing::encode(destination, &message)?, None))
     }
 
@@ -123,6 +127,7 @@ impl Link for PostgresLink {
             .bind(subscription.is_exclusive)
             .bind(subscription.is_ordered);
         let row = self.fetch_one(statement).await?;
+
         let Some(consumer) = self.column::<Option<i64>>(&row, 0)? else {
             return Err(self
                 .client
@@ -130,6 +135,7 @@ impl Link for PostgresLink {
                 .subscription_in_use(kind, "a consumer with a different topic or selector"));
         };
         report_discarded(DiscardReason::SubscriptionReplaced, destination, self.column(&row, 2)?);
+
         let instance = Arc::clone(&self.instance);
         let client = Arc::clone(&self.client);
         Ok(PostgresReceiver::new(instance, client, consumer, self.column(&row, 1)?, subscription))
@@ -174,7 +180,7 @@ impl Link for PostgresLink {
     }
 
     async fn close(&self) {
-        // The process may exit next.
+        // Send the pending announcements now, because the process may be about to exit.
         self.instance.flush_announcements().await;
         if let Err(failure) = self.instance.close_client(&self.client).await {
             tracing::debug!(%failure, "cannot close a connection; a later poll will end it");
@@ -203,6 +209,7 @@ fn pattern(wildcard: &Destination) -> String {
             pattern.push(character);
         }
     }
+
     pattern + "$"
 }
 

@@ -25,8 +25,10 @@ pub const SCHEMA: Schema<'_> = Schema {
     oldest_compatible: 1,
 };
 
-/// Applies the missing versions. Several processes can do so at once. If none is missing, this only reads. After an error,
-/// the connection may still be in a transaction.
+/// Applies the schema versions that the database is missing.
+///
+/// Several processes can call this function at once. If no version is missing, it only reads. After
+/// an error, the connection may still be in a transaction.
 pub(crate) async fn migrate(connection: &mut PgConnection, settings: &Settings) -> Result<(), Failure> {
     let mut found = installed(connection, settings).await?;
     if SCHEMA.needs_upgrade(found) {
@@ -43,6 +45,7 @@ pub(crate) async fn migrate(connection: &mut PgConnection, settings: &Settings) 
         }
         found = installed(connection, settings).await?;
     }
+
     SCHEMA.check(found, &settings.url).map_err(|error| Failure::Unusable(error.to_string()))
 }
 

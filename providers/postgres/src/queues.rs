@@ -1,4 +1,4 @@
-//! Sends in the application's own transaction.
+//! Sends messages in the application's own transaction.
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use crate::settings::{SCHEMES, Settings};
 const SEND: &str = "SELECT corriere.queue_send($1, $2, $3, $4, $5, $6, $7, $8, $9), pg_current_xact_id()::text::bigint, \
                     CASE WHEN $10 THEN corriere.queue_try_notify($1) ELSE false END";
 
-/// The pause before startup asks a database again that is away, full or read-only.
+/// The time between attempts at startup while the database is unreachable, has no free connection
+/// or is read-only.
 const MIGRATION_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A connection of the application that has an open transaction.
@@ -82,7 +83,7 @@ struct Shared {
     provider: Arc<dyn Provider>,
     settings: Arc<Settings>,
     login: ConnectOptions,
-    /// Set at the first use, because there may be no runtime before.
+    /// The instance, which is set on first use because there may be no runtime before then.
     instance: Mutex<Option<Arc<Instance>>>,
 }
 
@@ -113,8 +114,11 @@ impl Queues {
             && (own.get_database(), user) == (database.get_database(), database.get_username())
     }
 
-    /// Makes the queues open their future connections with `options`, which must lead to the same database, for as long as
-    /// this value exists. A password source of the factory still takes precedence. Must be called in a runtime.
+    /// Makes the queues open their future connections with `options`, for as long as this value
+    /// exists.
+    ///
+    /// The options must lead to the same database. If the connection factory has a password source,
+    /// that source still takes precedence. This method must be called inside a Tokio runtime.
     pub fn log_in_like(&self, options: &PgConnectOptions) {
         self.instance().database.replace_options(options.clone());
     }
@@ -128,13 +132,14 @@ impl Queues {
     /// Creates or upgrades the queues' tables, as connecting does. Cancel safe.
     ///
     /// # Errors
-    /// Fails if the database is unreachable or read-only, the tables are newer than this program, or they are missing and
-    /// the user may not create them.
+    /// Fails if the database is unreachable or read-only, or if the tables are newer than this
+    /// program. Also fails if the tables are missing and the user may not create them.
     pub async fn migrate(&self) -> Result<(), ProviderError> {
         self.instance().migrate().await.map_err(|failure| self.error(failure))
     }
 
-    /// Like [`Self::migrate`], but waits for a database that is away, has no free connection or is read-only.
+    /// Like [`Self::migrate`], but waits while the database is unreachable, has no free connection
+    /// or is read-only.
     ///
     /// # Errors
     /// Fails for the other reasons of [`Self::migrate`].
@@ -153,7 +158,9 @@ impl Queues {
         }
     }
 
-    /// Inserts `message`, whose headers are set, with one statement. Its consumers wake soon after the commit.
+    /// Inserts `message` in the transaction of `connection`, with one statement.
+    ///
+    /// The message's headers must already be set. Its consumers are woken soon after the commit.
     ///
     /// # Errors
     /// Fails if the provider does not accept the message, or the statement fails.
@@ -164,8 +171,10 @@ impl Queues {
             .as_ref()
             .ok_or_else(|| rejected("the message has no destination"))?;
         self.0.provider.check_send(message)?;
+
         let Outgoing { stored, placement, job_id, .. } = Outgoing::encode(to, message)?;
         let Placement { priority, group_key, replace_key, duplicate_id, delay_ms } = placement;
+
         let instance = self.instance();
         let should_notify = instance.should_notify();
         let sql = self.0.settings.sql(SEND);
@@ -186,13 +195,16 @@ impl Queues {
                 should_notify
             ]
         )?;
+
         if should_notify && !notifies {
             instance.on_contention();
         }
         if !notifies {
             instance.announce_after(to, transaction);
         }
-        // A transaction does not fail because nobody waits for its reply any more.
+
+        // Ignore a deleted temporary destination. A transaction must not fail just because nobody
+        // waits for its reply any more.
         _ = report(to, &outcome);
         Ok(())
     }
@@ -217,8 +229,10 @@ impl Queues {
         &self.0.settings.url
     }
 
-    /// Returns the queues that are in use, and the `expected` ones. The counts can be `max_age` old, or older if they
-    /// take long.
+    /// Returns the message counts of the queues that are in use, and of the `expected` queues.
+    ///
+    /// The counts are cached, and can be up to `max_age` old. They can be older if counting takes a
+    /// long time.
     ///
     /// # Errors
     /// See [`Self::migrate`].
@@ -236,7 +250,9 @@ impl Queues {
         Ok(queues)
     }
 
-    /// Returns whether a queue has ever had a consumer, or a topic has a subscription. One member of a composite suffices.
+    /// Returns whether a queue has ever had a consumer, or whether a topic has a subscription.
+    ///
+    /// For a composite destination, the result is `true` if this holds for any member.
     ///
     /// # Errors
     /// Fails if the database is unreachable, or has no queues yet.

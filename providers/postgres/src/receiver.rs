@@ -1,10 +1,19 @@
 //! Consumes one queue or subscription.
 //!
-//! The receiver collects what the kit tells it. In `adjust`, one *exchange* stores all of that and claims more messages.
-//! The handlers work on their prefetched messages meanwhile, so batches grow with the load and no timer delays them.
+//! The receiver collects the acknowledgements, failures and returned messages that the kit passes
+//! to it. In `adjust`, it makes one round trip to the database, called an *exchange*. The exchange
+//! stores the collected changes and *claims* more messages, which marks their rows as owned by this
+//! receiver.
 //!
-//! An exchange whose answer is lost may have claimed messages, or may still do so. A *recovery* undoes and prevents that,
-//! and then the exchange is repeated.
+//! During an exchange, the handlers keep working on their prefetched messages. Batches therefore
+//! grow with the load, and no timer delays them.
+//!
+//! A claim may find a message that has to wait behind another message of its group. It then *parks*
+//! the message, so that later claims skip it until the group can continue.
+//!
+//! If the answer to an exchange is lost, the exchange may have claimed messages, or may still claim
+//! some. A *recovery* returns any such messages, and prevents the lost exchange from taking effect
+//! later. The receiver then repeats the exchange.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -35,54 +44,63 @@ use crate::record::{
 };
 
 const MAX_CLAIM_MESSAGES: usize = 1_000;
-/// The limit for one group in a claim if there are several workers, because only one of them can work on it.
+/// The most messages of one group that a claim takes if there are several workers. Only one worker
+/// at a time can handle a group.
 const MAX_GROUP_MESSAGES: usize = 32;
-/// The most messages that a claim reads beyond those that it wants.
+/// The most messages that a claim reads in addition to the number that it wants to take.
 const MAX_LOOKAHEAD_MESSAGES: i32 = 2_000;
-/// If an exchange deletes and claims this many messages each, two server processes share the work.
+/// If an exchange deletes at least this many messages and also asks for this many, the deletion
+/// runs as a second statement. Two server processes then share the work.
 const MIN_PARALLEL_MESSAGES: usize = 100;
-/// The time until a delay is looked at again that is over, but whose row another transaction has locked.
+/// How long to wait before checking again for a message whose delay is over, but whose row another
+/// transaction has locked.
 const OVERDUE_INTERVAL: Duration = Duration::from_millis(20);
-/// The longest times for which a claim waits until more consumers need messages. The urgent interval applies once a
-/// consumer has used half of its window.
+/// How long a claim waits at most for more consumers to need messages, once one consumer has used
+/// half of its prefetch window.
 const URGENT_REFILL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a claim waits at most while no consumer has used half of its prefetch window.
 const REFILL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) struct PostgresReceiver {
     instance: Arc<Instance>,
     client: Arc<Client>,
     watch: Arc<Watch>,
-    /// The row in `queue_consumers`.
+    /// The id of this receiver's row in `queue_consumers`.
     consumer: i64,
     /// The number of recoveries. The database refuses an exchange from before the latest recovery.
     epoch: i64,
     is_exclusive: bool,
     policy: RedeliveryPolicy,
     pending: Pending,
-    /// The groups of which the last exchange has not wanted all messages.
+    /// The groups that may have more messages than the last exchange had room for.
     busy_groups: HashSet<i64>,
-    /// The cursor: a claim skips the ids below it, and with them the dead rows that vacuum has not removed.
+    /// The cursor for message ids. A claim skips all lower ids, which saves reading the dead rows
+    /// that vacuum has not removed yet.
     floor_id: i64,
-    /// The cursor for delays, in milliseconds since the epoch: a claim skips the delays that ended before it. It starts
-    /// over whenever `floor_id` does.
+    /// The cursor for delays, in milliseconds since the Unix epoch. A claim skips the delays that
+    /// ended before this time. This cursor is reset whenever `floor_id` is reset.
     floor_due_ms: i64,
-    /// Whether the receiver has met a group, and therefore takes turns with the queue's other receivers.
+    /// Whether the receiver has seen a message with a group. From then on, its exchanges lock the
+    /// queue exclusively, and so take turns with the queue's other receivers.
     has_groups: bool,
-    /// How far a claim reads beyond the messages that it wants. It follows the number that had to be parked lately.
+    /// How many extra messages a claim reads. The value adapts to the number of messages that
+    /// recent claims had to park.
     lookahead: i32,
-    /// Whether the next claim serves the groups in turn, before the oldest messages. With a backlog, every other claim does.
+    /// Whether the next claim serves the groups round-robin before it takes the oldest messages.
+    /// While the queue has a backlog, every second claim does so.
     is_rotation_due: bool,
-    /// The group that has had the latest turn.
+    /// The group that the round-robin has visited last.
     rotation: i64,
     /// Whether the next claim starts with the retries that are due. They take turns with the other messages.
     is_retry_turn: bool,
-    /// Whether the next claim is the first, and has inherited the retries' turn.
+    /// Whether the next claim is this receiver's first, and an earlier receiver of the client has
+    /// left the turn to the retries.
     has_inherited_turn: bool,
     /// Whether a claim has left due retries behind, and no retry has been handled since.
     has_passed_retries: bool,
     /// Whether a claim may find a message.
     has_more: bool,
-    /// The end of the queue's next delay.
+    /// The time at which the queue's next delayed message is due.
     next_due: Option<Instant>,
     exchanged_at: Instant,
 }
@@ -92,7 +110,7 @@ pub(crate) struct PostgresReceiver {
 struct Pending {
     consumed: Vec<i64>,
     changes: HashMap<i64, Change>,
-    /// The groups that may have parked messages which can continue now.
+    /// The groups that can continue now, and that may have parked messages.
     freed_groups: HashSet<i64>,
     /// Whether `changes` returns messages that another receiver can claim at once.
     has_returns: bool,
@@ -120,7 +138,8 @@ struct Demand {
     messages: usize,
     per_group: usize,
     busy_groups: HashSet<i64>,
-    /// Whether there are several workers, so that different groups have no mutual order.
+    /// Whether the claim may serve the groups round-robin. This needs several workers, because
+    /// there is then no order to keep between different groups.
     may_rotate: bool,
 }
 
@@ -145,6 +164,7 @@ impl PostgresReceiver {
         let watch = Arc::new(Watch::new(subscription, queue, consumer));
         instance.add_watch(&watch);
         let is_retry_turn = client.is_retry_turn.load(Ordering::Relaxed);
+
         Self {
             instance,
             client,
@@ -170,6 +190,7 @@ impl PostgresReceiver {
         }
     }
 
+    /// Records the new state of a message's row, for the next exchange to store.
     fn change(&mut self, message: &Incoming<Tag>, state: &'static str, is_running: bool) {
         let mut flags = 0;
         for (flag, is_set) in [
@@ -182,6 +203,7 @@ impl PostgresReceiver {
                 flags |= flag;
             }
         }
+
         let error = message.last_error.as_deref().map(error_text);
         let change = Change { state, failures: message.failures, flags, retry_at: message.retry_at, error };
         self.pending.changes.insert(message.tag.claim.id, change);
@@ -190,9 +212,10 @@ impl PostgresReceiver {
     fn release_all(&mut self, messages: Vec<Incoming<Tag>>, is_closing: bool) {
         for message in messages {
             if is_closing && self.takes_turns(&message) {
-                // As a ready message with an old id, this retry would come before all others.
+                // The retry has an old id. In the state `ready`, it would come before all other
+                // messages instead of taking turns with them.
                 self.change(&message, "retrying", false);
-                // Its delay has ended before the cursor.
+                // Reset the cursors, because the retry's delay ended before `floor_due_ms`.
                 self.floor_id = 0;
             } else {
                 self.change(&message, "ready", false);
@@ -220,8 +243,11 @@ impl PostgresReceiver {
         self.can_claim(window) && self.refill_at(window) <= Instant::now()
     }
 
-    /// Returns the time from which a claim is worth an exchange of its own. A handler that deletes its message in its own
-    /// transaction leaves nothing to store, so replacing each such message at once would cost it a second commit.
+    /// Returns the earliest time at which to run an exchange only to claim messages.
+    ///
+    /// A handler that deletes its message in its own transaction leaves the receiver nothing to
+    /// store. Claiming a replacement at once would add a second commit for each such message, so
+    /// claims are batched.
     fn refill_at(&self, window: &Window<Tag>) -> Instant {
         let (half_empty, consumers) = window.half_empty_consumers();
         if half_empty * 10 >= consumers {
@@ -242,20 +268,25 @@ impl PostgresReceiver {
         !consumed.is_empty() || !changes.is_empty() || !freed_groups.is_empty()
     }
 
+    /// Runs one exchange for the demand of `window`, and pushes the claimed messages into the
+    /// window.
     async fn exchange_for(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         let mut demand = Demand::of(window);
         let per_group = demand.per_group;
         let wants_messages = demand.messages > 0;
         if wants_messages && take(&mut self.has_inherited_turn) {
-            // Only one message may get to run. Of several retries, that would always be the oldest.
+            // This receiver may get to run only one message. If it claimed several retries, the
+            // oldest retry would run every time.
             demand.messages = 1;
         }
+
         self.exchanged_at = Instant::now();
         let row = self.exchange(demand).await.map_err(|failure| self.client.error(failure))?;
         let groups = self.push_claimed(&row, window).map_err(|error| self.client.error(error))?;
         if wants_messages {
             self.pass_turn(&row, window).map_err(|error| self.client.error(error))?;
         }
+
         let mut counts = HashMap::<i64, usize>::new();
         for group in groups.into_iter().flatten() {
             let count = counts.entry(group).or_default();
@@ -267,41 +298,51 @@ impl PostgresReceiver {
         Ok(())
     }
 
-    /// Gives the due retries their turn once a claim has taken another message, or has found none. A message behind a retry
-    /// of its group does not count, because it returns with that retry.
+    /// Decides whether the next claim starts with the retries that are due.
+    ///
+    /// The retries get their turn once a claim has taken an ordinary message, or has found no more
+    /// messages. A message behind a retry of its group does not count, because it returns to the
+    /// queue with that retry.
     fn pass_turn(&mut self, row: &PgRow, window: &Window<Tag>) -> sqlx::Result<()> {
         self.is_retry_turn = false;
         if !row.try_get::<bool, _>("has_due_retries")? {
             return Ok(());
         }
+
         self.has_passed_retries = true;
         let claimed: Vec<i64> = row.try_get::<Option<_>, _>("ids")?.unwrap_or_default();
         let claimed: HashSet<i64> = claimed.into_iter().collect();
         let retried: HashSet<i64> =
             window.tags().filter(|tag| tag.is_retry).filter_map(|tag| tag.group).collect();
         let is_other = |tag: &Tag| !tag.is_retry && tag.group.is_none_or(|group| !retried.contains(&group));
+
         self.is_retry_turn =
             !self.has_more || window.tags().any(|tag| claimed.contains(&tag.claim.id) && is_other(tag));
         self.has_more = true;
         Ok(())
     }
 
-    /// Returns whether a consumer has room for a group again. A transaction can get that without settling anything.
+    /// Returns whether a consumer has room again for a group that was busy. A consumer in a
+    /// transaction can regain room without settling any message.
     fn has_freed_group(&self, window: &Window<Tag>) -> bool {
         window.busy_keys().filter(|key| self.busy_groups.contains(&key.cast_signed())).count()
             < self.busy_groups.len()
     }
 
-    /// Stores what is pending, and returns the claimed rows.
+    /// Stores the pending changes, and returns the newly claimed messages as one row of arrays.
     async fn exchange(&mut self, mut demand: Demand) -> Result<PgRow, Failure> {
         let mut pending = take(&mut self.pending);
         if pending.deletes_aside(&demand) {
-            // Until that deletion commits, another receiver may park more of these groups.
+            // Until the separate deletion commits, another receiver may park more messages of these
+            // groups. The next exchange therefore frees the groups again.
             self.pending.freed_groups.clone_from(&pending.freed_groups);
         }
-        // A busy group would only be parked again. It continues as soon as it is no longer busy.
+
+        // Do not free a busy group, because its messages would only be parked again. The group is
+        // freed as soon as it is no longer busy.
         pending.freed_groups.extend(replace(&mut self.busy_groups, take(&mut demand.busy_groups)));
         pending.freed_groups.retain(|group| !self.busy_groups.contains(group));
+
         let mut retries = Retries::new();
         retries.has_outcomes = !pending.consumed.is_empty() || !pending.changes.is_empty();
         loop {
@@ -315,9 +356,12 @@ impl PostgresReceiver {
         }
     }
 
+    /// Makes the claims in the database match the messages that this receiver knows of, and starts
+    /// a new epoch.
     async fn recover(&mut self, pending: &Pending, timeout: Duration) -> Result<(), Failure> {
         self.epoch += 1;
         self.floor_id = 0;
+
         let database = &self.instance.database;
         let statement = database
             .statement("SELECT corriere.queue_recover($1, $2, $3, $4, $5, $6)")
@@ -328,20 +372,25 @@ impl PostgresReceiver {
             .bind(&pending.consumed)
             .bind(Vec::from_iter(pending.changes.keys().copied()));
         database.fetch_within(timeout, &statement).await?;
+
         self.watch.health.confirm();
         Ok(())
     }
 
-    /// Forgets the messages that wait in the window, because an operator has changed their rows. The recovery returns
-    /// those without overwriting the change, and the next claim reads them again.
+    /// Forgets the messages that wait in the window, because an operator has changed their rows.
+    ///
+    /// A recovery then returns these messages to the queue without overwriting the operator's
+    /// change. The next claim reads them again.
     async fn reload(&mut self, window: &mut Window<Tag>) -> Result<(), Failure> {
         if self.has_pending() {
             self.exchange(Demand::default()).await?;
         }
+
         let database = &self.instance.database;
         let statement =
             database.statement("UPDATE corriere.queue_consumers SET must_reload = false WHERE id = $1");
         self.instance.fetch_all(&self.client, statement.bind(self.consumer)).await?;
+
         for message in window.abandon_delays() {
             self.pending.freed_groups.extend(message.tag.group);
         }
@@ -358,15 +407,19 @@ impl PostgresReceiver {
         if self.watch.take_recovery() {
             self.recover(pending, timeout).await?;
         }
+
         let (consumed, deleted_aside): (&[i64], &[i64]) =
             if pending.deletes_aside(demand) { (&[], &pending.consumed) } else { (&pending.consumed, &[]) };
         let rotates = self.is_rotation_due && demand.may_rotate;
         let now = Instant::now();
         let (ids, changes): (Vec<i64>, Vec<&Change>) = pending.changes.iter().unzip();
         let delay = |change: &&Change| change.retry_at.map(|due| millis(due.saturating_duration_since(now)));
-        // Read before the claim, which therefore sees every message up to this id.
+
+        // Read the final id before the claim, so that the claim is certain to see every message up
+        // to this id.
         let final_id = self.instance.final_id();
         let floor_id = self.floor_id.min(self.watch.take_lowest_id());
+
         let database = &self.instance.database;
         let statement = database
             .statement(
@@ -395,6 +448,7 @@ impl PostgresReceiver {
             .bind(floor_id)
             .bind(self.has_groups)
             .bind(if floor_id == 0 { 0 } else { self.floor_due_ms });
+
         let (rows, ()) = tokio::try_join!(
             database.fetch_within(timeout, &statement),
             self.delete(deleted_aside, timeout)
@@ -411,6 +465,7 @@ impl PostgresReceiver {
             self.rotation = row.try_get::<Option<i64>, _>("rotation")?.unwrap_or(self.rotation);
             self.is_rotation_due = self.has_groups && self.has_more && !rotates;
         }
+
         let next_delay: Option<i64> = row.try_get("next_delay_ms")?;
         self.next_due = next_delay
             .map(|delay| Instant::now() + if delay > 0 { duration(delay) } else { OVERDUE_INTERVAL });
@@ -428,12 +483,14 @@ impl PostgresReceiver {
         database.fetch_within(timeout, &statement.bind(self.consumer).bind(consumed)).await.map(drop)
     }
 
-    /// Returns the group of each message.
+    /// Pushes the messages that an exchange has claimed into `window`, and returns the group of
+    /// each message.
     fn push_claimed(&self, row: &PgRow, window: &mut Window<Tag>) -> sqlx::Result<Vec<Option<i64>>> {
         let ids: Vec<i64> = row.try_get::<Option<_>, _>("ids")?.unwrap_or_default();
         if ids.is_empty() {
             return Ok(Vec::new());
         }
+
         let groups: Vec<Option<i64>> = row.try_get("group_keys")?;
         let failures: Vec<i32> = row.try_get("failure_counts")?;
         let flags: Vec<i16> = row.try_get("flag_sets")?;
@@ -441,6 +498,7 @@ impl PostgresReceiver {
         let bodies: Vec<Vec<u8>> = row.try_get("bodies")?;
         let priorities: Vec<i16> = row.try_get("priorities")?;
         let headers: Vec<String> = row.try_get("header_sets")?;
+
         let mut contents = Vec::from_iter(headers.into_iter().zip(bodies).enumerate());
         contents.sort_by_key(|(index, _)| (Reverse(priorities[*index]), ids[*index]));
         for (index, (headers, body)) in contents {
@@ -448,6 +506,7 @@ impl PostgresReceiver {
             let decoded = decode(&stored);
             let is_damaged = decoded.is_none();
             let message = decoded.unwrap_or_else(|| Message::from_bytes(stored.body));
+
             let is_retry = delays[index].is_some();
             let tag = self.client.claims.add(ids[index], self.consumer, groups[index], is_retry, &message);
             let mut incoming = Incoming::new(tag, message);
@@ -458,12 +517,14 @@ impl PostgresReceiver {
             incoming.was_in_crash = flags[index] & WAS_IN_CRASH != 0;
             incoming.retry_at =
                 delays[index].filter(|delay| *delay > 0).map(|delay| Instant::now() + duration(delay));
+
             if is_damaged {
                 window.dead_letter(incoming, Cause::failure("the stored message cannot be decoded"));
             } else {
                 window.push(incoming);
             }
         }
+
         Ok(groups)
     }
 
@@ -472,11 +533,13 @@ impl PostgresReceiver {
         if self.has_pending() || !self.busy_groups.is_empty() {
             self.exchange(Demand::default()).await?;
         }
+
         let database = &self.instance.database;
         let statement =
             database.statement("SELECT corriere.queue_end_consumer($1, 'closed')").bind(self.consumer);
         let discarded = self.instance.fetch_one(&self.client, statement).await?.try_get(0)?;
         report_discarded(DiscardReason::SubscriberClosed, &self.watch.destination, discarded);
+
         if has_returns {
             self.instance.announce_returns();
         }
@@ -490,13 +553,15 @@ impl Receiver for PostgresReceiver {
 
     const STORES_ATTEMPTS: bool = true;
 
-    // Releasing costs a message nothing here, and another process may be idle.
+    // On PostgreSQL, releasing a message does not use up an attempt, and another process may be
+    // idle. So release surplus messages early.
     const SURPLUS_LINGER: Duration = Duration::from_secs(1);
 
     async fn receive(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         if self.should_claim(window) {
             return Ok(());
         }
+
         let can_claim = self.can_claim(window);
         let refill_at = self.refill_at(window);
         tokio::select! {
@@ -534,7 +599,7 @@ impl Receiver for PostgresReceiver {
         tag: Tag,
         window: &mut Window<Tag>,
     ) -> Result<bool, ProviderError> {
-        // The kit confirms after `adjust`, like every acknowledgement.
+        // The kit confirms every acknowledgement only after `adjust`, which stores it.
         self.acknowledge(vec![tag], window).await?;
         Ok(true)
     }
@@ -555,7 +620,8 @@ impl Receiver for PostgresReceiver {
     fn postpone(&mut self, message: Incoming<Tag>) {
         self.on_handled(&message.tag);
         self.change(&message, "retrying", false);
-        // The row is gone if a commit that seemed to fail has succeeded.
+        // Free the group in case the row is gone. That happens if a commit that seemed to fail has
+        // in fact succeeded.
         self.pending.freed_groups.extend(message.tag.group);
     }
 
@@ -564,14 +630,17 @@ impl Receiver for PostgresReceiver {
         if !destination.is_temporary() && (destination.is_topic() || window.prefetch() > 0) {
             self.client.mark_listening();
         }
+
         if self.watch.take_reload() {
             Box::pin(self.reload(window)).await.map_err(|failure| self.client.error(failure))?;
         }
+
         let is_due = self.next_due.take_if(|due| *due <= Instant::now()).is_some();
         self.has_more |= self.watch.take_wakeup() || is_due;
         if !self.has_pending() && !self.watch.needs_recovery() && !self.should_claim(window) {
             return Ok(());
         }
+
         let has_returns = self.pending.has_returns;
         self.exchange_for(window).await?;
         if has_returns {

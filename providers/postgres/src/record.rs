@@ -15,7 +15,8 @@ use sqlx::postgres::PgRow;
 
 use crate::failure::rejected;
 
-/// A quarter of what PostgreSQL allows for a value, because a statement has several.
+/// The size limit for a message. It is a quarter of what PostgreSQL allows for one value, because a
+/// statement has several values.
 const MAX_MESSAGE_BYTES: usize = 256 * 1024 * 1024;
 const MAX_DUPLICATE_ID_BYTES: usize = 512;
 const MAX_ERROR_CHARS: usize = 1_000;
@@ -44,10 +45,12 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Reads the instructions of a message for `to`. The SQL function `send` computes the same hashes.
+    /// Reads the placement from the headers and properties of a message that is sent to `to`.
+    ///
+    /// The SQL function `send` computes the same hashes.
     ///
     /// # Errors
-    /// Fails if the queues would not accept one of them.
+    /// Fails if the queues would not accept the message's replace key, duplicate id or schedule.
     pub fn of(to: &Destination, message: &Message) -> Result<Self, ProviderError> {
         Ok(Self {
             priority: message.headers().priority.level().into(),
@@ -91,7 +94,10 @@ impl Outgoing {
         Ok(Self { destination: to.clone(), stored: Stored::of(message), placement, job_id })
     }
 
-    /// Encodes the copy of a scheduled message for a list. Its properties describe it, and instruct nobody.
+    /// Encodes a copy of a scheduled message for a listing.
+    ///
+    /// The copy's properties only describe the original. They do not delay, replace or deduplicate
+    /// the copy.
     pub(crate) fn listing(to: &Destination, message: &Message) -> Self {
         let placement =
             Placement { priority: message.headers().priority.level().into(), ..Placement::default() };
@@ -141,10 +147,12 @@ pub(crate) fn decode(stored: &Stored) -> Option<Message> {
     {
         return Some(message);
     }
+
     // As in ActiveMQ's scheduler, the time to live starts with the delivery.
     if let (Some(delay), Some(expiration)) = (schedule.delay, &mut message.headers_mut().expiration) {
         *expiration = expiration.saturating_add(delay);
     }
+
     set_job_id(&mut message);
     // A consumer that forwards the message must not delay it again.
     for name in [DELAY, PERIOD, REPEAT, CRON, ORIGINAL_JOB_ID] {
@@ -165,7 +173,10 @@ fn job_id(message: &Message) -> Option<String> {
     original.map(str::to_owned).or_else(|| message.headers().jms_message_id())
 }
 
-/// Returns the delay from now on. The database measures it, so that the clocks need not agree.
+/// Returns the time from now until the message is due.
+///
+/// The database measures this delay itself, so its clock need not agree with the application's
+/// clock.
 fn delay(message: &Message) -> Result<Duration, ProviderError> {
     let Some(schedule) = Schedule::of(message)? else { return Ok(Duration::ZERO) };
     if schedule.is_recurring() {
@@ -177,12 +188,14 @@ fn delay(message: &Message) -> Result<Duration, ProviderError> {
     Ok(schedule.start.unwrap_or(now).saturating_add(schedule.delay.unwrap_or_default()).since(now))
 }
 
-/// Converts a delay for the database. It rounds up, so that nothing is early.
+/// Converts a delay to milliseconds for the database. It rounds up, so that no message is delivered
+/// early.
 pub(crate) fn millis(delay: Duration) -> i64 {
     delay.min(MAX_DELAY).as_micros().div_ceil(1_000) as i64
 }
 
-/// Converts a delay from the database, which is negative once it is over.
+/// Converts a delay in milliseconds from the database. A delay that is over is negative, and
+/// becomes zero.
 pub(crate) fn duration(millis: i64) -> Duration {
     Duration::from_millis(millis.try_into().unwrap_or(0))
 }
@@ -196,12 +209,16 @@ fn duplicate_id(message: &Message) -> Result<Option<String>, MessageError> {
     Ok(id)
 }
 
-/// Identifies a key within its destination, whose name has no line break.
+/// Hashes a key together with its destination. A line break separates the two, because a
+/// destination's name cannot contain one.
 fn digest(destination: &Destination, key: &str) -> Vec<u8> {
     Sha256::digest(format!("{destination}\n{key}").as_bytes()).to_vec()
 }
 
-/// Returns a hash that is never 0. It is stored, so it must not change. A collision only makes two groups take turns.
+/// Returns the hash of a group, which is never 0.
+///
+/// The hash is stored in the database, so the algorithm must not change. A collision only makes two
+/// groups take turns.
 fn group_key(group: &str) -> i64 {
     let mut bytes = [0; 8];
     bytes.copy_from_slice(&Sha256::digest(group.as_bytes())[..8]);

@@ -21,6 +21,7 @@ pub(crate) async fn list(
     let statement = instance
         .database
         .statement("SELECT due_ms, headers, body FROM corriere.queue_scheduled($1, $2, $3, $4)");
+
     let mut messages = Vec::new();
     for row in instance.fetch_all(client, bind_selection(statement, request)).await? {
         let Some(mut message) = stored(&row)?.decode() else { continue };
@@ -31,6 +32,7 @@ pub(crate) async fn list(
         headers.expiration = None;
         messages.push(message);
     }
+
     Ok(messages)
 }
 

@@ -60,12 +60,14 @@ impl fmt::Display for RowId {
     }
 }
 
-/// What the database looks for, so that it need not send every message.
+/// A search condition that the database applies, so that it need not send every message to this
+/// process.
 #[derive(Clone, Copy, Debug)]
 pub struct Prefilter<'a> {
     /// A message id, a group, or a part of the payload.
     pub text: &'a str,
-    /// Whether a payload with JSON's `\u00` escapes passes too, because they could spell the text.
+    /// Whether any payload with JSON's `\u00` escapes also matches, because the escapes could spell
+    /// the text.
     pub may_be_escaped: bool,
 }
 
@@ -85,8 +87,11 @@ pub struct MessageRow {
 }
 
 impl Selection {
-    /// Returns the positions above `after` that match, the number of examined messages, and where to continue. It stops at
-    /// `limit` matches, or when their payloads have `max_bytes`.
+    /// Searches the messages whose positions are above `after`.
+    ///
+    /// Returns the positions of the matches, the number of examined messages, and the position
+    /// after which to continue. The search stops at `limit` matches, or when the matches' payloads
+    /// add up to `max_bytes`.
     pub async fn search(
         &self,
         prefilter: Option<Prefilter<'_>>,
@@ -100,7 +105,8 @@ impl Selection {
         self.fetch(statement.bind(after).bind(limit).bind(max_bytes)).await
     }
 
-    /// Returns the first `limit` ids above `after`, and where to continue. It reads no payload.
+    /// Returns the first `limit` ids above `after`, and the position after which to continue. No
+    /// payload is read.
     pub async fn ids(&self, after: i64, limit: i32) -> Result<(Vec<RowId>, Option<i64>), ProviderError> {
         let statement = self.statement("SELECT corriere.queue_in_state($1, $2, $3, $4)");
         let (positions,): (Vec<i64>,) = self.fetch(statement.bind(after).bind(limit)).await?;

@@ -16,7 +16,8 @@ pub(crate) const SCHEMES: [&str; 2] = ["postgres", "postgresql"];
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(10);
 
-/// The parsed addresses. A factory opens its provider for each consumer, and parsing reads the password file of `libpq`.
+/// A cache of the parsed addresses. It is needed because a factory opens its provider for each
+/// consumer, and parsing reads the password file of `libpq`.
 static PARSED: Mutex<Vec<(String, Arc<Settings>)>> = Mutex::new(Vec::new());
 
 pub(crate) struct Settings {
@@ -26,7 +27,7 @@ pub(crate) struct Settings {
     source: DataSource,
     /// The name of the schema, which is also the name of the channel for notifications.
     pub(crate) schema: String,
-    /// How long a connection keeps its messages without a sign of life.
+    /// How long a connection keeps its claimed messages after the last renewal of its lease.
     pub(crate) lease: Duration,
     /// Whether to keep a session for `LISTEN`.
     pub(crate) listens: bool,
@@ -53,6 +54,7 @@ impl Settings {
         source.warn_about_options();
         let options =
             source.driver_url().parse().map_err(|error: sqlx::Error| unusable(error.to_string()))?;
+
         let mut settings = Self {
             url,
             options,
@@ -61,6 +63,7 @@ impl Settings {
             lease: DEFAULT_LEASE,
             listens: true,
         };
+
         for option in query.split('&').filter(|it| it.starts_with("postgres.")) {
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
             settings.set(name, value).map_err(|reason| ProviderError::InvalidOption {
@@ -69,6 +72,7 @@ impl Settings {
                 reason: reason.to_owned(),
             })?;
         }
+
         settings.options = for_queues(settings.options);
         Ok(settings)
     }

@@ -1,7 +1,11 @@
-//! Commits a connection's batches in order. Those that arrive during one commit share the next.
+//! Commits a connection's batches in order.
 //!
-//! A send can need a lock of the application's transaction, for example for the same duplicate id. Its batch then steps aside
-//! with the later ones for the same destinations, so that it delays no others.
+//! The batches that arrive while one commit is running are written together in the next commit
+//! (group commit).
+//!
+//! A send may need a lock that a transaction of the application holds, for example because both use
+//! the same duplicate id. The writer then sets that batch aside and retries it later, so that it
+//! does not delay unrelated batches. Later batches for the same destinations wait behind it.
 
 use std::collections::VecDeque;
 use std::slice;
@@ -24,17 +28,21 @@ use crate::instance::{Instance, Retries};
 use crate::record::{Outgoing, report};
 use crate::scheduler;
 
-/// The sizes at which a commit takes no further batch.
+/// A commit takes no further batch once it has this many messages.
 const MAX_GROUP_MESSAGES: usize = 1_000;
+/// A commit takes no further batch once it has this many bytes.
 const MAX_GROUP_BYTES: usize = 4 * 1024 * 1024;
-/// A batch is one statement, for which PostgreSQL allows 1 GiB.
+/// The size limit for one batch. A batch is written by one statement, which PostgreSQL limits to 1
+/// GiB.
 const MAX_BATCH_BYTES: usize = 768 * 1024 * 1024;
-/// How long a batch may wait for a lock, and the time between its attempts.
+/// How long a batch may wait for a lock before it fails.
 const LOCK_PATIENCE: Duration = Duration::from_secs(3);
+/// The time between the attempts of a batch that waits for a lock.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) enum Record {
-    /// A message. A dead letter has the claim on its original, which it replaces atomically.
+    /// A message to send. A dead letter comes with the claim on the original message, which the
+    /// same commit deletes.
     Send(Outgoing, Option<Arc<Claim>>),
     Ack(Arc<Claim>),
     Scheduler(Box<SchedulerRequest>),
@@ -50,7 +58,8 @@ struct Changes {
 
 struct Job {
     changes: Changes,
-    /// These take effect after the changes, and never as a part of them.
+    /// The requests to list or cancel scheduled messages. They run after `changes` has committed,
+    /// and never in the same transaction.
     requests: Vec<SchedulerRequest>,
     is_transaction: bool,
     submitted_at: Instant,
@@ -58,13 +67,16 @@ struct Job {
 }
 
 impl Job {
-    /// Returns whether `failure` says that the original of this job's dead letter is gone. A commit
-    /// that seemed to fail may have deleted it. If the lease has ended instead, the receiver notices.
+    /// Returns whether this job is a dead letter whose original message is gone, according to
+    /// `failure`.
+    ///
+    /// An earlier commit that seemed to fail may have deleted the original. The same failure occurs
+    /// if the lease has ended, but the receiver detects that case itself.
     fn has_lost_original(&self, failure: &Failure) -> bool {
         !self.is_transaction && !self.changes.acks.is_empty() && failure.is_claim_lost()
     }
 
-    /// Returns whether this job must not overtake the `earlier` one.
+    /// Returns whether this job must stay behind the `earlier` job.
     fn follows(&self, earlier: &Self) -> bool {
         let is_shared =
             |own: &Outgoing| earlier.changes.sends.iter().any(|it| it.destination == own.destination);
@@ -87,6 +99,7 @@ impl Writer {
         Self { client, jobs }
     }
 
+    /// Queues a batch for the writer's task, and returns a future for the result of its commit.
     pub(crate) fn submit(&self, batch: Batch<Record>) -> Result<Confirm, ProviderError> {
         let Batch { records, deadline, is_transaction, .. } = batch;
         let mut changes = Changes::default();
@@ -102,18 +115,21 @@ impl Writer {
                 Record::Scheduler(request) => requests.push(*request),
             }
         }
+
         if changes.bytes > MAX_BATCH_BYTES {
             return Err(rejected(format!(
                 "the transaction has {} bytes, but the limit is {MAX_BATCH_BYTES}",
                 changes.bytes
             )));
         }
+
         let is_atomic = is_transaction || !changes.acks.is_empty();
         let destination = changes.sends.first().map(|message| message.destination.clone());
         let (result, mut receiver) = oneshot::channel();
         self.jobs
             .send(Job { changes, requests, is_transaction, submitted_at: Instant::now(), result })
             .map_err(|_| ProviderError::ConnectionLost)?;
+
         let client = Arc::clone(&self.client);
         Ok(Box::pin(async move {
             let result = match timeout_at(deadline, &mut receiver).await {
@@ -123,7 +139,8 @@ impl Writer {
                     return Err(exhausted(destination.as_ref(), reason.to_owned()));
                 }
                 Err(_) if client.waits_out_outages() => receiver.await,
-                // Any other error would claim that the transaction has been rolled back.
+                // The outcome is unknown, so end the connection. Any other error would tell the
+                // sender that the transaction has been rolled back.
                 Err(_) => {
                     client.context.fail("the database did not confirm a commit within the send timeout");
                     return Err(ProviderError::ConnectionLost);
@@ -137,9 +154,13 @@ impl Writer {
 struct Task {
     instance: Arc<Instance>,
     client: Arc<Client>,
-    /// The receipt of the previous commit, which the next one deletes, unless an attempt may still be on its way.
+    /// The receipt of the previous commit, which the next commit deletes.
+    ///
+    /// A *receipt* is a row that proves that a commit has happened, so that repeating the commit
+    /// has no effect. This field is `None` if an attempt of the previous commit may still reach the
+    /// database, because its receipt must then stay.
     spent_receipt: Option<i64>,
-    /// The jobs that wait for a lock or behind a job that does, in their order.
+    /// The jobs that wait for a lock, and the jobs that wait behind them, in submission order.
     blocked: Vec<Job>,
 }
 
@@ -147,6 +168,7 @@ impl Task {
     async fn run(mut self, mut jobs: mpsc::UnboundedReceiver<Job>) {
         let mut queue = VecDeque::new();
         let mut retry_at = Instant::now();
+
         loop {
             if queue.is_empty() {
                 tokio::select! {
@@ -158,11 +180,13 @@ impl Task {
                 }
             }
             queue.extend(std::iter::from_fn(|| jobs.try_recv().ok()));
+
             if retry_at <= Instant::now() {
                 while let Some(job) = self.blocked.pop() {
                     queue.push_front(job);
                 }
             }
+
             let was_unblocked = self.blocked.is_empty();
             let group = self.take_group(&mut queue);
             if let Err(outage) = self.commit_group(group).await {
@@ -187,6 +211,7 @@ impl Task {
                 self.blocked.push(job);
                 continue;
             }
+
             messages += job.changes.sends.len() + job.changes.acks.len();
             bytes += job.changes.bytes;
             let is_last = !job.requests.is_empty();
@@ -195,6 +220,7 @@ impl Task {
                 break;
             }
         }
+
         group
     }
 
@@ -202,7 +228,9 @@ impl Task {
         self.blocked.iter().any(|other| other.submitted_at <= job.submitted_at && job.follows(other))
     }
 
-    /// Finishes or blocks each job of `group`. Fails only for an outage.
+    /// Commits the jobs of `group`. Each job is either finished or added to `blocked`.
+    ///
+    /// Returns an error only for an outage.
     async fn commit_group(&mut self, group: Vec<Job>) -> Result<(), Failure> {
         let changes: Vec<_> = group.iter().map(|job| &job.changes).collect();
         let mut own_failure = match self.commit(&changes).await {
@@ -221,7 +249,9 @@ impl Task {
             }
             Err(failure) => (group.len() == 1).then_some(failure),
         };
-        // One batch must not fail the others.
+
+        // The commit has failed. Commit each job separately, so that one bad batch does not fail
+        // the others.
         for job in group {
             if self.is_held_up(&job) {
                 self.block(job);
@@ -241,19 +271,20 @@ impl Task {
         Ok(())
     }
 
-    /// Adds a job of the latest group to the blocked ones, which may include a later job by now.
+    /// Inserts a job into `blocked` in submission order. The list may already contain a later job.
     fn block(&mut self, job: Job) {
         let place = self.blocked.partition_point(|other| other.submitted_at <= job.submitted_at);
         self.blocked.insert(place, job);
     }
 
-    /// Returns the outcome of each send.
+    /// Writes the changes of `group` in one transaction, and returns the outcome of each send.
     async fn commit(&mut self, group: &[&Changes]) -> Result<Vec<String>, Failure> {
         let acks: Vec<&Claim> = group.iter().flat_map(|changes| &changes.acks).map(Arc::as_ref).collect();
         let sends: Vec<&Outgoing> = group.iter().flat_map(|changes| &changes.sends).collect();
         if acks.is_empty() && sends.is_empty() {
             return Ok(Vec::new());
         }
+
         let database = &self.instance.database;
         let receipt = self.client.next_request();
         let statement = database
@@ -275,20 +306,25 @@ impl Task {
             .bind(column(&sends, |message| message.placement.duplicate_id.as_slice()))
             .bind(column(&sends, |message| message.placement.delay_ms))
             .bind(column(&sends, |message| message.job_id.as_str()));
+
         let mut retries = Retries::new();
         let row = only_row(retries.fetch_all(&self.instance, &self.client, &statement).await?)?;
         self.spent_receipt = if retries.has_failed() { None } else { Some(receipt) };
-        // If an earlier attempt has committed, the outcomes were lost with its answer.
+        // The result is null if an earlier attempt has already committed. The outcomes were lost
+        // with that attempt's answer, so report each message as stored.
         let outcomes =
             row.try_get::<Option<_>, _>(0)?.unwrap_or_else(|| vec!["stored".to_owned(); sends.len()]);
+
         for claim in acks {
             claim.mark_deleted();
         }
+
         let mut destinations = column(&sends, |message| &message.destination);
         destinations.dedup();
         for destination in destinations {
             self.instance.announce(destination);
         }
+
         Ok(outcomes)
     }
 
@@ -313,6 +349,7 @@ impl Task {
                 result?;
             }
         }
+
         for request in &job.requests {
             let was_found =
                 Box::pin(self.execute(request)).await.map_err(|failure| self.client.error(failure))?;
@@ -320,15 +357,18 @@ impl Task {
                 return Err(ProviderError::NotScheduled);
             }
         }
+
         Ok(())
     }
 
-    /// Returns `false` if the request names a message that is not scheduled.
+    /// Lists or cancels scheduled messages. Returns `false` if the request names a message that is
+    /// not scheduled.
     async fn execute(&mut self, request: &SchedulerRequest) -> Result<bool, Failure> {
         let SchedulerAction::Browse(reply_to) = &request.action else {
             return Ok(scheduler::cancel(&self.instance, &self.client, request).await?
                 || request.action == SchedulerAction::RemoveAll);
         };
+
         let messages = scheduler::list(&self.instance, &self.client, request, reply_to).await?;
         for page in messages.chunks(MAX_GROUP_MESSAGES) {
             let sends = page.iter().map(|message| Outgoing::listing(reply_to, message)).collect();

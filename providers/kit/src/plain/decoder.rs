@@ -8,12 +8,15 @@ use super::{
     decode_body, guess_body_type, set_jms_header,
 };
 
-/// The maximum number of headers in a message that later ones are compared with. The names of its headers are compared
-/// with each other.
+/// The maximum number of headers in a message that serves as the model for later messages. The
+/// number is limited because each header name of a model is compared with all the others.
 const MAX_HEADERS: usize = 64;
 
-/// Decodes a series of messages. Most have the same headers as their predecessor, apart from a few values such as the id,
-/// the time and the trace context, and can then share the rest of its properties.
+/// Decodes a series of messages, reusing what they have in common.
+///
+/// Most messages have the same headers as their predecessor, apart from a few values such as the
+/// id, the time and the trace context. Such a message can share its other properties with the
+/// predecessor.
 #[derive(Debug, Default)]
 pub struct Decoder {
     /// The headers of the message in `model`.
@@ -41,7 +44,7 @@ enum Role {
 }
 
 impl Decoder {
-    /// Returns what [`decode`] would.
+    /// Decodes a message, with the same result as [`decode`].
     #[must_use]
     pub fn decode(
         &mut self,
@@ -52,6 +55,7 @@ impl Decoder {
         if let Some(message) = self.decode_similar(destination, headers, payload) {
             return message;
         }
+
         let message = decode(destination.clone(), headers.iter().copied(), payload);
         // The id of a copied message has become its preserved id.
         if message.headers().preserved_id.is_none() && headers.len() <= MAX_HEADERS {
@@ -63,6 +67,7 @@ impl Decoder {
     fn remember(&mut self, message: &Message, headers: &[(&str, &[u8])]) {
         let find = |wanted: &str| str::from_utf8(headers.iter().rfind(|(name, _)| *name == wanted)?.1).ok();
         let types = find(HEADER_TYPES).unwrap_or_default();
+
         // The buffers are reused, because a series may never repeat its headers.
         self.headers.resize_with(headers.len(), Header::default);
         for (header, &(name, value)) in self.headers.iter_mut().zip(headers) {
@@ -74,6 +79,7 @@ impl Decoder {
                 && headers.iter().filter(|(other, _)| *other == name).count() == 1;
             header.role = if is_plain { role_of(name, message) } else { Role::Anything };
         }
+
         let body_type = find(BODY_TYPE).unwrap_or_else(|| guess_body_type(message.properties()));
         let mut model = Message::new(Body::Empty);
         *model.headers_mut() = message.headers().clone();
@@ -91,6 +97,7 @@ impl Decoder {
         if headers.len() != self.headers.len() || model.headers().destination.as_ref() != Some(destination) {
             return None;
         }
+
         let mut message = model.clone();
         for (&(name, value), known) in headers.iter().zip(&self.headers) {
             if name != known.name {
@@ -106,6 +113,7 @@ impl Decoder {
                 Role::Anything => return None,
             }
         }
+
         *message.body_mut().ok()? =
             decode_body(body_type, payload).unwrap_or_else(|| Body::bytes(payload.to_vec()));
         Some(message)

@@ -1,6 +1,8 @@
-//! The form of a message in a database: its own payload, and its plain headers as a JSON object of strings.
+//! The format of a message in a database row: the payload, and the plain headers as a JSON object
+//! of strings.
 //!
-//! Other releases read these rows, and SQL writes them too, so the format can only gain headers.
+//! Other releases read these rows, and SQL functions write them too. The only permitted change to
+//! the format is therefore a new header.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write};
@@ -43,6 +45,7 @@ impl Stored {
         if let Some(properties) = amqp_properties(message) {
             writer.write(AMQP_PROPERTIES, format_value(&Value::Bytes(properties.clone())));
         }
+
         for (index, (name, text)) in writer.headers.iter_mut().enumerate() {
             if name == DESTINATION
                 && let Some(destination) = &message.headers().destination
@@ -55,6 +58,7 @@ impl Stored {
                 writer.types.push((index, "escaped"));
             }
         }
+
         Self { headers: json_object(&writer.finish()), body: payload(message.body()) }
     }
 
@@ -68,6 +72,7 @@ impl Stored {
     #[must_use]
     pub fn decode(&self) -> Option<Message> {
         let entries = serde_json::Deserializer::from_str(&self.headers).deserialize_map(Entries).ok()?;
+
         let mut destination = None;
         let mut headers = Vec::with_capacity(entries.len());
         for (Text(name), Text(text)) in &entries {
@@ -77,6 +82,7 @@ impl Stored {
                 headers.push((&**name, text.as_bytes()));
             }
         }
+
         let mut message = decode_at(destination, &headers, &self.body);
         if let Some(Value::Bytes(sections)) = message.properties_mut_unchecked().remove(AMQP_SECTIONS) {
             set_amqp_sections(&mut message, Some(sections));
@@ -84,12 +90,14 @@ impl Stored {
         if let Some(Value::Bytes(properties)) = message.properties_mut_unchecked().remove(AMQP_PROPERTIES) {
             set_amqp_properties(&mut message, properties);
         }
+
         if message.headers().message_id.is_none()
             && let Some(id) = foreign_id(&message)
         {
             message.properties_mut_unchecked().remove(MESSAGE_ID);
             message.headers_mut().message_id = Some(id);
         }
+
         Some(message)
     }
 }

@@ -10,7 +10,10 @@ use tokio::sync::Semaphore;
 use crate::context::Context;
 use crate::driver::Browser;
 
-/// The session and the credit of each open browser. Closing the credit ends the browser's task.
+/// The session and the credit of each open browser.
+///
+/// The credit is a semaphore with one permit for each message that the client has asked for.
+/// Closing the semaphore ends the browser's task.
 #[derive(Default)]
 pub(super) struct Browsers(HashMap<SubscriptionId, (SessionId, Arc<Semaphore>)>);
 
@@ -77,12 +80,14 @@ impl Task {
                 self.context.notify(Event::BrowseEnded { subscription });
                 break;
             }
+
             for message in page {
                 if self.selector.as_ref().is_some_and(|selector| !selector.matches(&message)) {
                     continue;
                 }
                 let Ok(permit) = self.credit.acquire().await else { return Ok(()) };
                 permit.forget();
+
                 number += 1;
                 let delivery_count = message.headers().delivery_count;
                 let message = Arc::new(message);

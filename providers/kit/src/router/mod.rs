@@ -78,6 +78,7 @@ impl<L: Link> Router<L> {
                 () = self.subscriptions.apply_next_report() => continue,
                 request = requests.recv() => request,
             };
+
             match request {
                 Some(Request::Send { message, timeout, confirmer }) => {
                     self.publisher.publish(vec![message], Vec::new(), timeout, false, |result| {
@@ -201,6 +202,7 @@ impl<L: Link> Router<L> {
             }
             other => Err(self.context.rejected(format!("the provider does not support {other:?}"))),
         };
+
         if let Err(error) = &result {
             self.context.observe(error);
         }
@@ -218,11 +220,14 @@ impl<L: Link> Router<L> {
         Ok(browser)
     }
 
-    /// Publishes the transaction's messages, waits for their confirms and only then sends its acks. A failure
-    /// between these steps can duplicate messages but cannot lose them. With atomic commits, the batch includes the acks,
-    /// and the second step only updates the windows.
+    /// Publishes the transaction's messages, waits for their confirms and only then sends its acks.
+    ///
+    /// A failure between these steps can duplicate messages, but cannot lose them. If the link has
+    /// atomic commits, the published batch already includes the acks. Submitting the acks
+    /// afterwards then only updates the windows.
     fn commit(&mut self, id: TransactionId, confirmer: Confirmer) {
         let Transaction { sends, timeout, acks } = self.transactions.remove(&id).unwrap_or_default();
+
         let mut commands = Vec::new();
         let mut atomic_acks = Vec::new();
         for ack in acks {
@@ -232,6 +237,7 @@ impl<L: Link> Router<L> {
             }
             commands.push((source.clone(), Command::Acknowledge(ack)));
         }
+
         let broker = self.context.broker;
         self.publisher.publish(sends, atomic_acks, timeout, true, move |result| match result {
             Ok(()) => submit_all(commands, confirmer),
@@ -252,6 +258,7 @@ impl<L: Link> Router<L> {
         let Self { context, link, publisher, subscriptions, .. } = self;
         // The tasks finish their work when their handles are gone.
         drop((publisher, subscriptions));
+
         let timeout = context.options().close_timeout.unwrap_or(DEFAULT_CLOSE_TIMEOUT);
         let closing = async {
             context.finish_tasks().await;

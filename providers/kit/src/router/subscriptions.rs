@@ -67,6 +67,7 @@ impl<L: Link> Subscriptions<L> {
         if destination.is_temporary() {
             self.check_owner(destination)?;
         }
+
         let key = SourceKey::of(subscribe);
         let mut shared = None;
         if let Some((source, first)) = self.sources.get(&key) {
@@ -81,6 +82,7 @@ impl<L: Link> Subscriptions<L> {
             Some(source) => source,
             None => self.start(&key, subscribe, publisher).await?,
         };
+
         let route = Route {
             session: *session,
             destination: destination.clone(),
@@ -129,6 +131,7 @@ impl<L: Link> Subscriptions<L> {
         publisher: &Arc<Publisher<L::Record>>,
     ) -> Result<Source<L::Record>, ProviderError> {
         self.stop_and_wait(key).await;
+
         let subscription = Subscription {
             destination: subscribe.destination.clone(),
             kind: subscribe.kind.clone(),
@@ -152,6 +155,7 @@ impl<L: Link> Subscriptions<L> {
             health: Health::new(&self.context, &subscribe.destination, L::Receiver::CONFIRMS_HEALTH),
         };
         let receiver = self.link.subscribe(&subscription).await?;
+
         let config = SourceConfig {
             context: Arc::clone(&self.context),
             link: Arc::clone(&self.link),
@@ -241,6 +245,7 @@ impl<L: Link> Subscriptions<L> {
         if self.routes.values().any(|route| route.is_open && route.destination == *destination) {
             return Err(invalid_destination(destination, "it still has consumers"));
         }
+
         // A consumer that is still closing would mistake the deletion of its queue for a failure.
         let closing = self.routes.iter().find(|(_, route)| route.destination == *destination);
         if let Some((&subscription, route)) = closing {
@@ -251,6 +256,7 @@ impl<L: Link> Subscriptions<L> {
         } else {
             self.stop_and_wait(&SourceKey::Queue(destination.clone(), None)).await;
         }
+
         self.link.delete_temporary(destination).await?;
         self.temporaries.remove(destination);
         Ok(())

@@ -11,8 +11,10 @@ use tokio::time::Instant;
 
 use super::Incoming;
 
-/// The number of ready and rejected messages at which the receiver stops asking for more. Each of them causes work while
-/// it waits, whereas a delayed one takes only memory.
+/// The number of ready and rejected messages at which the receiver stops asking for more.
+///
+/// These messages cause work while they wait. Delayed messages do not count, because they only take
+/// memory.
 const MAX_UNDELAYED_MESSAGES: usize = 1_000;
 
 /// A message that the broker has delivered and that the receiver has not acknowledged.
@@ -30,13 +32,13 @@ pub(crate) struct Entry<T> {
     pub(super) is_blocking: bool,
     /// The end of the message's latest delay.
     due: Option<Instant>,
-    /// Whether an attempt to send its dead letter has failed.
+    /// Whether an attempt to send the message's dead letter has failed.
     is_stuck: bool,
     place: Place,
 }
 
 impl<T> Entry<T> {
-    /// Brings the counts of the message up to date, and returns it.
+    /// Copies the current attempt counts into the `Incoming` message, and returns that message.
     pub(super) fn updated(&mut self) -> &Incoming<T> {
         self.incoming.is_redelivered = self.delivery_count() > 1;
         self.incoming.failures = self.attempts.failures() - self.incoming.requeues;
@@ -65,7 +67,8 @@ enum Place {
     Failed,
 }
 
-/// The messages that restrict the dispatch of their key.
+/// The counts of the dispatched and the failed messages of one ordering key. They decide which
+/// consumer, if any, can take the key's next message.
 #[derive(Debug, Default)]
 pub(super) struct KeyState {
     /// The consumer that has the `dispatched` messages.
@@ -97,7 +100,10 @@ impl Hasher for KeyHasher {
     }
 }
 
-/// Every move of an entry goes through [`Self::relocate`], which does the accounting.
+/// The messages of a window that are not with a consumer.
+///
+/// Every move of an entry goes through [`Self::relocate`], which keeps the counters and the states
+/// of the keys up to date.
 #[derive(Debug)]
 pub(crate) struct Backlog<T> {
     pub(super) arrivals: u64,
@@ -105,7 +111,8 @@ pub(crate) struct Backlog<T> {
     pub(super) ready: BTreeMap<u64, Entry<T>>,
     /// The messages that await redelivery, by due time and arrival.
     pub(super) delayed: BTreeMap<(Instant, u64), Entry<T>>,
-    /// The postponed messages that are due, by due time and arrival. They hold back their keys until they get a turn.
+    /// The postponed messages that are due, by due time and arrival. Until such a message gets its
+    /// turn, the other messages with its key wait too.
     turns: BTreeMap<(Instant, u64), Entry<T>>,
     /// The number of postponed messages that the consumers have.
     pub(super) dispatched_turns: usize,
@@ -117,7 +124,7 @@ pub(crate) struct Backlog<T> {
     pub(crate) acks: Vec<T>,
     /// The rejected messages whose dead letters must be published.
     pub(crate) new_dead_letters: Vec<u64>,
-    /// The delayed messages that may wait at the broker instead.
+    /// The delayed messages that may wait at the broker instead of in the window.
     pub(crate) retries: Vec<(Instant, u64)>,
     /// The delayed messages whose latest failure the receiver must store.
     pub(crate) unrecorded: Vec<(Instant, u64)>,
@@ -158,10 +165,12 @@ impl<T> Backlog<T> {
         }
     }
 
-    /// Records that `entry` moves to `place`. Returns `None` if it has been revoked, and leaves the window instead.
+    /// Records that `entry` moves to `place`. A revoked entry leaves the window instead, and the
+    /// result is then `None`.
     fn relocate(&mut self, mut entry: Entry<T>, place: Place) -> Option<Entry<T>> {
         let place = if entry.is_revoked { Place::Outside } else { place };
         let previous = replace(&mut entry.place, place);
+
         let bytes = entry.bytes.max(MIN_WAITING_MESSAGE_BYTES);
         if matches!(previous, Place::Ready | Place::Failed) {
             self.waiting_bytes -= bytes;
@@ -169,12 +178,14 @@ impl<T> Backlog<T> {
         if matches!(place, Place::Ready | Place::Failed) {
             self.waiting_bytes += bytes;
         }
+
         if matches!(previous, Place::Consumer { has_turn: true, .. }) {
             self.dispatched_turns -= 1;
         }
         if matches!(place, Place::Consumer { has_turn: true, .. }) {
             self.dispatched_turns += 1;
         }
+
         if let Some(key) = entry.incoming.key {
             self.update_key(key, previous, place);
         }
@@ -188,6 +199,7 @@ impl<T> Backlog<T> {
             Place::Failed => state.failed -= 1,
             Place::Outside | Place::Ready => {}
         }
+
         match place {
             Place::Consumer { owner, .. } => {
                 state.owner = Some(owner);
@@ -196,6 +208,7 @@ impl<T> Backlog<T> {
             Place::Failed => state.failed += 1,
             Place::Outside | Place::Ready => {}
         }
+
         if state.dispatched == 0 && state.failed == 0 {
             self.keys.remove(&key);
         }
@@ -295,14 +308,18 @@ impl<T> Backlog<T> {
         self.delayed.get_mut(&(due, arrival)).map(Entry::updated)
     }
 
-    /// Removes the [`Self::retries`] that can wait at the broker now. Returns them, and the other messages with their keys.
+    /// Removes the [`Self::retries`] that can now wait at the broker.
+    ///
+    /// Returns two lists: the retries, and the other waiting messages that share a key with one of
+    /// the retries.
     pub(crate) fn take_postponed(&mut self, now: Instant) -> (Vec<Incoming<T>>, Vec<Incoming<T>>) {
         let mut postponed = Vec::new();
         let mut keys = HashSet::new();
         for retry @ (due, _) in take(&mut self.retries) {
             let Some(entry) = self.delayed.get(&retry) else { continue };
             let key = entry.incoming.key;
-            // A message with the same key that a consumer still has could come back, and would then overtake this one.
+            // The retry stays while a consumer has another message with the same key. That message
+            // could come back, and would then overtake the retry.
             if key.is_some_and(|key| self.keys.get(&key).is_some_and(|state| state.dispatched > 0)) {
                 self.retries.push(retry);
             } else if due > now || entry.incoming.may_be_replaced() {
@@ -310,6 +327,7 @@ impl<T> Backlog<T> {
                 keys.extend(key);
             }
         }
+
         let mut followers = Vec::new();
         if !keys.is_empty() {
             followers =
@@ -390,8 +408,10 @@ impl<T> Backlog<T> {
         self.give_back(entries)
     }
 
-    /// Removes the ready messages that arrived after all of their key's failed and `dispatched` messages. Any other one
-    /// would be overtaken.
+    /// Removes each ready message that arrived after all failed and `dispatched` messages with the
+    /// same key.
+    ///
+    /// Any other ready message must stay, because later messages would overtake it.
     pub(super) fn take_followers<'a>(
         &mut self,
         dispatched: impl Iterator<Item = &'a Entry<T>>,
@@ -408,6 +428,7 @@ impl<T> Backlog<T> {
         };
         dispatched.for_each(&mut note);
         self.entries().filter(|entry| entry.has_failed()).for_each(note);
+
         let follows = |entry: &Entry<T>| {
             entry
                 .incoming

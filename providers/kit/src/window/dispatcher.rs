@@ -1,7 +1,10 @@
 //! Distributes the messages of a window among local consumers and applies their redelivery policies.
 //!
-//! A postponed message keeps its arrival number, so many of them would starve all later messages. Those that are due
-//! therefore become ready one at a time, the longest due first: after each other message, and when there is no other.
+//! A message is *postponed* when its handler asks to get it again later. It keeps its arrival
+//! number, so a large number of postponed messages would starve all later messages. Postponed
+//! messages therefore *take turns* with the others. One postponed message becomes ready after each
+//! ordinary message, and whenever no ordinary message is available. The message that has been due
+//! the longest goes first.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::{replace, take};
@@ -24,12 +27,17 @@ use crate::context::Context;
 /// crashing its consumers. The margin is needed because brokers also count the requeues of messages that
 /// were only prefetched.
 const REQUEUE_MARGIN: u32 = 20;
-/// The same margin for delivering the message alone. Those that were prefetched before a message that crashes the
-/// process can then finish, so that it is the oldest one by the time that it reaches [`REQUEUE_MARGIN`].
+/// How far a message's requeue count may exceed the redelivery limit before the message becomes a
+/// *suspect*, which is delivered alone.
+///
+/// Delivering suspects alone lets the messages finish that were prefetched ahead of a message that
+/// crashes the process. The crashing message is therefore the oldest message by the time that it
+/// reaches [`REQUEUE_MARGIN`].
 const SUSPECT_MARGIN: u32 = 10;
 /// The maximum redelivery delay, which keeps the due time from overflowing.
 const MAX_DELAY: Duration = Duration::from_secs(365 * 24 * 3_600);
 
+/// A local consumer, with its credit and the messages that have been dispatched to it.
 #[derive(Debug)]
 pub(super) struct Consumer<T> {
     session: SessionId,
@@ -39,7 +47,7 @@ pub(super) struct Consumer<T> {
     pub(super) policy: RedeliveryPolicy,
     is_open: bool,
     is_exclusive: bool,
-    /// Whether the consumer is open, and no other consumer excludes it.
+    /// Whether the consumer is open, and does not have to give way to an exclusive consumer.
     is_active: bool,
     /// The time until which the consumer receives no messages, because it is waiting out a redelivery delay.
     pub(super) blocked_until: Option<Instant>,
@@ -47,7 +55,8 @@ pub(super) struct Consumer<T> {
     throttled: Vec<(Instant, u64)>,
     /// Whether the consumer has been told that retries have filled the window.
     is_told_full: bool,
-    /// Whether the consumer has been told that messages wait for a suspect.
+    /// Whether the consumer has been told that messages are held back so that a suspect can run
+    /// alone.
     is_told_isolating: bool,
     epoch: u32,
     last_number: u64,
@@ -129,10 +138,12 @@ impl<T> Consumer<T> {
         numbers
     }
 
+    /// Returns whether `entry` is suspected of crashing the process, and must therefore run alone.
     fn suspects(&self, entry: &Entry<T>) -> bool {
         let requeues = entry.incoming.requeues.saturating_sub(SUSPECT_MARGIN);
         let failures = entry.attempts.failures();
-        // Without retries, every message that a dead process had prefetched has its last attempt.
+        // Require an earlier failure. If the policy allows no retries, every message that a dead
+        // process had prefetched is on its last attempt, and would be a suspect.
         let is_last_retry = failures > 0 && self.policy.is_exhausted(failures.saturating_add(1));
         (requeues > 0 && self.policy.is_exhausted(requeues)) || (entry.incoming.was_in_crash && is_last_retry)
     }
@@ -145,7 +156,9 @@ impl<T> Consumer<T> {
         }
     }
 
-    /// Settles the usual ack, which covers the oldest messages, without moving each of them to `delivered` first.
+    /// Finishes the oldest prefetched messages if `ack` covers them.
+    ///
+    /// This is a shortcut for the usual ack, which avoids moving each message to `delivered` first.
     fn finish_prefetched(&mut self, ack: &Ack, backlog: &mut Backlog<T>) {
         if self.delivered.range(ack.first..).next().is_some() {
             return;
@@ -161,13 +174,14 @@ impl<T> Consumer<T> {
     fn close(&mut self, backlog: &mut Backlog<T>) {
         self.is_open = false;
         self.recall(backlog);
-        // Otherwise the recalled messages would overtake these.
+        // End the delays of the throttled messages, or the recalled messages would overtake them.
         for (due, arrival) in self.throttled.drain(..) {
             backlog.end_delay(due, arrival);
         }
     }
 
-    /// Takes back the prefetched messages with the delivery `numbers`, which ascend.
+    /// Takes back the prefetched messages with the given delivery `numbers`, which must be in
+    /// ascending order.
     fn recall_some(&mut self, numbers: &[u64], backlog: &mut Backlog<T>) {
         if numbers.is_empty() {
             return;
@@ -260,7 +274,9 @@ impl<T> Window<T> {
         for (id, consumer) in &mut self.consumers {
             consumer.is_active = consumer.is_open && exclusive.is_none_or(|exclusive| exclusive == *id);
         }
-        // A listener that resumes or takes over waits for the same retry as before.
+
+        // An ordered listener that resumes or takes over must still wait for the retry that the
+        // previous consumer was waiting for.
         let mut active = self.consumers.values_mut().filter(|consumer| consumer.is_active);
         if let (Some(only), None) = (active.next(), active.next())
             && only.policy.orders_ungrouped()
@@ -299,8 +315,11 @@ impl<T> Window<T> {
         (entry.delivery_count() > 1).then(|| entry.updated())
     }
 
+    /// Applies `ack` to the deliveries that it covers. Depending on the kind of the ack, they are
+    /// acknowledged, dead-lettered or delayed for a retry.
     fn settle(&mut self, ack: &Ack, now: Instant) {
         let Some(consumer) = self.consumers.get_mut(&ack.subscription) else { return };
+
         if ack.kind == AckKind::Standard {
             consumer.finish_prefetched(ack, &mut self.backlog);
         }
@@ -309,6 +328,7 @@ impl<T> Window<T> {
             consumer.recall(&mut self.backlog);
             consumer.epoch = consumer.epoch.wrapping_add(1);
         }
+
         let entries =
             consumer.delivered.extract_if(ack.first..=ack.last, |_, _| true).map(|(_, entry)| entry);
         match &ack.kind {
@@ -345,12 +365,15 @@ impl<T> Window<T> {
                         self.backlog.reject(entry, consumer.policy.attribute(cause));
                         continue;
                     };
+
                     let has_key = entry.incoming.key.is_some();
-                    // Such a delay belongs to this process, and another one may take the message at once.
+                    // A throttling delay applies only to this process. Another process may take the
+                    // message at once.
                     let is_throttle = matches!(cause.kind, CauseKind::Resource | CauseKind::Overtaken);
                     let blocks = consumer.policy.blocks_consumer(cause.kind, has_key);
                     let due = if is_throttle && blocks && !consumer.is_open {
-                        // The next consumer would not wait, so later messages would pass this one.
+                        // The next consumer would not wait for the delay, so later messages would
+                        // overtake this message.
                         now
                     } else {
                         now + delay.unwrap_or(default_delay).min(longest_delay(&entry))
@@ -359,6 +382,7 @@ impl<T> Window<T> {
                     if cause.kind != CauseKind::Overtaken {
                         entry.incoming.last_error = Some(Arc::clone(&cause.text));
                     }
+
                     let may_wait_at_broker = if self.stores_attempts {
                         entry.incoming.was_in_crash = false;
                         self.backlog.unrecorded.push((due, entry.arrival));
@@ -366,6 +390,7 @@ impl<T> Window<T> {
                     } else {
                         !has_key && matches!(outcome, FailureOutcome::Counted(_))
                     };
+
                     entry.takes_turns = cause.kind == CauseKind::Postponed && !blocks;
                     entry.is_blocking = blocks;
                     if blocks {
@@ -395,11 +420,14 @@ impl<T> Window<T> {
                 consumer.throttled.clear();
             }
         }
+
         self.assign_ready();
-        // Without an active consumer, only ready messages return to the broker.
+        // Without an active consumer, messages return to the broker, but only if they are ready. So
+        // make the postponed messages that are due ready too.
         if !self.consumers.values().any(|consumer| consumer.is_active) {
             while self.backlog.give_turn() {}
         }
+
         self.report_overflow();
     }
 
@@ -412,16 +440,19 @@ impl<T> Window<T> {
         self.withdraw(|_| true)
     }
 
-    /// [Withdraws](Self::withdraw) the matching messages, including those that are prefetched and
-    /// that the application has not received. A listener that is held back would otherwise keep
-    /// its prefetched messages until the hold ends. A consumer no longer waits for the retry of a
-    /// withdrawn message.
+    /// [Withdraws](Self::withdraw) the matching messages, including prefetched messages that the
+    /// application has not received yet.
+    ///
+    /// A listener that is held back, for example by a limit, would otherwise keep its prefetched
+    /// messages until it continues. A consumer that was waiting for the retry of a withdrawn
+    /// message stops waiting.
     pub fn withdraw_unstarted(
         &mut self,
         context: &Context,
         mut matches: impl FnMut(&T) -> bool,
     ) -> Vec<Incoming<T>> {
-        // A delivery that reached the client later would overtake the withdrawn messages.
+        // Pass on the pending deliveries first. If they reached the client later, they would
+        // overtake the withdrawn messages.
         context.deliver(take(&mut self.dispatched));
 
         for (&subscription, consumer) in &mut self.consumers {
@@ -438,11 +469,13 @@ impl<T> Window<T> {
         messages
     }
 
-    /// Tells the consumers and the log if retries have filled the window.
+    /// Notifies the consumers and logs a warning if waiting retries have filled the window.
     fn report_overflow(&mut self) {
-        // Many retries that become due together fill the window too, but keep the consumers busy.
+        // The window also fills up when many retries become due together. That is not a stall,
+        // because those retries keep the consumers busy.
         let is_stalled = self.backlog.is_out_of_memory() || (self.backlog.is_full() && self.has_credit());
         let has_overflowed = is_stalled && self.backlog.next_redelivery().is_some();
+
         for (subscription, consumer) in &mut self.consumers {
             // A blocked consumer would receive nothing anyway.
             let is_full = has_overflowed && consumer.blocked_until.is_none();
@@ -450,6 +483,7 @@ impl<T> Window<T> {
                 self.events.push(Event::RetryWindowChanged { subscription: *subscription, is_full });
             }
         }
+
         if has_overflowed && let Some(destination) = self.unreported_overflow.take() {
             tracing::warn!(
                 %destination,
@@ -459,7 +493,8 @@ impl<T> Window<T> {
         }
     }
 
-    /// Tells the consumers whether the window or the receiver holds messages back for a suspect.
+    /// Tells the consumers whether the window or the receiver holds messages back so that a suspect
+    /// can run alone.
     pub(crate) fn report_isolation(&mut self, is_receiver_isolating: bool) {
         let is_isolating = self.is_held_up || is_receiver_isolating;
         for (&subscription, consumer) in &mut self.consumers {
@@ -469,14 +504,19 @@ impl<T> Window<T> {
         }
     }
 
+    /// Assigns the ready messages to consumers, oldest first, for as long as a consumer has room.
     pub(super) fn assign_ready(&mut self) {
-        // An assignment only uses up credit, so only a turn can make a key available that has been skipped.
+        // Each search continues where the previous search ended. An assignment only uses up credit,
+        // so it cannot make a skipped key available. Giving a postponed message its turn can, so
+        // the search then starts over.
         let mut start = 0;
         self.is_held_up = false;
+
         while self.has_credit() {
             if take(&mut self.is_postponed_next) && self.backlog.give_turn() {
                 start = 0;
             }
+
             let next = self
                 .backlog
                 .ready
@@ -489,17 +529,22 @@ impl<T> Window<T> {
                 start = 0;
                 continue;
             };
+
             if self.must_wait_to_run_alone(subscription, &self.backlog.ready[&arrival]) {
                 self.is_held_up = true;
                 break;
             }
+
             let entry = self.backlog.ready.remove(&arrival).expect("the entry was just found");
             self.assign(subscription, entry);
             start = arrival;
         }
     }
 
-    /// Returns whether `entry` may crash the process, and the broker does not have the outcome of an earlier message.
+    /// Returns whether `entry` is a suspect that cannot run yet.
+    ///
+    /// A suspect may crash the process, so it waits until the broker has the outcome of every
+    /// earlier message.
     pub(super) fn must_wait_to_run_alone(&self, subscription: SubscriptionId, entry: &Entry<T>) -> bool {
         if !self.consumers[&subscription].suspects(entry) {
             return false;
@@ -507,8 +552,10 @@ impl<T> Window<T> {
         self.backlog.is_settling() || self.consumers.values().any(|consumer| consumer.unsettled() > 0)
     }
 
-    /// Returns the consumer that can take a message with `key` now: the one that has the key's other messages, or else
-    /// the one with credit and the fewest unsettled messages.
+    /// Returns the consumer that can take a message with `key` now.
+    ///
+    /// If a consumer already has messages with that key, only that consumer qualifies. Otherwise,
+    /// the result is the consumer with the fewest unsettled messages among those that have credit.
     pub(super) fn consumer_for(&self, key: Option<u64>) -> Option<SubscriptionId> {
         match key.and_then(|key| self.backlog.keys.get(&key)) {
             Some(state) if state.failed > 0 => None,
@@ -520,6 +567,8 @@ impl<T> Window<T> {
         }
     }
 
+    /// Dispatches `entry` to a consumer, unless the message must be dead-lettered or delayed
+    /// instead.
     pub(super) fn assign(&mut self, subscription: SubscriptionId, mut entry: Entry<T>) {
         let consumer = self.consumers.get_mut(&subscription).expect("the consumer was just chosen");
         let failures = entry.attempts.failures();
@@ -527,6 +576,7 @@ impl<T> Window<T> {
             let cause = format!("the message was delivered {failures} times; it may crash its consumers");
             return self.backlog.reject(entry, consumer.policy.attribute(&Cause::failure(cause)));
         }
+
         let crashes = match entry.incoming.crashes {
             Some(crashes) => crashes,
             None if self.has_removed_suspect => 0,
@@ -538,6 +588,7 @@ impl<T> Window<T> {
                 format!("{} requeued the message {failures} times; it may crash its consumers", self.broker);
             return self.backlog.reject(entry, consumer.policy.attribute(&Cause::failure(cause)));
         }
+
         // The message has failed in another receiver, and this consumer inherits the rest of its delay.
         if let Some(due) = entry.incoming.retry_at {
             let cause = if failures == 0 { CauseKind::Postponed } else { CauseKind::Failure };
@@ -556,6 +607,7 @@ impl<T> Window<T> {
             }
             return self.backlog.delay(entry, due);
         }
+
         let Some(entry) = self.backlog.hand_to(entry, subscription) else { return };
         consumer.granted = consumer.granted.saturating_sub(1);
         consumer.last_number += 1;
@@ -563,6 +615,7 @@ impl<T> Window<T> {
         if consumer.suspects(&entry) {
             self.suspect = Some((subscription, consumer.last_number));
         }
+
         self.dispatched.push(Dispatch {
             subscription,
             number: consumer.last_number,
@@ -588,6 +641,7 @@ impl<T> Window<T> {
                 self.backlog.make_ready(entry);
             }
         }
+
         for entry in self.backlog.extract(|_| true) {
             self.backlog.make_ready(entry);
         }
@@ -613,14 +667,17 @@ impl<T> Window<T> {
     }
 }
 
-/// A delay ends when its message expires, because an expired message must not hold back the others.
+/// Returns the longest redelivery delay that `entry` can have.
+///
+/// An expired message must not hold back other messages, so a delay ends when its message expires.
 fn longest_delay<T>(entry: &Entry<T>) -> Duration {
     attempts::longest_delay(&entry.incoming.message).min(MAX_DELAY)
 }
 
 fn record_failure<T>(entry: &mut Entry<T>, kind: CauseKind, policy: &RedeliveryPolicy) -> FailureOutcome {
     let (kind, delay) = match kind {
-        // The broker does not record that a conversion has failed, so any earlier failure may have been one.
+        // The broker does not record that a conversion has failed, so any earlier failure may have
+        // been a conversion failure.
         CauseKind::Conversion if entry.attempts.failures() > 0 => (CauseKind::Failure, None),
         // The kit flags the message as redelivered in these cases, and applies no jitter.
         CauseKind::Resource | CauseKind::Overtaken => (CauseKind::Overtaken, Some(policy.initial_delay)),

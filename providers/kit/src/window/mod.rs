@@ -24,36 +24,54 @@ use self::dispatcher::Consumer;
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Incoming<T> {
-    /// What the receiver needs to settle the message.
+    /// The value that the receiver needs to settle the message, such as a delivery tag or an
+    /// offset.
     pub tag: T,
     /// The message, with its `destination` header set.
     pub message: Arc<Message>,
-    /// The attempts that are known to have failed. If the redelivery policy allows no more, the kit dead-letters the
-    /// message without delivering it. Default: 0.
+    /// The number of attempts that are known to have failed.
+    ///
+    /// If the redelivery policy allows no further attempt, the kit dead-letters the message without
+    /// delivering it. Default: 0.
     pub failures: u32,
-    /// The broker's count of earlier deliveries, if it includes those that were only prefetched. They use up attempts,
-    /// but the message is still delivered. If they exceed the redelivery limit by 10, it is a *suspect*, and
-    /// is delivered alone. Default: 0.
+    /// The broker's count of earlier deliveries, for a broker that also counts a message that was
+    /// only prefetched.
+    ///
+    /// Requeues use up attempts, but the message is still delivered when no attempt is left. If the
+    /// requeues exceed the redelivery limit by 10, the message may be crashing its consumers. Such
+    /// a message is called a *suspect*, and is delivered alone. Default: 0.
     pub requeues: u32,
-    /// The number of processes that ended while this was their [`Window::running_suspect`]. If it exceeds the
-    /// redelivery limit, the message is dead-lettered. If the receiver does not count this, the kit dead-letters its
-    /// first message whose requeues exceed the limit by 20. Default: not counted.
+    /// The number of processes that ended while this message was their [`Window::running_suspect`].
+    ///
+    /// If the number exceeds the redelivery limit, the message is dead-lettered.
+    ///
+    /// `None` means that the receiver does not count crashes. The kit then dead-letters the
+    /// receiver's first message whose requeues exceed the limit by 20. Default: `None`.
     pub crashes: Option<u32>,
-    /// Whether to flag the message as redelivered even if both counts are 0. Default: `false`.
+    /// Whether to flag the message as redelivered even if `failures` and `requeues` are both 0.
+    /// Default: `false`.
     pub is_redelivered: bool,
-    /// Whether the message has used up its one free conversion failure. Default: `false`.
+    /// Whether the conversion of the message's payload has failed before. One such failure is free,
+    /// and does not count as an attempt. Default: `false`.
     pub has_failed_conversion: bool,
-    /// Whether a process has died while it had the message, which has not failed otherwise
-    /// since. If it has a counted failure, its last attempt runs alone, so that no other message
-    /// can make that attempt fail. Default: `false`.
+    /// Whether a process has died while it had the message, and the message has not failed in any
+    /// other way since.
+    ///
+    /// If such a message has a counted failure, its last attempt runs alone, so that no other
+    /// message can make that attempt fail. Default: `false`.
     pub was_in_crash: bool,
-    /// The end of the message's redelivery delay. A receiver that can should pass it on to the message's next consumer.
-    /// Default: none.
+    /// The time at which the message's redelivery delay ends.
+    ///
+    /// If possible, a receiver should pass this time on to the message's next consumer. Default:
+    /// `None`.
     pub retry_at: Option<Instant>,
     /// The error of the latest attempt in this process. The kit sets it.
     pub last_error: Option<Arc<str>>,
-    /// The ordering key. Messages with the same key go to one consumer at a time, in the order of their arrival. They
-    /// wait while one of them awaits redelivery or is being dead-lettered. Default: none.
+    /// The ordering key.
+    ///
+    /// Messages with the same key go to one consumer at a time, in the order of their arrival.
+    /// While a message waits for its redelivery or is being dead-lettered, the other messages with
+    /// its key wait too. Default: `None`.
     pub key: Option<u64>,
 }
 
@@ -63,7 +81,8 @@ impl<T> Incoming<T> {
     pub fn new(tag: T, message: Message) -> Self {
         Self {
             tag,
-            // The window shares the message, so a consumer would have to copy it to mark it.
+            // Mark the message as received now. Once the window shares the message, a consumer
+            // would have to copy it to do so.
             message: Arc::new(message.received(1)),
             failures: 0,
             requeues: 0,
@@ -86,7 +105,10 @@ impl<T> Incoming<T> {
         self
     }
 
-    /// Returns whether a retry must pass through the broker, which alone knows if a later message has replaced this one.
+    /// Returns whether the message is a retry that has a replace key.
+    ///
+    /// Such a retry must pass through the broker, because only the broker knows whether a later
+    /// message has replaced it.
     pub(crate) fn may_be_replaced(&self) -> bool {
         self.retry_at.is_some() && matches!(self.message.replace_key(), Ok(Some(_)))
     }
@@ -94,28 +116,35 @@ impl<T> Incoming<T> {
 
 /// The messages that a receiver has taken from the broker and that are not settled yet.
 ///
-/// The receiver asks for [`Self::room`] and calls [`Self::push`]. The kit passes the messages to the connection's
-/// consumers, applies their redelivery policies, and gives each tag back to the receiver when it is done.
+/// The receiver checks [`Self::room`] to learn how many messages to fetch, and adds them with
+/// [`Self::push`]. The kit passes the messages to the connection's consumers, and applies the
+/// consumers' redelivery policies. When the kit is done with a message, it gives the tag back to
+/// the receiver. The receiver then *settles* the message, for example by acknowledging it.
 #[derive(Debug)]
 pub struct Window<T> {
     broker: &'static str,
     selector: Option<Selector>,
-    /// The policy of the first consumer, for the dead letters that no consumer has seen.
+    /// The redelivery policy of the first consumer. It applies to messages that are dead-lettered
+    /// before any consumer has seen them.
     first_policy: RedeliveryPolicy,
     /// The connection whose messages a `no_local` subscriber skips.
     skipped_sender: Option<ConnectionId>,
     consumers: BTreeMap<SubscriptionId, Consumer<T>>,
-    /// Whether the oldest ready message must run alone, and waits for earlier ones. No message may pass it.
+    /// Whether the oldest ready message must run alone, and waits for earlier messages to finish.
+    /// No other message may overtake it.
     is_held_up: bool,
     /// Whether the next turn goes to a postponed message, provided that one is due.
     is_postponed_next: bool,
-    /// The end of the delay for which a listener waits to keep its order. It outlasts the listener's consumer.
+    /// The time of the retry that an ordered listener is waiting for. The window stores it because
+    /// the wait outlasts the listener's consumer.
     ordered_retry_at: Option<Instant>,
-    /// Whether a message has been dead-lettered for its requeues. It explains those of the messages behind it.
+    /// Whether a message has been dead-lettered because it was requeued too often. That message is
+    /// assumed to have caused the requeues of the messages behind it.
     has_removed_suspect: bool,
     /// The consumer and the delivery number of the latest suspect.
     suspect: Option<(SubscriptionId, u64)>,
-    /// The destination to name in the one warning that retries have filled the window.
+    /// The destination to name in the warning that retries have filled the window. The warning is
+    /// logged only once, and this field is `None` afterwards.
     unreported_overflow: Option<Destination>,
     /// Whether the receiver stores attempts.
     pub(crate) stores_attempts: bool,
@@ -165,7 +194,9 @@ impl<T> Window<T> {
         if !self.is_selected(&entry.incoming.message) {
             return self.backlog.finish(entry);
         }
-        // Whatever keeps an earlier message waiting also applies to this one, unless their keys differ.
+
+        // The new message cannot overtake a message with the same key. Whatever keeps the earlier
+        // message waiting also applies to the new message.
         match self.consumer_for(entry.incoming.key) {
             Some(subscription) if self.is_held_up || self.must_wait_to_run_alone(subscription, &entry) => {
                 self.is_held_up = true;
@@ -183,8 +214,10 @@ impl<T> Window<T> {
         self.backlog.reject(entry, cause);
     }
 
-    /// Returns how many more messages the consumers can take now. The result is 0 while 64 MiB wait in the window, or
-    /// 1,000 messages wait for something other than their own redelivery delay.
+    /// Returns how many more messages the consumers can take now.
+    ///
+    /// The result is 0 while the window is full. It is full when 64 MiB of messages are waiting, or
+    /// when 1,000 messages are waiting for something other than their own redelivery delay.
     #[must_use]
     pub fn room(&self) -> usize {
         if self.is_held_up || self.backlog.is_full() {
@@ -194,8 +227,10 @@ impl<T> Window<T> {
         }
     }
 
-    /// Returns how many ordinary messages must still be fetched to alternate with the postponed messages that the
-    /// consumers have prefetched. The postponed messages could otherwise use up all credit for ever.
+    /// Returns how many ordinary messages to fetch beyond the consumers' credit.
+    ///
+    /// Each postponed message that a consumer has prefetched needs an ordinary message to alternate
+    /// with. The postponed messages could otherwise use up all credit for ever.
     fn lookahead(&self) -> usize {
         let turns = self.backlog.dispatched_turns;
         if turns == 0 || self.prefetch() == 0 {
@@ -204,8 +239,12 @@ impl<T> Window<T> {
         turns - self.backlog.unrestricted().take(turns).count()
     }
 
-    /// Returns whether a postponed message would take the credit of a consumer without a prefetch, although it is the
-    /// turn of a message that the broker may have.
+    /// Returns whether the receiver must ask the broker for an ordinary message before the next
+    /// dispatch.
+    ///
+    /// This is the case when it is an ordinary message's turn, but only a postponed message is
+    /// available. The postponed message would otherwise take the credit of a consumer that has no
+    /// prefetch.
     pub(crate) fn must_look_ahead(&self) -> bool {
         self.backlog.next_turn().is_some()
             && !self.is_postponed_next
@@ -213,13 +252,17 @@ impl<T> Window<T> {
             && self.has_demand()
     }
 
-    /// Returns how many more messages with one key a consumer can take at best.
+    /// Returns the most messages that any single consumer can take now.
+    ///
+    /// Messages with the same key go to one consumer, so this is the upper limit for one key.
     #[must_use]
     pub fn room_for_key(&self) -> usize {
         self.consumers.values().map(Consumer::room).max().unwrap_or(0)
     }
 
-    /// Returns how many consumers have room for at least as many messages as they hold, and the total number of consumers.
+    /// Returns the number of half-empty consumers, and the total number of consumers.
+    ///
+    /// A consumer is half empty if it has room for at least as many messages as it holds.
     #[must_use]
     pub fn half_empty_consumers(&self) -> (usize, usize) {
         let is_half_empty = |consumer: &&Consumer<T>| consumer.room() >= consumer.unsettled().max(1);
@@ -247,8 +290,13 @@ impl<T> Window<T> {
         self.backlog.keys.get(&key).is_some_and(|state| state.failed > 0)
     }
 
-    /// Takes back the messages that wait for their key, if they have filled the window and keep other keys from idle
-    /// consumers. The receiver must push them again, in their order and before any later message with the same key.
+    /// Takes back the messages that wait behind an earlier message with the same key.
+    ///
+    /// This happens only if those messages have filled the window, so that idle consumers cannot
+    /// get messages with other keys. Otherwise the result is empty.
+    ///
+    /// The receiver must push the messages again in the same order, and before any later message
+    /// with the same key.
     pub fn take_followers(&mut self) -> Vec<Incoming<T>> {
         if !self.backlog.is_full() || !self.backlog.has_ready() || self.is_held_up || !self.wants_more() {
             return Vec::new();
@@ -256,8 +304,10 @@ impl<T> Window<T> {
         self.backlog.take_followers(self.consumers.values().flat_map(Consumer::entries))
     }
 
-    /// Returns the messages that await a redelivery or their dead letter, and those that wait behind them, each with its
-    /// [`failures`](Incoming::failures).
+    /// Returns the failed messages, and the messages that wait behind them.
+    ///
+    /// A failed message is waiting for its redelivery or is being dead-lettered. Each item is a
+    /// message's tag and its [`failures`](Incoming::failures).
     pub fn failed_and_waiting(&self) -> impl Iterator<Item = (&T, u32)> {
         let entries = self
             .backlog
@@ -266,8 +316,10 @@ impl<T> Window<T> {
         entries.map(|entry| (&entry.incoming.tag, entry.attempts.failures() - entry.incoming.requeues))
     }
 
-    /// Returns `true` if messages wait for a consumer or for their key, and none that stays would overtake them if they
-    /// were released.
+    /// Returns `true` if the window has messages that can be released without breaking the order.
+    ///
+    /// These are messages that wait for a consumer or for their key. The result is `false` if a
+    /// message that stays in the window would overtake them.
     #[must_use]
     pub fn has_spare_messages(&self) -> bool {
         !self.is_held_up && self.backlog.has_spare()
@@ -279,8 +331,10 @@ impl<T> Window<T> {
         !self.is_held_up && !self.backlog.is_full() && self.wants_more()
     }
 
-    /// Returns the sum of the consumers' prefetch windows, for a broker that needs a fixed limit. It is 0 if they
-    /// pull each message. Transactions and redelivery delays can create demand beyond this number.
+    /// Returns the sum of the consumers' prefetch windows, for a broker that needs a fixed limit.
+    ///
+    /// The sum is 0 if the consumers request each message separately. Transactions and redelivery
+    /// delays can create demand beyond this number.
     #[must_use]
     pub fn prefetch(&self) -> usize {
         self.consumers.values().map(Consumer::window).sum()
@@ -292,8 +346,10 @@ impl<T> Window<T> {
         !self.consumers.is_empty()
     }
 
-    /// Returns `true` if a message is with a consumer or waits for one, rather than for a retry or its dead letter.
-    /// A postponed message does not count, because it may keep coming back.
+    /// Returns `true` if any message is with a consumer, or waits for a consumer.
+    ///
+    /// A message does not count while it waits for a retry or is being dead-lettered. A postponed
+    /// message does not count either, because it may keep coming back.
     #[must_use]
     pub fn has_runnable_messages(&self) -> bool {
         let dispatched: usize = self.consumers.values().map(Consumer::unsettled).sum();
@@ -330,8 +386,11 @@ impl<T> Window<T> {
         entries.filter(|entry| !entry.is_revoked).map(|entry| &entry.incoming.tag)
     }
 
-    /// Returns the [suspect](Incoming::requeues) that the application has received and not settled. A listener starts
-    /// its handler only after the next [`adjust`](crate::Receiver::adjust), which can record the attempt.
+    /// Returns the tag of the [suspect](Incoming::requeues) that the application has received and
+    /// not settled.
+    ///
+    /// A listener starts the suspect's handler only after the next call to
+    /// [`adjust`](crate::Receiver::adjust), so the receiver can record the attempt in that call.
     #[must_use]
     pub fn running_suspect(&self) -> Option<&T> {
         let (subscription, number) = self.suspect?;
@@ -339,17 +398,24 @@ impl<T> Window<T> {
         Some(&entry.incoming.tag)
     }
 
-    /// Takes back the matching messages that wait for a consumer, their key, a redelivery or a dead letter that has
-    /// failed, so that another process can continue with them.
-    /// Their [`failures`](Incoming::failures) are up to date, and their order is arbitrary.
+    /// Takes back the waiting messages whose tags match, so that another process can continue with
+    /// them.
+    ///
+    /// This covers messages that wait for a consumer, for their key or for a redelivery. It also
+    /// covers messages whose dead letter could not be sent.
+    ///
+    /// The messages are returned in arbitrary order. Their [`failures`](Incoming::failures) are up
+    /// to date.
     pub fn withdraw(&mut self, matches: impl FnMut(&T) -> bool) -> Vec<Incoming<T>> {
         let messages = self.backlog.withdraw(matches);
         self.assign_ready();
         messages
     }
 
-    /// Forgets the messages that the broker has taken back, for example in a rebalance. The kit does not redeliver,
-    /// release or acknowledge them. Consumers skip those that they have prefetched, and a running handler is told to stop.
+    /// Forgets the messages that the broker has taken back, for example in a rebalance.
+    ///
+    /// The kit does not redeliver, release or acknowledge a revoked message. A consumer that has
+    /// prefetched the message skips it. A handler that is working on the message is told to stop.
     pub fn revoke(&mut self, mut is_revoked: impl FnMut(&T) -> bool) {
         for (&subscription, consumer) in &mut self.consumers {
             let numbers = consumer.revoke(&mut is_revoked);
@@ -361,8 +427,10 @@ impl<T> Window<T> {
         self.assign_ready();
     }
 
-    /// Returns whether the ready messages must stay, because an earlier message of an ordered listener may still return
-    /// to a broker that redelivers in the order of the returns.
+    /// Returns whether releasing the ready messages could break the order of an ordered listener.
+    ///
+    /// An earlier message of the listener may still be returned to the broker. If the broker
+    /// redelivers in the order of the returns, the released messages would overtake that message.
     pub(crate) fn must_keep_ready(&self) -> bool {
         let may_return =
             |consumer: &Consumer<T>| consumer.policy.orders_ungrouped() && !consumer.delivered.is_empty();

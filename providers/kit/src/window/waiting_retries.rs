@@ -24,12 +24,14 @@ impl<T> Window<T> {
                 places.push((due, arrival));
             }
         }
+
         if let Some(change) = &request.change {
             for (due, arrival) in places {
                 self.end_wait(due, arrival, change);
             }
             self.unblock_consumers();
         }
+
         retries
     }
 

@@ -26,7 +26,8 @@ BEGIN
     RETURN QUERY SELECT * FROM corriere.queue_messages WHERE id = ANY (p_ids) ORDER BY array_position(p_ids, id);
 END $$;
 
--- Deletes a message that no consumer has, and returns whether it did. The next one of its group takes its place.
+-- Deletes a message unless a consumer has claimed it, and returns whether the message was deleted.
+-- The next message of its group takes its place.
 CREATE OR REPLACE FUNCTION corriere.queue_remove(p_queue text, p_id bigint) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     v_group bigint;

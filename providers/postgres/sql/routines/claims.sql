@@ -1,8 +1,14 @@
 -- CONSUMING
 --
--- A group belongs to the consumer that has claimed any of its messages, and to nobody while one is retrying. Whoever
--- decides about a group holds the exclusive lock of its queue, so parking cannot race with unparking. A queue without
--- groups needs only the shared lock, which keeps a consumer from ending during its claim.
+-- A consumer claims a message by writing its id into the row. A message that must wait behind
+-- another message of its group is parked, which means that claims skip it until it is unparked.
+--
+-- A group belongs to the consumer that has claimed any of its messages. While one of its messages
+-- is retrying, the group belongs to nobody.
+--
+-- Parking must not race with unparking, so every decision about a group is made under the exclusive
+-- lock of its queue. A queue without groups needs only the shared lock, which keeps a consumer from
+-- being ended during its claim.
 
 CREATE OR REPLACE FUNCTION corriere.queue_lock_key(p_name text) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
     SELECT hashtextextended('corriere' || p_name, 0)
@@ -14,7 +20,7 @@ CREATE OR REPLACE FUNCTION corriere.queue_lock(p_name text, p_is_exclusive boole
 $$;
 
 -- Fails if a consumer or its epoch has ended, or if the consumer must recover first. `has_turn` is
--- false if it must leave the queue to another consumer for now.
+-- false if the consumer must leave the queue to another consumer for now.
 CREATE OR REPLACE FUNCTION corriere.queue_check_consumer(
     p_consumer bigint, p_epoch bigint, OUT has_turn boolean, OUT gone_ids bigint[]
 ) LANGUAGE plpgsql AS $$
@@ -59,7 +65,8 @@ BEGIN
     has_turn := true;
 END $$;
 
--- An error arrives as UTF-8, because text with a character that the database's encoding lacks would fail the exchange.
+-- Converts the error of a failed message to text. The error arrives as UTF-8 bytes, because a text
+-- argument would fail the whole exchange if it had a character that the database's encoding lacks.
 CREATE OR REPLACE FUNCTION corriere.queue_error_text(p_error bytea) RETURNS text LANGUAGE plpgsql STABLE STRICT AS $$
 BEGIN
     RETURN convert_from(p_error, 'UTF8');
@@ -67,8 +74,8 @@ EXCEPTION WHEN data_exception THEN
     RETURN encode(p_error, 'escape');
 END $$;
 
--- Deletes the messages `p_consumed`, and stores the new state of the messages `p_ids`. Ignores those that the consumer
--- no longer has. Returns the lowest id that has become ready.
+-- Deletes the messages `p_consumed`, and stores the new state of the messages `p_ids`. Ignores any
+-- message that the consumer no longer owns. Returns the lowest id that has become ready.
 CREATE OR REPLACE FUNCTION corriere.queue_settle(
     p_consumer bigint, p_consumed bigint[], p_ids bigint[], p_states text[], p_failures integer[], p_flags smallint[],
     p_delays_ms bigint[], p_errors bytea[]
@@ -102,14 +109,15 @@ BEGIN
     RETURN v_lowest;
 END $$;
 
--- Makes the first `p_count` waiting messages of each group ready, if the very first is parked and nobody but
--- `p_consumer` holds the group. Returns the lowest id that has become ready.
+-- Makes the first `p_count` waiting messages of each group ready. A group is skipped unless its
+-- first waiting message is parked, and nobody other than `p_consumer` holds the group. Returns the
+-- lowest id that has become ready.
 CREATE OR REPLACE FUNCTION corriere.queue_unpark(p_queue text, p_consumer bigint, p_groups bigint[], p_count integer)
 RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     v_ids bigint[];
 BEGIN
-    -- Usually nothing is parked, which saves a look at each group.
+    -- Usually nothing is parked. Checking that first saves a lookup for each group.
     PERFORM FROM corriere.queue_messages WHERE queue = p_queue AND state = 'parked' LIMIT 1;
     IF NOT FOUND THEN
         RETURN NULL;
@@ -144,8 +152,11 @@ BEGIN
     RETURN (SELECT min(id) FROM unnest(v_ids) AS id);
 END $$;
 
--- Returns those of the ready messages `p_ids`, whose groups are `p_groups`, that a consumer may claim: the ungrouped
--- ones, and up to `p_group_limit` from the head of each group that is neither busy nor held by somebody else.
+-- Returns which of the ready messages `p_ids` a consumer may claim. `p_groups` has the group of
+-- each message.
+--
+-- A message without a group can always be claimed. From the head of each group, up to
+-- `p_group_limit` messages can be claimed, unless the group is busy or held by somebody else.
 CREATE OR REPLACE FUNCTION corriere.queue_claimable(
     p_queue text, p_consumer bigint, p_ids bigint[], p_groups bigint[], p_busy_groups bigint[], p_group_limit integer
 ) RETURNS bigint[] LANGUAGE plpgsql AS $$
@@ -178,12 +189,15 @@ BEGIN
                 ORDER BY group_key, id LIMIT least(cardinality(ids), p_group_limit)
             ) AS waiting
         ) AS head
-        -- `ids` has the latest first. Any other waiting message would shift the places of all that follow it.
+        -- Take a candidate only if it has the same place among the candidates as in its group. A
+        -- waiting message that is not a candidate shifts the places of all messages behind it. The
+        -- index is reversed because `ids` has the latest message first.
         WHERE head.id = ids[cardinality(ids) + 1 - head.place]
     );
 END $$;
 
--- Returns the lowest id from `p_floor` on of each priority that has ready messages.
+-- For each priority that has ready messages, returns the lowest ready id that is at least
+-- `p_floor`.
 CREATE OR REPLACE FUNCTION corriere.queue_heads(p_queue text, p_floor bigint)
 RETURNS TABLE (level smallint, first_id bigint) LANGUAGE sql STABLE AS $$
     SELECT wanted::smallint, head.id FROM generate_series(9, 0, -1) AS wanted, LATERAL (
@@ -193,8 +207,9 @@ RETURNS TABLE (level smallint, first_id bigint) LANGUAGE sql STABLE AS $$
     ) AS head
 $$;
 
--- Visits the `p_count` groups whose keys follow `rotation`, and returns those of their first messages that are ready and
--- have the priority `p_level`. Each visit is one index lookup, however many groups and messages wait.
+-- Serves the groups round-robin, by visiting the `p_count` groups whose keys follow `rotation`.
+-- Returns the first message of each visited group, if that message is ready and has the priority
+-- `p_level`. Each visit is one index lookup, however many groups and messages are waiting.
 CREATE OR REPLACE FUNCTION corriere.queue_rotate(
     p_queue text, p_floor bigint, p_level smallint, p_count integer, INOUT rotation bigint, OUT ids bigint[]
 ) LANGUAGE plpgsql AS $$
@@ -202,7 +217,8 @@ DECLARE
     v_first record;
 BEGIN
     ids := '{}';
-    -- The lower bound on the ids saves reading dead rows, but a visit would then pass each parked message below it.
+    -- The lower bound on the ids saves reading dead rows. Drop the bound if any message is parked,
+    -- because a visit would have to step over each parked message below it.
     IF EXISTS (SELECT FROM corriere.queue_messages WHERE queue = p_queue AND state = 'parked') THEN
         p_floor := 0;
     END IF;
@@ -219,8 +235,9 @@ BEGIN
     END LOOP;
 END $$;
 
--- Locks and returns ready messages in the order of delivery: `p_first`, and then the oldest of each priority in
--- `p_levels`. A locked row stays at its address, which saves an index lookup.
+-- Locks ready messages, and returns them in delivery order. The messages `p_first` come first,
+-- followed by the oldest messages of each priority in `p_levels`. A locked row keeps its physical
+-- address, so the caller can use `addresses` to save an index lookup.
 CREATE OR REPLACE FUNCTION corriere.queue_candidates(
     p_queue text, p_floor bigint, p_first bigint[], p_levels smallint[], p_count integer,
     OUT ids bigint[], OUT addresses tid[], OUT groups bigint[], OUT sizes integer[], OUT has_groups boolean,
@@ -263,13 +280,17 @@ BEGIN
     )
     SELECT count(*), array_agg(DISTINCT group_key) FILTER (WHERE group_key NOT IN (SELECT unnest(p_busy_groups)))
     INTO parked, v_groups FROM message;
-    -- Nobody else would restart a group whose holder has gone, such as a message that was deleted by hand.
+    -- Restart any group that nothing holds any more, for example because a message was deleted by
+    -- hand. Nobody else would restart such a group.
     lowest := corriere.queue_unpark(p_queue, 0, v_groups, 1);
 END $$;
 
--- Claims up to `p_limit` messages or about 4 MiB, in one pass over that many and `p_lookahead` more. With `has_more`,
--- another call may find more. `lowest` is the lowest id that may be ready afterwards. With a `rotation`, the next groups in
--- turn come before the oldest messages. The caller sorts the result by priority and id.
+-- Claims up to `p_limit` messages, or about 4 MiB. It makes one pass over at most `p_limit` +
+-- `p_lookahead` messages. If `rotation` is not null, the next groups of the round-robin come before
+-- the oldest messages.
+--
+-- `has_more` is true if another call may find more messages. `lowest` is the lowest id that may be
+-- ready afterwards. The caller sorts the result by priority and id.
 CREATE OR REPLACE FUNCTION corriere.queue_claim(
     p_queue text, p_consumer bigint, p_floor bigint, p_limit integer, p_lookahead integer, p_busy_groups bigint[],
     p_group_limit integer, INOUT rotation bigint, INOUT has_groups boolean,
@@ -352,16 +373,22 @@ BEGIN
     END IF;
 END $$;
 
--- One round trip of a consumer: settles what it has finished, and claims more. It commits before it answers, so a
--- client that freezes while it reads the answer holds no lock.
+-- Runs one round trip of a consumer, which stores the outcomes of finished messages and claims more
+-- messages. The procedure commits before it answers, so a client that freezes while it reads the
+-- answer holds no lock.
 --
--- `p_freed_groups` are the groups in which the consumer has settled a message, or for which it has room again. Ready
--- messages below `floor_id` are not claimed. The result is the lowest id that may still be ready, or null.
--- `floor_due_ms` is the same for the ends of delays, since the epoch. It stays half a second behind the clock, because a
--- delay begins before its commit. Both floors save reading the dead rows that an open snapshot keeps.
+-- `p_freed_groups` are the groups in which the consumer has settled a message, or for which it has
+-- room again.
 --
--- A retry keeps its id, so many of them would starve all later messages. Those that are due therefore become ready only
--- if `p_takes_retries` is set. `has_due_retries` says that some still wait.
+-- Two cursors save reading the dead rows that an open snapshot keeps:
+-- - `floor_id` is the cursor for ids. Ready messages below it are not claimed. On return, it is the
+--   lowest id that may still be ready, or null.
+-- - `floor_due_ms` is the cursor for the ends of delays, in milliseconds since the Unix epoch. It
+--   stays half a second behind the clock, because a delay begins before it is committed.
+--
+-- A retry keeps its id, so a large number of retries would starve all later messages. Due retries
+-- therefore become ready only if `p_takes_retries` is set. `has_due_retries` is true if some due
+-- retries are still waiting.
 CREATE OR REPLACE PROCEDURE corriere.queue_exchange(
     p_queue text, p_consumer bigint, p_epoch bigint,
     -- The arguments of `queue_settle`.
@@ -409,7 +436,8 @@ BEGIN
 
     IF NOT v_has_turn THEN
         has_more := false;
-        -- The retries wait for another consumer, so they are no reason to return.
+        -- Another consumer will take the retries, so this consumer need not call again when they
+        -- are due.
         next_delay_ms := NULL;
     ELSIF p_limit > 0 THEN
         SELECT *
@@ -420,7 +448,8 @@ BEGIN
         );
         has_due_retries := v_delays.has_due_retries;
     END IF;
-    -- The acknowledgement of the old message with such an id would delete the new message.
+    -- After a failover, a new message can get the id of an old message that the consumer still has.
+    -- Acknowledging the old message would then delete the new message.
     IF ids && v_gone_ids THEN
         RAISE 'consumer % has lost messages in a failover', p_consumer USING ERRCODE = 'CQ001';
     END IF;

@@ -43,7 +43,8 @@ BEGIN
     RETURN v_count;
 END $$;
 
--- Returns the end of a queue's first delay from `p_from` on. That time is in the past while a retry waits for its turn.
+-- Returns the earliest time, from `p_from` on, at which a delay in the queue ends. That time is in
+-- the past while a retry waits for its turn.
 CREATE OR REPLACE FUNCTION corriere.queue_next_due(p_queue text, p_from timestamptz) RETURNS timestamptz LANGUAGE plpgsql AS $$
 BEGIN
     RETURN least(
@@ -58,9 +59,12 @@ BEGIN
     );
 END $$;
 
--- Makes ready the due scheduled messages of a queue, and the `p_retries` retries that have been due the longest. It
--- ignores the delays that ended before `p_from`. Returns the lowest id that has become ready, the number of replaced
--- messages, the end of the next delay, and whether retries have been left waiting for their turn.
+-- Moves the due scheduled messages of a queue to the state `ready`. Does the same for the
+-- `p_retries` retries that have been due the longest. Delays that ended before `p_from` are
+-- ignored.
+--
+-- Returns the lowest id that has become ready, the number of replaced messages, the end of the next
+-- delay, and whether any retries are still waiting for their turn.
 CREATE OR REPLACE FUNCTION corriere.queue_end_delays(
     p_queue text, p_from timestamptz, p_retries integer,
     OUT lowest bigint, OUT replaced bigint, OUT next_due timestamptz, OUT has_due_retries boolean

@@ -1,7 +1,8 @@
 -- HOUSEKEEPING
 
--- Looks for work in all queues of a process: the lowest ready id of each, and the time until its next delay ends. One
--- index lookup skips all the empty queues up to the next that has messages.
+-- Looks for work in all queues of a process. For each queue, returns the lowest ready id and the
+-- time until the next delay ends. A single index lookup skips all empty queues up to the next queue
+-- that has messages.
 CREATE OR REPLACE FUNCTION corriere.queue_poll(
     p_queues text[], OUT ending_clients bigint[], OUT first_ids bigint[], OUT delays_ms bigint[]
 ) LANGUAGE plpgsql AS $$
@@ -33,12 +34,12 @@ BEGIN
     END LOOP;
 END $$;
 
--- Publishes scheduled messages of topics that are due, and returns the topic of each.
+-- Publishes the due messages that were scheduled for topics, and returns the topic of each message.
 CREATE OR REPLACE FUNCTION corriere.queue_publish_due() RETURNS SETOF text LANGUAGE plpgsql AS $$
 DECLARE
     v_message corriere.queue_messages;
 BEGIN
-    -- One process at a time, so that the copies keep their order.
+    -- Only one process publishes at a time, so that the subscriptions get their copies in order.
     PERFORM corriere.queue_lock('topics', true);
     FOR v_message IN
         SELECT * FROM corriere.queue_messages
@@ -53,8 +54,8 @@ BEGIN
     END LOOP;
 END $$;
 
--- Deletes expired duplicate ids and receipts, and the messages that a transaction committed after their subscription or temporary
--- queue had been deleted. Returns whether there is more to delete.
+-- Deletes expired duplicate ids and receipts. Also deletes the messages that were committed after
+-- their subscription or temporary queue had been deleted. Returns whether there is more to delete.
 CREATE OR REPLACE FUNCTION corriere.queue_sweep() RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     -- The names of ordinary queues sort before all others.

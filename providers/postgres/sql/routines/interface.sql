@@ -1,7 +1,7 @@
 -- WHAT USERS CALL
 --
--- The view `messages`, the function `send` and the grant on `send_as_owner` are documented, and stay compatible.
--- All else here serves them.
+-- The view `messages`, the function `send` and the grant on `send_as_owner` are documented, and
+-- stay compatible. Everything else in this file is a helper for them.
 
 -- Returns null unless the bytes are JSON that PostgreSQL can hold.
 CREATE OR REPLACE FUNCTION corriere.json_or_null(p_bytes bytea) RETURNS jsonb LANGUAGE plpgsql STABLE STRICT AS $$
@@ -15,7 +15,8 @@ CREATE OR REPLACE VIEW corriere.messages AS
     SELECT message.id,
         regexp_replace(coalesce(scheduled_for, subscription.topic, message.queue), '^queue://', '') AS queue,
         subscription.name AS subscription,
-        -- Only a consumer ends a delay, and a single worker keeps its message until the retry.
+        -- The stored state can mislead. A due message keeps its state until a consumer ends the
+        -- delay, and a listener with one worker keeps a failed message claimed until the retry.
         CASE
             WHEN state IN ('scheduled', 'retrying') AND due_at <= now() THEN 'ready'
             WHEN state <> 'scheduled' AND due_at > now() THEN 'retrying'
@@ -40,8 +41,8 @@ CREATE OR REPLACE VIEW corriere.messages AS
 
 -- Sends JSON in the caller's transaction, and returns the id of the message. `payload` can be `json`, `jsonb` or text.
 --
--- Converting the payload can run a cast of the caller, so this function has the caller's rights and search path, and
--- qualifies each name.
+-- Converting the payload can run a cast that the caller has defined. This function therefore runs
+-- with the caller's rights and search path, and qualifies each name with its schema.
 CREATE OR REPLACE FUNCTION corriere.send(
     destination text, payload anycompatible, group_id text DEFAULT NULL, delay interval DEFAULT NULL,
     priority integer DEFAULT NULL, duplicate_id text DEFAULT NULL, replace_key text DEFAULT NULL, headers jsonb DEFAULT NULL
@@ -53,7 +54,8 @@ DECLARE
     v_id pg_catalog.text;
 BEGIN
     IF v_test_schema OPERATOR(pg_catalog.<>) '' THEN
-        -- Any role can change that setting. The owner gains nothing by it, because it could replace this function.
+        -- Any role can change the setting, so only the owner of this function may use it. The owner
+        -- gains no rights that way, because it could replace this function.
         IF NOT pg_catalog.pg_has_role(session_user, (
             SELECT proowner FROM pg_catalog.pg_proc WHERE oid OPERATOR(pg_catalog.=) 'corriere.send'::pg_catalog.regproc::pg_catalog.oid
         ), 'MEMBER') THEN
@@ -70,12 +72,13 @@ BEGIN
     RETURN corriere.send_as_owner(destination, v_json, group_id, delay, priority, duplicate_id, replace_key, headers);
 END $$;
 
--- Lets a role send that has no rights on the tables. It takes only built-in types, and calls only
--- this schema's functions.
+-- Sends a message for a role that has no rights on the tables. This function takes only built-in
+-- types, and calls only this schema's functions.
 --
 -- Each routine that this function can reach must qualify the types and collations of its variables.
--- PL/pgSQL resolves those once in a session, so the caller can have them resolved with its own
--- search path first. Types that are SQL keywords, such as `bigint`, cannot be shadowed.
+-- PL/pgSQL resolves these names only once in a session. A caller could therefore have unqualified
+-- names resolved with its own search path first. Types that are SQL keywords, such as `bigint`,
+-- cannot be shadowed.
 CREATE OR REPLACE FUNCTION corriere.send_as_owner(text, json, text, interval, integer, text, text, jsonb)
 RETURNS text LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
@@ -88,8 +91,10 @@ BEGIN
 END $$;
 REVOKE ALL ON FUNCTION corriere.send_as_owner FROM PUBLIC;
 
--- Checks the arguments of `send`, and stores the message. Whoever may write `send_target` chooses the other schema that has
--- the queues, so its code runs only if `p_may_leave_schema`.
+-- Checks the arguments of `send`, and stores the message.
+--
+-- The queues can be in another schema, which any role that may write `send_target` can choose. The
+-- code of that schema therefore runs only if `p_may_leave_schema` is true.
 CREATE OR REPLACE FUNCTION corriere.send_json(
     destination text, payload json, group_id text, delay interval, priority integer, duplicate_id text, replace_key text,
     headers jsonb, p_may_leave_schema boolean
@@ -182,7 +187,8 @@ BEGIN
     RETURN CASE WHEN v_name = p_destination THEN 'queue://' || v_name ELSE p_destination END;
 END $$;
 
--- Checks the caller's headers, and encodes them with ours: as strings, with a list of those that have another type.
+-- Checks the caller's headers `p_given`, and merges them with `p_own`. Every value is encoded as a
+-- string. The header `jms-header-types` lists the values that have another type.
 CREATE OR REPLACE FUNCTION corriere.send_headers(p_given jsonb, p_own jsonb) RETURNS bytea LANGUAGE plpgsql AS $$
 DECLARE
     v_headers pg_catalog.jsonb;
@@ -215,8 +221,9 @@ CREATE OR REPLACE FUNCTION corriere.send_bounded(p_text text) RETURNS text LANGU
     END
 $$;
 
--- Stores checked messages. `p_entries` is a JSON array of `send_entry`. Any driver can bind one text and one string of bytes,
--- but not all have arrays.
+-- Stores messages that have already been checked. `p_entries` is a JSON array of `send_entry`. The
+-- arguments are not SQL arrays, because some drivers cannot bind arrays. Every driver can bind text
+-- and bytes.
 CREATE OR REPLACE FUNCTION corriere.send_batch(p_entries text, p_bytes bytea, p_notifies boolean)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -245,7 +252,9 @@ BEGIN
     END IF;
 END $$;
 
--- Stores all messages, or only those that must wait for a subscription or follow one that does. Returns the others.
+-- Stores messages in the outbox, and returns the messages that it has not stored. With
+-- `p_takes_all`, it stores every message. Otherwise it stores only the messages that must wait for
+-- a subscription, or that follow such a message.
 CREATE OR REPLACE FUNCTION corriere.send_to_outbox(p_entries corriere.send_entry[], p_bytes bytea, p_takes_all boolean)
 RETURNS corriere.send_entry[] LANGUAGE plpgsql AS $$
 DECLARE
@@ -280,7 +289,8 @@ BEGIN
         ) FROM unnest(p_entries);
         RETURN;
     END IF;
-    -- `queue_send` would have nothing to decide, and one statement is several times as fast as one for each row.
+    -- These messages need none of the logic in `queue_send`. Inserting them with one statement is
+    -- several times as fast as inserting each row separately.
     INSERT INTO corriere.queue_messages (queue, state, priority, group_key, headers, body)
     SELECT destination, 'ready', priority, group_key, convert_from(substr(p_bytes, start, headers_size), 'UTF8'),
         substr(p_bytes, start + headers_size, body_size)

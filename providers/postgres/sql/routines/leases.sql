@@ -1,6 +1,6 @@
 -- CLIENTS, CONSUMERS AND SUBSCRIPTIONS
 
--- Returns the new client, or null if another one has the client id.
+-- Registers a client, and returns its id. Returns null if another client already has `p_client_id`.
 CREATE OR REPLACE FUNCTION corriere.queue_open_client(p_process bigint, p_client_id text, p_lease_ms bigint)
 RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
@@ -14,8 +14,11 @@ BEGIN
     RETURN v_client;
 END $$;
 
--- Opens a consumer of the queue `p_destination`, or of the subscription `p_name` to that topic. `consumer` is null if the
--- subscription has another topic or filter, and is in use. `discarded` counts the messages of one that was replaced.
+-- Opens a consumer of the queue `p_destination`. If `p_name` is given, `p_destination` is a topic,
+-- and the consumer reads the subscription with that name.
+--
+-- An existing subscription with a different topic or filter is replaced, and `discarded` counts its
+-- messages. If that subscription is in use, it stays, and `consumer` is null.
 CREATE OR REPLACE FUNCTION corriere.queue_open_consumer(
     p_client bigint, p_request bigint, p_destination text, p_name text, p_pattern text, p_filter text, p_is_durable boolean,
     p_is_exclusive boolean, p_is_ordered boolean, OUT consumer bigint, OUT source text, OUT discarded bigint
@@ -52,7 +55,8 @@ BEGIN
     ON CONFLICT (client, request) DO UPDATE SET queue = source RETURNING id INTO consumer;
 END $$;
 
--- Deletes a subscription, and returns the number of its messages, -1 if it is in use, or null if it does not exist.
+-- Deletes a subscription, and returns the number of its messages. Returns -1 if the subscription is
+-- in use, and null if it does not exist.
 CREATE OR REPLACE FUNCTION corriere.queue_unsubscribe(p_name text) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     v_queue text;
@@ -68,11 +72,16 @@ BEGIN
     RETURN corriere.queue_purge(v_queue);
 END $$;
 
--- Ends a consumer, and returns the number of messages that were deleted with its subscription. `p_ending` is
--- - `closed` if it has settled or released everything;
--- - `lost` if it has not, so that its messages may have been seen;
--- - `crashed` if its process has died, which costs a running message an attempt if that has happened to it before.
--- The consumer stays while one of its own transactions, which may be frozen, is deleting a message.
+-- Ends a consumer, and returns the number of messages that were deleted with its subscription.
+--
+-- `p_ending` is one of these values:
+-- - `closed`: the consumer has settled or released all of its messages.
+-- - `lost`: the consumer still had messages, which the application may have seen.
+-- - `crashed`: the process has died. A message that was running loses an attempt if it has been in
+--   a crash before.
+--
+-- The consumer is not removed while one of its own transactions, which may be frozen, is deleting a
+-- message.
 CREATE OR REPLACE FUNCTION corriere.queue_end_consumer(p_consumer bigint, p_ending text) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     v_consumer corriere.queue_consumers;
@@ -102,7 +111,8 @@ BEGIN
         WHERE queue = v_consumer.queue AND state = 'claimed' AND consumer = p_consumer LIMIT 1;
         v_is_done := NOT FOUND;
         IF v_is_done THEN
-            -- It may have deleted the last claimed message of any group, without unparking the next.
+            -- The consumer may have deleted the last claimed message of any group, without
+            -- unparking the next message.
             v_groups := ARRAY (
                 SELECT DISTINCT group_key FROM corriere.queue_messages
                 WHERE queue = v_consumer.queue AND state = 'parked'
@@ -127,8 +137,11 @@ BEGIN
     RETURN corriere.queue_purge(p_destination);
 END $$;
 
--- Ends a client with all that it holds: for its own process `p_owner`, or else only if no lease covers it. Returns the
--- numbers of messages that were deleted with its subscriptions and its temporary queues.
+-- Ends a client, and releases everything that it holds. A process ends its own client by passing
+-- its id as `p_owner`. Without `p_owner`, the client is ended only if no lease covers it.
+--
+-- Returns the numbers of messages that were deleted with the client's subscriptions and temporary
+-- queues.
 CREATE OR REPLACE FUNCTION corriere.queue_end_client(
     p_client bigint, p_owner bigint, OUT unsubscribed bigint, OUT temporary bigint
 ) LANGUAGE plpgsql AS $$
@@ -159,12 +172,15 @@ BEGIN
     DELETE FROM corriere.queue_clients WHERE id = p_client;
 END $$;
 
--- Renews the lease of a process, and returns those of its clients `p_clients` that the lease no longer covers. It waits for
--- no lock on a queue or a message. `others` has four numbers for each other lease: its process, its version, and the
--- milliseconds of its length and since it was missed.
+-- Renews the lease of a process, without waiting for any lock on a queue or a message.
 --
--- Ids commit out of order. A transaction keeps a lock on the sequence from its first id until its end, so all ids up to
--- `last_id` are final once the transactions `senders` have ended. No other transaction matters, whatever it writes.
+-- `lost` lists the clients among `p_clients` that the lease no longer covers. `others` has four
+-- numbers for every other lease: its process, its version, its length in milliseconds, and the
+-- milliseconds since it was found to be overdue.
+--
+-- Message ids commit out of order. A transaction holds a lock on the sequence from the time that it
+-- takes its first id until it ends. `senders` lists the transactions that hold this lock. Once they
+-- have ended, all ids up to `last_id` are final. No other transaction matters, whatever it writes.
 CREATE OR REPLACE FUNCTION corriere.queue_renew(
     p_process bigint, p_clients bigint[], OUT lost bigint[], OUT others bigint[], OUT last_id bigint, OUT senders text[]
 ) LANGUAGE plpgsql SET lock_timeout = '2s' AS $$
@@ -182,7 +198,8 @@ BEGIN
         SELECT unnest(p_clients)
         EXCEPT SELECT id FROM corriere.queue_clients WHERE process = p_process AND ending IS NULL AND v_lease IS NOT NULL
     );
-    -- The process has failed to close the clients that this statement ends, or has never learnt that it was opened.
+    -- End the clients that the process does not list. The process has either failed to close them,
+    -- or never learnt that they were opened.
     UPDATE corriere.queue_clients SET ending = 'lost' WHERE id IN (
         SELECT id FROM corriere.queue_clients
         WHERE process = p_process AND ending IS NULL AND opened_at < now() - v_lease AND id NOT IN (SELECT unnest(p_clients))
@@ -219,7 +236,8 @@ BEGIN
     RETURN v_clients;
 END $$;
 
--- Returns the lease of the process that has a client id, if a whole lease has passed since its renewal.
+-- Returns the lease of the process that holds a client id, if the lease has not been renewed for
+-- its whole length.
 CREATE OR REPLACE FUNCTION corriere.queue_lapsed_holder(p_client_id text)
 RETURNS TABLE (process bigint, version bigint, lease_ms bigint) LANGUAGE sql AS $$
     SELECT process, version, (extract(epoch FROM lease) * 1000)::bigint
@@ -229,7 +247,8 @@ $$;
 
 -- LOST ANSWERS AND DEAD TRANSACTIONS
 
--- Returns false if a request has committed before. Waits for an earlier attempt that is still running.
+-- Stores a receipt for a request, which makes the request idempotent. Returns false if the request
+-- has committed before. If an earlier attempt is still running, this function waits for it.
 CREATE OR REPLACE FUNCTION corriere.queue_add_receipt(p_client bigint, p_request bigint, p_spent_request bigint)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -275,17 +294,21 @@ BEGIN
     WHERE queue = p_queue AND state = 'claimed' AND consumer = p_consumer AND id NOT IN (SELECT unnest(p_held || v_settling));
 END $$;
 
--- Marks the calling transaction as that of a handler, with locks that `pg_locks` shows also behind a pooler. Ends the
--- transaction of an earlier attempt whose connection was lost.
+-- Marks the calling transaction as the transaction of a handler. The marks are advisory locks,
+-- which `pg_locks` shows even behind a connection pooler. Also ends the transaction of an earlier
+-- attempt whose connection was lost.
 --
--- It runs in one round trip with `BEGIN`, so it refuses by failing: with CQ001 if another consumer may have the
--- message, with CQ003 if one of `p_redelivered` is gone because its commit only seemed to fail, and with CQ004 if the
--- transaction `p_must_delete` its messages, but has an isolation level at which it cannot.
+-- This function runs in the same round trip as `BEGIN`, so it refuses by raising an error:
+-- - CQ001: another consumer may have the message.
+-- - CQ003: one of the messages `p_redelivered` is gone, because an earlier commit only seemed to
+--   fail.
+-- - CQ004: `p_must_delete` is set, but the transaction cannot delete its messages at its isolation
+--   level.
 CREATE OR REPLACE FUNCTION corriere.queue_enlist(
     p_client bigint, p_id bigint, p_consumer bigint, p_redelivered bigint[], p_must_delete boolean
 ) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
-    -- At a higher level, reading a message would make unrelated handlers conflict.
+    -- At a higher isolation level, reading a message would make unrelated handlers conflict.
     v_may_read boolean := current_setting('transaction_isolation') = 'read committed';
 BEGIN
     IF current_setting('transaction_read_only')::boolean THEN
@@ -298,7 +321,8 @@ BEGIN
     IF p_id IS NULL THEN
         RETURN true;
     END IF;
-    -- Rolling a block back releases its locks on the tables, which would hold up a migration for as long as the handler runs.
+    -- This block raises CQ002 to roll itself back, which releases its locks on the tables. Those
+    -- locks would otherwise hold up a migration for as long as the handler runs.
     BEGIN
         PERFORM FROM corriere.queue_consumers AS consumer JOIN corriere.queue_clients AS client ON client.id = consumer.client
         WHERE consumer.id = p_consumer AND client.ending IS NULL;
@@ -331,15 +355,17 @@ CREATE OR REPLACE FUNCTION corriere.queue_lock_holders() RETURNS TABLE (key bigi
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 $$;
 
--- Takes a lock of `queue_enlist` and returns true, or else terminates the sessions that have it. The server would keep
--- the transaction of a vanished host for hours, with all the rows that it has locked.
+-- Tries to take one of the locks that `queue_enlist` uses, and returns true on success. Otherwise
+-- it terminates the sessions that hold the lock. The server would keep the transaction of a
+-- vanished host open for hours, with all of its row locks.
 CREATE OR REPLACE FUNCTION corriere.queue_evict(p_name text) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     v_key bigint := corriere.queue_lock_key(p_name);
     v_deadline timestamptz;
 BEGIN
-    -- A living process may be rolling back right now, and would use its session for something else next. The wait must end
-    -- well before the user's `statement_timeout`, or each call would be cancelled before it has terminated anything.
+    -- Wait briefly first. A living process may be rolling back right now, and would then reuse its
+    -- session for other work. The wait must end well before the user's `statement_timeout`, or each
+    -- call would be cancelled before it has terminated anything.
     LOOP
         IF pg_try_advisory_xact_lock(v_key) THEN
             RETURN true;

@@ -5,7 +5,8 @@ CREATE OR REPLACE FUNCTION corriere.queue_subscription_name(p_name text) RETURNS
     SELECT substring(p_name FROM '^(?:shared|shared-durable|durable/[^/]*)/(.*)')
 $$;
 
--- Returns the single workers that wait for a retry beyond `p_until`, and so start none of the messages that they have.
+-- Returns the consumers with a single worker that wait for a retry until after `p_until`. While it
+-- waits, such a consumer starts none of its claimed messages.
 CREATE OR REPLACE FUNCTION corriere.queue_held_up(p_until timestamptz) RETURNS bigint[] LANGUAGE sql STABLE AS $$
     SELECT ARRAY (
         SELECT id FROM corriere.queue_consumers AS worker WHERE is_ordered AND EXISTS (
@@ -15,8 +16,11 @@ CREATE OR REPLACE FUNCTION corriere.queue_held_up(p_until timestamptz) RETURNS b
     )
 $$;
 
--- Returns `waiting`, `scheduled`, `retrying` or `running`. The end of a delay does not change it, so that an action on one
--- state never meets the messages of another. A single worker keeps its message until the retry.
+-- Returns the state that an operator sees: `waiting`, `scheduled`, `retrying` or `running`.
+--
+-- The shown state does not change when a delay ends, so that an action on one state never affects
+-- the messages of another state. A claimed message can be shown as `retrying`, because a single
+-- worker keeps its message until the retry.
 CREATE OR REPLACE FUNCTION corriere.queue_shown_state(
     p_state corriere.queue_state, p_delayed_as corriere.queue_state, p_due_at timestamptz, p_is_held_up boolean
 ) RETURNS text LANGUAGE sql STABLE AS $$
@@ -45,9 +49,11 @@ BEGIN
     END LOOP;
 END $$;
 
--- Returns the stored counts of all queues. The first caller renews them when they are older than both `p_max_age` and 20
--- times the duration of the last count. It reads at most 50,000 messages of a queue from each index, so that a backlog
--- neither slows it nor hides other queues.
+-- Returns the cached message counts of all queues.
+--
+-- The counts expire when they are older than both `p_max_age` and 20 times the duration of the last
+-- count. The first caller after that counts again. It reads at most 50,000 messages of a queue from
+-- each index, so that a backlog neither slows the count nor hides other queues.
 CREATE OR REPLACE FUNCTION corriere.queue_count(p_max_age interval) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     v_limit constant integer := 50000;
@@ -70,7 +76,7 @@ BEGIN
         SELECT name AS queue, state, count(*) FILTER (WHERE is_counted) AS messages, count(*) < v_limit AS is_complete,
             min(enqueued_at) FILTER (WHERE is_counted) AS oldest,
             count(*) FILTER (WHERE is_counted AND state <> 'running' AND (due_at > now()) IS NOT TRUE) AS due_messages,
-            -- A retry that a consumer has given back no longer knows since when it is due.
+            -- A retry that a consumer has given back has no record of when it became due.
             min(coalesce(due_at, CASE WHEN state <> 'retrying' THEN enqueued_at END))
                 FILTER (WHERE is_counted AND state <> 'running') AS first_due
         FROM (
@@ -105,8 +111,9 @@ BEGIN
     RETURN v_counts;
 END $$;
 
--- Describes the queues `p_expected`, and all that have a message, a consumer or a subscription. A queue has a row for each
--- state in which it has messages, or else one without a state.
+-- Describes the queues `p_expected`, and every queue that has a message, a consumer or a
+-- subscription. A queue has one row for each state in which it has messages. An empty queue has a
+-- single row without a state.
 CREATE OR REPLACE FUNCTION corriere.queue_overview(p_expected text[], p_max_age_ms bigint)
 RETURNS TABLE (
     queue text, topic text, subscription text, is_consumed boolean,
@@ -168,8 +175,8 @@ BEGIN
     );
 END $$;
 
--- Returns those of `p_ids` that still exist. A replacement can inherit an id, but it gets a new
--- revision. Only such a message has a `row_revision`.
+-- Returns the messages among `p_ids` that still exist. A message that replaces another can inherit
+-- its id, but gets a new revision. `row_revision` is null unless the message has inherited its id.
 CREATE OR REPLACE FUNCTION corriere.queue_revisions(p_ids bigint[])
 RETURNS TABLE (row_id bigint, row_revision bigint) LANGUAGE plpgsql AS $$
 BEGIN
@@ -177,9 +184,12 @@ BEGIN
     WHERE id = ANY (p_ids) ORDER BY id;
 END $$;
 
--- Finds up to `p_limit` messages or `p_max_bytes` that have `p_search` as their id or group, or in their payload. It examines
--- up to 50,000 or 256 MiB. `next` is the last id that it has examined, if there are more.
--- With `p_may_be_escaped`, it also finds the payloads in which JSON's escapes could hide the text.
+-- Finds the messages that have `p_search` as their id or group, or in their payload. With
+-- `p_may_be_escaped`, it also finds the payloads in which JSON's escapes could hide the text.
+--
+-- The search stops when it has found `p_limit` messages or `p_max_bytes` bytes. It also stops when
+-- it has examined 50,000 messages or 256 MiB. If messages remain, `next` is the last id that was
+-- examined.
 CREATE OR REPLACE FUNCTION corriere.queue_search(
     p_queue text, p_state text, p_search text, p_may_be_escaped boolean, p_after bigint,
     p_limit integer, p_max_bytes bigint, OUT ids bigint[], OUT examined bigint, OUT next bigint
@@ -190,7 +200,8 @@ DECLARE
     v_header text := to_json(p_search);
     v_bytes bytea := convert_to(p_search, 'UTF8');
     v_escape bytea := convert_to(E'\\u00', 'UTF8');
-    -- The headers have a group in an escaped form, unless it is plain ASCII.
+    -- Also compare the hash of the group, because the headers store a group in escaped form unless
+    -- it is plain ASCII.
     v_group_key bigint := ('x' || encode(sha256(v_bytes), 'hex'))::bit(64)::bigint | 1;
     v_message record;
     v_headers jsonb;
@@ -219,9 +230,12 @@ BEGIN
     next := CASE WHEN cardinality(v_ids) > v_count THEN v_ids[v_count] END;
 END $$;
 
--- Locks and returns those of `p_ids` that are still in the queue and the shown state, and that no consumer is about to
--- start. A consumer that waits for a retry learns of the change from its next poll, for which the margin leaves time.
--- A message that has inherited its id is spared, unless its revision is among `p_revisions`.
+-- Locks and returns the messages among `p_ids` that an operator may change. Such a message is still
+-- in the queue and in the shown state `p_state`, and no consumer is about to start it. A message
+-- that has inherited its id is left out, unless its revision is among `p_revisions`.
+--
+-- A consumer that waits for a retry learns of the change from its next poll. `v_margin` leaves time
+-- for that poll.
 CREATE OR REPLACE FUNCTION corriere.queue_changeable(p_queue text, p_state text, p_ids bigint[], p_revisions bigint[])
 RETURNS bigint[] LANGUAGE plpgsql SET lock_timeout = '3s' AS $$
 DECLARE
@@ -272,14 +286,17 @@ BEGIN
     RETURN cardinality(v_ids);
 END $$;
 
--- Counts up to `up_to` messages that are running or that a new worker could run. `destination` is a queue or a topic, whose
--- subscriptions are added up unless one is named. It is documented, and stays compatible. It only reads, and needs no
--- running instance.
+-- Counts the messages that are running or that a new worker could run, up to a maximum of `up_to`.
+-- `destination` is a queue or a topic. For a topic, the counts of all subscriptions are added up,
+-- unless `subscription` names one of them.
+--
+-- This function is documented, and stays compatible. It only reads, and needs no running instance.
 CREATE OR REPLACE FUNCTION corriere.queue_demand(destination text, up_to integer DEFAULT 10000, subscription text DEFAULT NULL)
 RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 DECLARE
     v_destination text := CASE WHEN destination LIKE '%://%' THEN destination ELSE 'queue://' || destination END;
-    -- A data source with this schema has the pauses and the jobs.
+    -- If a data source uses this schema, its tables list the paused listeners and the scheduled
+    -- jobs.
     v_has_data_source boolean := to_regclass('corriere.corriere_service') IS NOT NULL;
     v_queue text;
     v_subscription text;
@@ -296,7 +313,7 @@ BEGIN
                 SELECT FROM corriere.corriere_service WHERE kind = 'pause' AND corriere.json_or_null(content) -> 'database_queue'
                     = jsonb_build_object('destination', v_destination, 'subscription', v_subscription)
             );
-            -- Only a worker sends the occurrence of a job.
+            -- A due job counts as demand, because only a running worker sends the message for it.
             v_demand := v_demand + count(*) FROM corriere.corriere_jobs
             WHERE 'queue://' || job = v_queue AND next_run BETWEEN 1 AND extract(epoch FROM now()) * 1000;
         END IF;

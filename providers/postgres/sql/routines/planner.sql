@@ -1,4 +1,5 @@
--- These settings last for one call. They leave the planner only index scans and nested loops, whatever the statistics say.
+-- Restricts the planner to index scans and nested loops in the listed functions, whatever the
+-- statistics say. The settings apply only for the duration of each call.
 DO $$
 DECLARE
     v_function text;

@@ -28,7 +28,8 @@ BEGIN
     IF p_replace_key <> '' THEN
         v_revision := nextval('corriere.queue_message_ids');
         SELECT * INTO v_has_replaced, v_place FROM corriere.queue_replace(p_replace_key, v_revision);
-        -- At an earlier place, the message could overtake its group.
+        -- A message with a group does not inherit the earlier place, where it could overtake other
+        -- messages of its group.
         IF p_group_key <> 0 THEN
             v_place := NULL;
         END IF;
@@ -83,14 +84,18 @@ BEGIN
     RETURN FOUND;
 END $$;
 
--- Replaces the messages with a key. It deletes them as far as that needs no waiting and cannot strand a parked message,
--- and notes the others for `queue_drop_replaced`. `place` is the lowest id of a ready message that it has deleted.
+-- Replaces the earlier messages that have the replace key `p_key`.
+--
+-- A message is deleted at once if that needs no waiting and cannot strand a parked message. The
+-- other messages are recorded, so that `queue_drop_replaced` deletes them later. `place` is the
+-- lowest id among the ready messages that were deleted.
 CREATE OR REPLACE FUNCTION corriere.queue_replace(
     p_key bytea, p_successor bigint, OUT has_deleted boolean, OUT place bigint
 ) LANGUAGE plpgsql AS $$
 BEGIN
     has_deleted := false;
-    -- At a higher level, a claim since the snapshot would abort the application's transaction.
+    -- At a higher isolation level, deleting a message that was claimed after the snapshot would
+    -- abort the application's transaction.
     IF current_setting('transaction_isolation') = 'read committed' THEN
         WITH deleted AS (
             DELETE FROM corriere.queue_messages WHERE id = ANY (ARRAY (
@@ -111,8 +116,9 @@ END $$;
 
 -- Deletes those of the given messages that have been replaced, and returns their groups.
 --
--- Concurrent senders do not see each other, so a later message that is waiting counts as a replacement too. One that is
--- claimed does not: its handler may have started before the earlier message was committed.
+-- Concurrent senders do not see each other's messages, so a later waiting message with the same key
+-- counts as a replacement too. A later message that is already claimed does not count, because its
+-- handler may have started before the earlier message was committed.
 CREATE OR REPLACE FUNCTION corriere.queue_drop_replaced(p_ids bigint[]) RETURNS bigint[] LANGUAGE plpgsql AS $$
 DECLARE
     v_message record;
@@ -142,8 +148,9 @@ BEGIN
     RETURN v_groups;
 END $$;
 
--- Deletes the replaced retries that share a key with the given messages, and returns their groups.
--- Such a retry would hold back its group for the rest of its delay, and with it its replacement.
+-- Deletes the replaced retries that share a replace key with the given messages, and returns their
+-- groups. For the rest of its delay, such a retry would hold back its group, including the message
+-- that replaces it.
 CREATE OR REPLACE FUNCTION corriere.queue_drop_replaced_retries(p_ids bigint[])
 RETURNS bigint[] LANGUAGE plpgsql AS $$
 BEGIN
@@ -156,8 +163,8 @@ BEGIN
     ));
 END $$;
 
--- Deletes consumed messages, and fails if their consumer has lost one. The consumer's next exchange, or else its end, lets
--- their groups continue.
+-- Deletes consumed messages, and fails if a consumer no longer owns its message. The groups of the
+-- messages continue at the consumer's next exchange, or when the consumer ends.
 CREATE OR REPLACE FUNCTION corriere.queue_acknowledge(p_ids bigint[], p_consumers bigint[]) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
     FOR i IN 1 .. cardinality(p_ids) LOOP
@@ -187,8 +194,9 @@ BEGIN
     );
 END $$;
 
--- Makes the calling transaction notify the consumers of a destination, and returns true, unless another open transaction
--- notifies. Two such transactions would commit one after the other.
+-- Makes the calling transaction notify the consumers of a destination, and returns true. Returns
+-- false instead if another open transaction already notifies, because two notifying transactions
+-- would have to commit one after the other.
 CREATE OR REPLACE FUNCTION corriere.queue_try_notify(p_destination text) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
     IF NOT pg_try_advisory_xact_lock(corriere.queue_lock_key('notifier')) THEN

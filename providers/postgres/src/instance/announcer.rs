@@ -1,9 +1,12 @@
 //! Tells the receivers of all processes about new messages, so that they need not wait for their next poll.
 //!
-//! A transaction with a `NOTIFY` holds a lock of the whole server while it commits. Among the open transactions of all
-//! processes, only one therefore carries its own. The others are announced together, by a statement that writes nothing.
+//! A transaction that contains a `NOTIFY` holds a server-wide lock while it commits. For that
+//! reason, only one open transaction at a time, across all processes, sends its own notification.
+//! The messages of the other transactions are *announced* together, by a separate statement that
+//! writes nothing.
 //!
-//! A notification is the sender's process and the destination. Without a destination, it asks for a poll.
+//! The payload of a notification is the id of the sending process, followed by the destination. A
+//! notification without a destination asks the other processes to poll.
 
 use std::collections::HashMap;
 use std::mem::replace;
@@ -19,16 +22,19 @@ use crate::failure::Failure;
 
 /// The minimum time between two announcements of a process.
 const INTERVAL: Duration = Duration::from_millis(5);
-/// A transaction that stays open for longer is left to the poll.
+/// A transaction that stays open for longer than this is not announced. A poll finds its messages
+/// instead.
 const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(2);
-/// Stands for a transaction that has committed, and for a process that has not woken its own receivers.
+/// The id that stands for a transaction that has already committed. As a process id in a
+/// notification, 0 stands for a sender that has not woken its own receivers.
 const NONE: i64 = 0;
 /// The id that stands for a transaction of another driver, whose end cannot be observed. Such a transaction is announced
 /// after each of the `UNKNOWN_COMMIT_TIMES`.
 const UNKNOWN: i64 = -1;
 const UNKNOWN_COMMIT_TIMES: [Duration; 3] =
     [Duration::from_millis(10), Duration::from_millis(50), Duration::from_millis(250)];
-/// How long a process leaves its transactions to the announcements, once one of the transactions could not notify.
+/// After a transaction could not notify, the process's transactions do not try again for this long.
+/// They rely on announcements instead.
 const CONTENTION_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
@@ -74,7 +80,8 @@ impl Instance {
             && self.announcements.lock().contended_until.is_none_or(|end| end <= Instant::now())
     }
 
-    /// Records that a transaction could not notify, because another one does.
+    /// Records that a transaction could not notify, because another open transaction is already
+    /// notifying.
     pub(crate) fn on_contention(&self) {
         self.announcements.lock().contended_until = Some(Instant::now() + CONTENTION_TIME);
     }
@@ -133,6 +140,7 @@ impl Instance {
         if due.is_empty() {
             return Ok(());
         }
+
         let mut notifications = Vec::new();
         let mut transactions = Vec::new();
         for ((destination, transaction), _) in &due {
@@ -140,9 +148,11 @@ impl Instance {
             notifications.push(format!("{} {destination}", self.process));
             transactions.push(*transaction);
         }
+
         let statement = self.database.statement("SELECT corriere.queue_announce($1, $2)");
         let row = self.database.fetch_one(statement.bind(notifications).bind(transactions)).await?;
         let open: Vec<i64> = row.try_get(0)?;
+
         for ((destination, transaction), Timing { since, .. }) in due {
             let age = now - since;
             let is_open = open.contains(&transaction);
@@ -152,6 +162,7 @@ impl Instance {
             {
                 self.wake(destination);
             }
+
             let next_age = if transaction == UNKNOWN {
                 UNKNOWN_COMMIT_TIMES.into_iter().find(|time| *time > age)
             } else {

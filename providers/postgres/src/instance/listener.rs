@@ -1,4 +1,6 @@
-//! Receives notifications, and finds out whether they arrive. A pooler in transaction mode accepts `LISTEN`, and then
+//! Receives notifications, and checks that they really arrive.
+//!
+//! The check is needed because a connection pooler in transaction mode accepts `LISTEN`, but then
 //! delivers nothing.
 
 use std::convert::Infallible;
@@ -19,11 +21,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 impl Instance {
     pub(super) async fn keep_listening(&self) -> Infallible {
         loop {
-            // A process that only sends needs no session for this.
+            // A process that only sends needs no `LISTEN` session.
             if self.watches().is_empty() {
                 sleep(self.settings().poll_interval() / 10).await;
                 continue;
             }
+
             if let Err(failure) = self.database.unless_stale(Box::pin(self.listen())).await {
                 tracing::debug!(%failure, "cannot listen for notifications; polling meanwhile");
             }
@@ -36,6 +39,7 @@ impl Instance {
         let mut listener = within(self.settings().lease, Box::pin(self.open_listener())).await?;
         // Notifications may have been missed.
         self.poll_requested.notify_one();
+
         let (on_arrival, arrivals) = watch::channel(());
         let receive = async {
             while let Some(notification) = listener.try_recv().await? {
@@ -45,6 +49,7 @@ impl Instance {
             }
             Ok(())
         };
+
         tokio::select! {
             biased;
             result = receive => result,
@@ -77,6 +82,7 @@ impl Instance {
                 );
                 self.poll_requested.notify_one();
             }
+
             sleep(PROBE_INTERVAL).await;
             if self.misses_notifications.load(Ordering::Relaxed) {
                 return Ok(());

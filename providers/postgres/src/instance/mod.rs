@@ -1,4 +1,7 @@
-//! What all connections of a process to one database share, so that its load does not grow with their number.
+//! The state that all of a process's provider connections to one database share.
+//!
+//! Because of this sharing, the load on the database does not grow with the number of provider
+//! connections.
 
 mod announcer;
 mod listener;
@@ -37,14 +40,15 @@ static INSTANCES: Mutex<Vec<Weak<Instance>>> = Mutex::new(Vec::new());
 
 pub(crate) struct Instance {
     pub(crate) database: Arc<Database>,
-    /// A random number that tells this instance from all others. Never 0.
+    /// A random number that identifies this instance. It is never 0.
     process: i64,
     /// Whether the schema has been checked since the last outage.
     is_migrated: AtomicBool,
     migrating: AsyncMutex<()>,
     clients: Mutex<Clients>,
     watches: Mutex<Vec<Weak<Watch>>>,
-    /// No transaction can still commit a message whose id is at most this.
+    /// The highest message id that is known to be final. No open transaction can still commit a
+    /// message with this id or a lower id.
     final_id: AtomicI64,
     announcements: Mutex<Announcements>,
     poll_requested: Notify,
@@ -56,7 +60,8 @@ pub(crate) struct Instance {
 
 #[derive(Default)]
 struct Clients {
-    /// A client stays here after its connection has ended, until the database knows that.
+    /// The registered clients. After a connection has ended, its client stays in this list until it
+    /// has been ended in the database too.
     all: Vec<Arc<Client>>,
     has_upkeep: bool,
 }
@@ -73,6 +78,7 @@ impl Instance {
         {
             return instance;
         }
+
         let instance = Arc::new(Self {
             database: Database::new(Arc::clone(settings), login.clone(), runtime),
             process: RandomState::new().hash_one(ConnectionId::unique()).cast_signed() | 1,
@@ -131,6 +137,7 @@ impl Instance {
         let url = &self.settings().url;
         let client_id = context.options().client_id.clone();
         self.migrate().await.map_err(|failure| failure.into_connect_error(url))?;
+
         let insert = async {
             match self.insert_client(client_id.as_deref()).await {
                 // An idle connection may have been reset.
@@ -143,6 +150,7 @@ impl Instance {
             self.is_migrated.store(false, Ordering::Relaxed);
             failure.into_connect_error(url)
         });
+
         let Some(id) = inserted? else {
             let holder =
                 format!("another connection, or one that died less than {:?} ago", self.settings().lease);
@@ -151,6 +159,7 @@ impl Instance {
                 holder,
             });
         };
+
         let client = Arc::new(Client::new(id, context));
         let mut clients = self.clients.lock();
         clients.all.push(Arc::clone(&client));
@@ -164,8 +173,10 @@ impl Instance {
 
     /// Returns `None` if the client id is in use.
     async fn insert_client(self: &Arc<Self>, client_id: Option<&str>) -> Result<Option<i64>, Failure> {
-        // Otherwise the new connection would overtake the messages of the one that it replaces.
+        // Return the messages of lost connections first. Otherwise the new connection would receive
+        // later messages before those of the connection that it replaces.
         self.end_abandoned_clients().await?;
+
         let insert = || {
             let statement = self.database.statement("SELECT corriere.queue_open_client($1, $2, $3)");
             statement.bind(self.process).bind(client_id).bind(millis(self.settings().lease))
@@ -174,6 +185,7 @@ impl Instance {
         if id.is_some() {
             return Ok(id);
         }
+
         self.free_client_id(client_id).await?;
         Ok(self.database.fetch_one(insert()).await?.try_get(0)?)
     }

@@ -1,7 +1,9 @@
-//! Renews the lease of an instance, which covers all of its clients, on a thread and a connection of its own.
+//! Renews the lease of an instance, which covers all of the instance's clients. The renewals have
+//! their own thread and database connection.
 //!
-//! A dead socket, a slow login and a full pooler all look like silence. An attempt is therefore not replaced when it is
-//! late, which would cost it its place in the pooler's queue. Another one starts beside it, and the first answer counts.
+//! A dead socket, a slow login and a full connection pooler all look the same: no answer arrives.
+//! Cancelling a late attempt would cost it its place in the pooler's queue. A late attempt
+//! therefore keeps running while another attempt starts, and the first answer counts.
 
 use std::io;
 use std::sync::Arc;
@@ -39,7 +41,8 @@ struct Renewal {
     id_watermark: IdWatermark,
 }
 
-/// A message id, and the open transactions that may yet commit a message up to it.
+/// A message id, and the open transactions that may still commit a message with that id or a lower
+/// id.
 struct IdWatermark {
     last_id: i64,
     senders: Vec<String>,
@@ -52,7 +55,8 @@ struct Renewer {
     connection: Option<PgConnection>,
     attempts: JoinSet<Result<Renewal, Failure>>,
     next_attempt: Instant,
-    /// Why there has been no renewal, from the start of an attempt until one succeeds.
+    /// The reason why the lease has not been renewed yet. It is set when an attempt starts, and
+    /// cleared when an attempt succeeds.
     renewal_problem: Option<String>,
     /// When the instance last had an open connection.
     last_needed: Instant,
@@ -81,6 +85,7 @@ impl Renewer {
             let lease = self.instance.last_renewal();
             let is_in_doubt = lease.is_in_doubt(Instant::now());
             self.suspend_receivers(is_in_doubt);
+
             tokio::select! {
                 () = sleep_until(self.next_attempt.into()) => {
                     let Some(clients) = self.clients_to_renew() else { return };
@@ -102,7 +107,10 @@ impl Renewer {
         }
     }
 
-    /// Returns `None`, and ends the upkeep, if there are no clients, or only lost ones and a lease that has lapsed anyway.
+    /// Returns the ids of the clients whose connections are open.
+    ///
+    /// Returns `None` if there are no clients, or if all clients are lost and the lease has lapsed
+    /// anyway. The instance's background work then ends.
     fn clients_to_renew(&mut self) -> Option<Vec<i64>> {
         let mut clients = self.instance.clients.lock();
         let open: Vec<i64> =
@@ -132,15 +140,18 @@ impl Renewer {
         self.connection = Some(connection);
         self.renewal_problem = None;
         self.next_attempt = sent_at + renewal_interval(self.length);
+
         for client in self.instance.clients().iter().filter(|client| lost.contains(&client.id)) {
             client.context.fail("its lease has ended, and other consumers may have its messages");
         }
+
         let mut lease_monitor = self.instance.lease_monitor.lock();
         lease_monitor.on_renewed(sent_at, Instant::now(), others);
         if !lease_monitor.lapsed(Instant::now()).is_empty() {
             self.instance.poll_requested.notify_one();
         }
         drop(lease_monitor);
+
         if is_repeat {
             tracing::info!(database = self.instance.settings().url, "reconnected to the database");
             self.id_watermark = None;
@@ -157,6 +168,7 @@ impl Renewer {
         if self.attempts.is_empty() {
             self.next_attempt = Instant::now() + renewal_interval(self.length) / 2;
         }
+
         if failure.ends_lease() {
             self.instance.is_migrated.store(false, Ordering::Relaxed);
             for client in self.instance.clients() {
@@ -170,6 +182,7 @@ impl Renewer {
             self.id_watermark = None;
             return self.instance.final_id.store(latest.last_id, Ordering::Release);
         }
+
         let has_ended = |sender: &String| !latest.senders.contains(sender);
         if let Some(passed) =
             self.id_watermark.take_if(|id_watermark| id_watermark.senders.iter().all(has_ended))
@@ -190,9 +203,11 @@ async fn renew(
         Some(connection) => connection,
         None => instance.database.connect().await?,
     };
+
     let statement = instance.database.statement("SELECT * FROM corriere.queue_renew($1, $2)");
     let sent_at = Instant::now();
     let row = only_row(statement.bind(instance.process).bind(clients).run_on(&mut connection).await?)?;
+
     let id_watermark = IdWatermark { last_id: row.try_get("last_id")?, senders: row.try_get("senders")? };
     let mut others = Vec::new();
     for other in row.try_get::<Vec<i64>, _>("others")?.as_chunks().0 {

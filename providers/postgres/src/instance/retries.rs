@@ -1,4 +1,5 @@
-//! Repeats a client's statements through resets and outages, so that it keeps its lease and its messages.
+//! Retries a client's statements during connection resets and outages, so that the client keeps its
+//! lease and its messages.
 
 use std::time::{Duration, Instant};
 
@@ -15,14 +16,16 @@ const FIRST_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// How long a client retries if it has nothing to lose. Its caller is then better served by an error.
+/// How long a client retries if it has no messages or subscription to lose. After that time, an
+/// error is more useful to the caller than a longer wait.
 const SHORT_OUTAGE: Duration = Duration::from_secs(3);
 
 /// The attempts of one operation.
 pub(crate) struct Retries {
     /// The timeout of the next attempt.
     pub(crate) timeout: Duration,
-    /// Whether the operation stores the outcomes of messages, which would run again without it.
+    /// Whether the operation stores the outcomes of messages. If such an operation is given up, the
+    /// messages are handled again.
     pub(crate) has_outcomes: bool,
     pause: Duration,
     first_failure: Option<Instant>,
@@ -33,7 +36,8 @@ impl Retries {
         Self { timeout: FIRST_TIMEOUT, has_outcomes: false, pause: FIRST_PAUSE, first_failure: None }
     }
 
-    /// Waits until the next attempt is due, or returns `failure` if there is to be none.
+    /// Waits for the backoff before the next attempt. Returns `failure` if the operation should not
+    /// be retried.
     pub(crate) async fn pause(
         &mut self,
         instance: &Instance,
@@ -51,6 +55,7 @@ impl Retries {
         if !may_succeed_later {
             return Err(failure);
         }
+
         tracing::debug!(%failure, "a statement has failed; retrying");
         if matches!(failure, Failure::Timeout(_)) {
             self.timeout = (2 * self.timeout).min(MAX_TIMEOUT);
@@ -73,7 +78,8 @@ impl Retries {
     ) -> Result<Vec<PgRow>, Failure> {
         loop {
             match instance.database.fetch_within(self.timeout, statement).await {
-                // A repeat that cannot get a lock proves nothing: the first attempt may have it, and still commit.
+                // A lock timeout in a repeated attempt does not prove that the statement has
+                // failed. The first attempt may hold the lock, and may still commit.
                 Err(failure) if failure.ends_session() || self.has_failed() => {
                     self.pause(instance, client, failure).await?;
                 }
@@ -84,7 +90,8 @@ impl Retries {
 }
 
 impl Instance {
-    /// Runs a statement of `client` until the database answers. It must do no harm if it takes effect twice.
+    /// Runs a statement of `client` until the database answers. The statement must be idempotent,
+    /// because it may take effect twice.
     pub(crate) async fn fetch_all(
         &self,
         client: &Client,

@@ -1,4 +1,4 @@
-//! Ends clients, and returns what they held to its queues.
+//! Ends clients, and returns their claimed messages to the queues.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,12 +18,14 @@ use corriere_database::lease::max_gap;
 impl Instance {
     /// Ends a client whose receivers have been closed.
     pub(crate) async fn close_client(&self, client: &Client) -> Result<(), Failure> {
-        // A renewal that does not find the row must not take that for a lapse.
+        // Forget the client first. Otherwise a renewal could miss its row, and conclude that the
+        // lease has lapsed.
         self.forget_client(client.id);
         report_ending(&self.fetch_one(client, self.ending(client.id, Some(self.process))).await?)
     }
 
-    /// Releases what the connections held that were lost or dropped, without waiting for the next renewal.
+    /// Ends the clients of lost or dropped connections. This releases their messages without
+    /// waiting for the next renewal.
     pub(super) async fn end_abandoned_clients(self: &Arc<Self>) -> Result<(), Failure> {
         for client in self.clients() {
             if client.context.has_ended() {
@@ -35,7 +37,8 @@ impl Instance {
         Ok(())
     }
 
-    /// Ends the leases that the rules allow this instance to end, and returns their clients.
+    /// Ends the other processes' leases that the lease monitor considers lapsed, and returns the
+    /// clients of those leases.
     pub(super) async fn end_lapsed_leases(&self) -> Result<Vec<i64>, Failure> {
         let lapsed = self.lease_monitor.lock().lapsed(Instant::now());
         let mut clients = Vec::new();
@@ -45,8 +48,10 @@ impl Instance {
         Ok(clients)
     }
 
-    /// Returns to their queues what the `clients` hold, whose lease has ended. Each has a transaction of its own, so that no
-    /// queue stays locked for the sake of another.
+    /// Returns the messages of `clients`, whose lease has ended, to their queues.
+    ///
+    /// Each client is ended in a separate transaction, so that a queue does not stay locked while
+    /// another client's queues are processed.
     pub(super) async fn take_over(&self, clients: &[i64]) -> Result<(), Failure> {
         for client in clients {
             report_ending(&self.database.fetch_one(self.ending(*client, None)).await?)?;
@@ -54,14 +59,18 @@ impl Instance {
         Ok(())
     }
 
-    /// Ends the holder of a client id if its lease has lapsed. The new holder has no renewals of its own yet that would
-    /// rule out an outage, so it only gives the old holder time to return from one.
+    /// Ends the client that holds `client_id`, if that client's lease has lapsed.
+    ///
+    /// An outage of the database could also explain the lapse. The new holder cannot rule that out,
+    /// because it has made no renewals of its own yet. It therefore just gives the old holder time
+    /// to reconnect.
     pub(super) async fn free_client_id(&self, client_id: Option<&str>) -> Result<(), Failure> {
         let statement = self.database.statement("SELECT * FROM corriere.queue_lapsed_holder($1)");
         if let Some(holder) = self.database.fetch_all(statement.bind(client_id)).await?.pop() {
             sleep(max_gap(duration(holder.try_get("lease_ms")?))).await;
             self.end_lease(holder.try_get("process")?, holder.try_get("version")?).await?;
         }
+
         let statement = self
             .database
             .statement("SELECT ARRAY (SELECT id FROM corriere.queue_clients WHERE ending IS NOT NULL)");

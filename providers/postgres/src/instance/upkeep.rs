@@ -1,6 +1,6 @@
 //! The background work of an instance that has connections: it renews their lease, polls and listens.
 //!
-//! Polling alone is correct. Notifications only shorten the wait.
+//! Polling alone is enough to deliver every message. Notifications only shorten the wait.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -47,6 +47,7 @@ impl Instance {
         let interval = self.settings().poll_interval();
         let mut sweep_at = Instant::now() + SWEEP_INTERVAL;
         let mut has_warned = false;
+
         loop {
             let start = Instant::now();
             let pause = match self.poll(&mut sweep_at).await {
@@ -58,13 +59,14 @@ impl Instance {
                     pause
                 }
                 Err(failure) => {
-                    // The renewals report an outage.
+                    // An outage is not logged here, because the lease renewals report it.
                     if !failure.is_outage() && !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!(database = self.settings().url, %failure, "cannot poll the queues; retrying");
                     }
                     interval
                 }
             };
+
             sleep(MIN_POLL_INTERVAL).await;
             _ = timeout(pause.saturating_sub(MIN_POLL_INTERVAL), self.poll_requested.notified()).await;
         }
@@ -73,29 +75,34 @@ impl Instance {
     /// Wakes the receivers that have work, and does the work that belongs to no receiver. Returns the time until the next poll.
     async fn poll(self: &Arc<Self>, sweep_at: &mut Instant) -> Result<Duration, Failure> {
         self.end_abandoned_clients().await?;
+
         let watches = self.watches();
         let interval = self.settings().poll_interval();
         let mut queues: Vec<&str> = watches.iter().map(|watch| watch.queue.as_str()).collect();
         queues.push(SCHEDULED_TOPICS);
         queues.sort_unstable();
         queues.dedup();
+
         let statement = self.database.statement(
             "SELECT *, ARRAY (SELECT id FROM corriere.queue_consumers WHERE must_reload) AS must_reload \
              FROM corriere.queue_poll($1)",
         );
         let row = self.database.fetch_one(statement.bind(&queues).in_background()).await?;
+
         let must_reload: Vec<i64> = row.try_get("must_reload")?;
         let first_ids: Vec<Option<i64>> = row.try_get("first_ids")?;
         let delays: Vec<Option<i64>> = row.try_get("delays_ms")?;
         let found: HashMap<_, _> = queues.into_iter().zip(first_ids.into_iter().zip(delays)).collect();
         let (_, topic_delay) = found[SCHEDULED_TOPICS];
         let mut pause = topic_delay.map_or(interval, duration).min(interval);
+
         for watch in &watches {
             if must_reload.contains(&watch.consumer) {
                 watch.request_reload();
             }
             match found[watch.queue.as_str()] {
-                // A delay that was committed long after its end is behind the receiver's cursor.
+                // If a delayed message was committed long after its delay ended, the receiver's
+                // cursor has already passed it. Reset the cursor.
                 (_, Some(delay)) if delay < 0 => watch.wake_at(0),
                 (Some(first_id), _) => watch.wake_at(first_id),
                 // The receiver learns the exact time, and sets its own timer.
@@ -115,6 +122,7 @@ impl Instance {
         if has_due_topics {
             self.publish_due().await?;
         }
+
         if Instant::now() >= *sweep_at {
             let sweep = self.database.statement("SELECT corriere.queue_sweep()").in_background();
             let has_more: bool = self.database.fetch_one(sweep).await?.try_get(0)?;
@@ -122,6 +130,7 @@ impl Instance {
                 *sweep_at = Instant::now() + SWEEP_INTERVAL;
             }
         }
+
         Ok(pause)
     }
 

@@ -43,7 +43,8 @@ impl Watch {
         }
     }
 
-    /// Sets or clears the reason why the receiver must claim nothing, and its consumers must start nothing.
+    /// Sets or clears the reason for a suspension. While it is suspended, the receiver must not
+    /// claim messages, and its consumers must not start any.
     pub(super) fn set_suspended(&self, reason: Option<String>) {
         if self.is_suspended.swap(reason.is_some(), Ordering::AcqRel) && reason.is_none() {
             self.wake();
